@@ -16,10 +16,12 @@ class Entry(NamedTuple):
 
 COMMON = ("burst", "ids", "loop", "steady")
 TIFLOW = (*COMMON, "web", "slots", "flood", "results", "workflows", "large")
+CELERY = (*COMMON, "slots", "flood", "large")
 CATALOG = {
     "tiflow": Entry("tiflow", "tiflow:Tiflow", (*TIFLOW, "many")),
     "previous": Entry("previous release", "tiflow:Tiflow", TIFLOW),
-    "celery": Entry("Celery", "celery:Celery", (*COMMON, "slots", "flood", "large")),
+    "celery-tiflow": Entry("Celery on tiflow", "celery_on_tiflow:CeleryOnTiflow", CELERY),
+    "celery": Entry("Celery", "celery:Celery", CELERY),
     "celery-fsync": Entry("Celery, fsync", "celery:Durable", ("burst", "loop", "steady", "results")),
     "restate": Entry("Restate", "restate:Restate", (*COMMON, "results", "workflows")),
 }
@@ -29,6 +31,8 @@ def install_system(name: str) -> tuple[list[str], dict[str, str]]:
     """Install a system. Return the command that runs its Python, and the variables for that command."""
     if name == "previous":
         return [sys.executable], _install_previous_release()
+    if name == "celery-tiflow":
+        return [sys.executable], {}
     python, variables = rounds.install_system(name)
     if PEERS[name].is_isolated and not delays.can_delay_network():  # A delayed network is already isolated.
         return [*rounds.OWN_NETWORK, python], variables

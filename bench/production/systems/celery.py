@@ -7,28 +7,17 @@ import celery
 
 from bench.peers.systems.redis import URL, OnRedis
 from bench.production import work
+from bench.production.celery_app import shop
 from bench.production.system import NODES, SLOTS, WAIT_S_MAX, on_node
 
-BACKEND = "CELERY_RESULT_BACKEND"  #: Celery reads this variable, which workers and clients inherit.
-
-
-def create_app() -> celery.Celery:
-    app = celery.Celery(broker=URL)
-    app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
-    options = {"time_limit": work.TIMEOUT_S, "autoretry_for": (Exception,), "max_retries": work.RETRIES}
-    for body in work.handle, work.export, work.render, work.block:
-        app.task(body, name=body.__name__, shared=False, **options)
-    return app
-
-
-work.load_app()
-app = create_app()
+#: Celery reads these variables, which workers and clients inherit.
+BROKER, BACKEND = "CELERY_BROKER_URL", "CELERY_RESULT_BACKEND"
 
 
 class CeleryCaller:
     def __init__(self, address: str) -> None:
         # With one app, forked clients would share the connection on which results arrive.
-        self._app = create_app()
+        self._app = shop.create_app()
 
     def start(self, function: str, order: work.Order, id: str | None) -> None:
         self._app.tasks[function].apply_async([order], task_id=id)
@@ -40,13 +29,17 @@ class CeleryCaller:
 class Celery(OnRedis):
     library_version = celery.__version__
     caller = CeleryCaller
-    prefetch = app.conf.worker_prefetch_multiplier
+    prefetch = shop.app.conf.worker_prefetch_multiplier
     #: A node waits for Redis once for each task, so more nodes are faster. Fewer nodes share more memory.
     nodes = NODES if work.LARGE_APP in os.environ else 2 * NODES
 
+    def __init__(self) -> None:
+        os.environ[BROKER] = URL
+        super().__init__()
+
     def worker_command(self) -> list[str]:
         name = f"w{len(self.workers)}"
-        command = [sys.executable, "-m", "celery", f"--app={__name__}:app", "worker", f"--hostname={name}"]
+        command = [sys.executable, "-m", "celery", f"--app={shop.__name__}:app", "worker", f"--hostname={name}"]
         options = [f"--concurrency={SLOTS // self.nodes}", "--without-gossip", "--without-mingle"]
         return [*on_node(name), *command, *options]
 

@@ -1,0 +1,18 @@
+"""The Celery application. Only CELERY_BROKER_URL decides whether it runs on Redis or on tiflow."""
+
+import celery
+
+from bench.production import work
+
+
+def create_app() -> celery.Celery:
+    app = celery.Celery()
+    app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
+    options = {"time_limit": work.TIMEOUT_S, "autoretry_for": (Exception,), "max_retries": work.RETRIES}
+    for body in work.handle, work.export, work.render, work.block:
+        app.task(body, name=body.__name__, shared=False, **options)
+    return app
+
+
+work.load_app()
+app = create_app()
