@@ -167,8 +167,14 @@ def test_revoke_spares_a_running_task_but_not_its_successor(shop):
     assert (shop.notes("successor"), shop.notes(last.id)) == ([], ["task_revoked"])
 
 
-def test_terminate(shop):
+def test_find_and_terminate_a_running_task(shop):
+    shop.settle()
     result = begin_blocked(shop, "terminated")
+    inspect = shop.app.control.inspect(["celery@e1"])
+    task = {"id": result.id, "name": "shop.blocked", "hostname": "celery@e1"}
+    assert inspect.active() == {"celery@e1": [task]}
+    assert inspect.query_task(result.id) == {"celery@e1": {result.id: ["active", task]}}
+    assert inspect.query_task("other") == {"celery@e1": {}}
     result.revoke(terminate=True)
     with pytest.raises(TaskRevokedError, match="terminated"):
         result.get(WAIT_S)
