@@ -1,15 +1,26 @@
 """Turns the texts with which Celery shows arguments and results into tiflow's masked previews.
 
 The message's body is never read, because an application hides sensitive arguments with `argsrepr` and `kwargsrepr`.
+The texts only resemble Python: Celery cuts them off anywhere, and escapes neither line breaks nor backslashes.
 """
 
-import ast
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from tiflow.python.texts import Described, Summarized, describe_arguments, value_text
 
-_HARMLESS_CALLS = ("datetime.", "UUID(", "Decimal(")
+_TOKEN = re.compile(
+    r"""
+    '(?P<string>(?:[^'\\]+|\\'?)*+)'
+    | "(?:[^"\\]+|\\.)*+"
+    | (?P<harmless>-?\d[\d.e+-]* | (?:datetime\.\w+|UUID|Decimal)\((?:[^()]+|\([^()]*\))*+\))
+    | [\w.]+
+    | \S
+    """,
+    re.VERBOSE,
+)
+_CONSTANTS = {"None": None, "True": True, "False": False}
 
 
 class _Text(Summarized):
@@ -41,21 +52,56 @@ def result_preview(text: str | None) -> str:
 
 def _parse(text: object) -> object:
     try:
-        return _value_of(ast.parse(str(text), mode="eval").body)
-    except (SyntaxError, ValueError, TypeError, RecursionError, MemoryError):
+        values = [value for _, value in _items(_TOKEN.finditer(str(text)))]
+    except RecursionError:
         return _UNKNOWN
+    return _only(values)
 
 
-def _value_of(node: ast.expr | None) -> object:
-    match node:
-        case ast.Constant(value) if value is not ...:
-            return value
-        case ast.UnaryOp():
-            return ast.literal_eval(node)
-        case ast.List(items) | ast.Tuple(items):
-            return list(map(_value_of, items))
-        case ast.Dict(keys, values):
-            return dict(zip(map(_value_of, keys), map(_value_of, values), strict=True))
-        case ast.Call() if ast.unparse(node).startswith(_HARMLESS_CALLS):
-            return _Text(ast.unparse(node))
-    return _UNKNOWN
+def _items(tokens: Iterator[re.Match[str]]) -> Iterator[tuple[object, object]]:
+    """Yield the key and the value of each item, up to a closing bracket. A missing key is unknown."""
+    key: object = _UNKNOWN
+    parts: list[object] = []
+    for token in tokens:
+        match token[0]:
+            case ")" | "]" | "}" | ">":
+                break
+            case "(" | "[" | "{" | "<":
+                parts.append(_container(token[0], list(_items(tokens))))
+            case ":":
+                key, parts = _only(parts), []
+            case ",":
+                if parts:
+                    yield key, _only(parts)
+                key, parts = _UNKNOWN, []
+            case _:
+                parts.append(_scalar(token))
+    if parts:
+        yield key, _only(parts)
+
+
+def _only(parts: list[object]) -> object:
+    """Several parts, as in `User(1)`, come from a custom `__repr__`, which may reveal a secret."""
+    return parts[0] if len(parts) == 1 else _UNKNOWN
+
+
+def _container(bracket: str, items: list[tuple[object, object]]) -> object:
+    if bracket == "<":
+        return _UNKNOWN
+    if bracket != "{":
+        return [value for _, value in items]
+    entries: dict[object, object] = {}
+    for key, value in items:
+        if key is _UNKNOWN or isinstance(key, list | dict):  # only its key tells whether a value must be masked
+            entries[_UNKNOWN] = _UNKNOWN
+        else:
+            entries[key] = value
+    return entries
+
+
+def _scalar(token: re.Match[str]) -> object:
+    if token.lastgroup == "string":
+        return token["string"].replace("\\'", "'")
+    if token.lastgroup == "harmless":
+        return _Text(token[0])
+    return _CONSTANTS.get(token[0], _UNKNOWN)

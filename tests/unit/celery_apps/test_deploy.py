@@ -4,6 +4,7 @@ import tomllib
 
 import pytest
 from celery import Celery, bootsteps
+from celery.utils.saferepr import saferepr
 from kombu import Queue
 from kombu.common import Broadcast
 
@@ -128,8 +129,19 @@ def test_all_tasks_have_valid_and_different_names():
     [
         ("(-1, 2)", "{'on': datetime.date(2030, 1, 2)}", "x=-1, *args=[2], on=datetime.date(2030, 1, 2)"),
         ("({'token': 'abc'},)", "{'user': User(password='abc')}", "x={'token': ******}, user=…"),
-        ("(<hidden>,)", "{}", "args=…"),
+        ("<hidden>", "{}", "args=…"),
+        ("(<User: ada, 'abc'>, None)", "{}", "x=…, *args=[None]"),
+        (saferepr(["it's\nC:\\Users"]), "{}", "x=" + repr("it's\nC:\\Users")),
     ],
 )
 def test_previews(args, kwargs, preview):
     assert join_arguments((), arguments_preview({"argsrepr": args, "kwargsrepr": kwargs}, ["x"])) == preview
+
+
+def test_a_preview_survives_wherever_celery_cuts_its_text_off():
+    kwargs = {"to": 7, "login": {"password": "hunter2", "ports": [1, (2,)]}, "path": "C:\\", "token": "hunter2"}
+    for length in range(10, 120):
+        headers = {"argsrepr": "()", "kwargsrepr": saferepr(kwargs, length)}
+        preview = join_arguments((), arguments_preview(headers, []))
+        assert preview.startswith("to=7, ")
+        assert "hun" not in preview
