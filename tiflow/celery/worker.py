@@ -36,6 +36,9 @@ class CeleryWorker:
         signals.worker_init.send(sender=self)
         self._set_up_logging()
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
+        if broker_for.cache_info().currsize:  # a check at start-up has connected, which would prevent forks
+            self.broker.client.close()
+            broker_for.cache_clear()
 
     @property
     def broker(self) -> Broker:

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 
 import redis
 from celery import Celery, Task, signals
@@ -41,6 +42,12 @@ def wait_for(gate):
 @signals.worker_ready.connect
 def note_start_up(signal, **_):
     start_up.append(signal.name)
+
+
+@signals.worker_init.connect
+def check_broker(**_):
+    with suppress(Exception):
+        app.connection_for_write().channel().client.llen("celery")
 
 
 @signals.task_received.connect
