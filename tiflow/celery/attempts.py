@@ -45,7 +45,8 @@ def _run(worker: CeleryWorker, message: Message) -> str:
         if request.revoked():
             _fail_quietly(TaskRevokedError("expired" if request.maybe_expire() else "revoked"))
         signals.task_received.send(sender=worker, request=request)
-        request.execute_using_pool(pool)
+        with worker.redirected_output():
+            request.execute_using_pool(pool)
 
     if pool.error is None:
         return result_preview(pool.result_text)

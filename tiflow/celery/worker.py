@@ -4,11 +4,15 @@ import atexit
 import logging
 import os
 import socket
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any
 
 from celery import signals
 from celery.app import trace
 from celery.app.utils import find_app
+from celery.utils.log import LoggingProxy, get_logger
 
 from tiflow.celery.broker import Broker, broker_for
 from tiflow.python import running
@@ -26,6 +30,7 @@ class CeleryWorker:
         self.hostname = f"celery@{socket.gethostname()}"
         self.app = app = find_app(target)
         self._ready_pid = 0
+        self._output: Any = None
         self._traced: set[str] = set()
 
         # Retries and successors stay in this app, even while the deployed settings name the old broker.
@@ -46,12 +51,22 @@ class CeleryWorker:
 
     def _set_up_logging(self) -> None:
         level = os.environ.get("CELERY_LOG_LEVEL") or "WARNING"
-        self.app.log.setup(int(level) if level.isdigit() else level, colorize=False, hostname=self.hostname)
+        is_custom = self.app.log.setup(
+            int(level) if level.isdigit() else level, colorize=False, hostname=self.hostname
+        )
+        if self.app.conf.worker_redirect_stdouts and not is_custom:
+            self._output = LoggingProxy(get_logger("celery.redirected"), self.app.conf.worker_redirect_stdouts_level)
         logging.getLogger("celery.worker.request").addFilter(_as_warning)
         if running.has_django():
             from tiflow.django.workers import mail_errors_of
 
             mail_errors_of(trace.logger)
+
+    @contextmanager
+    def redirected_output(self) -> Iterator[None]:
+        """Apply `worker_redirect_stdouts` to one task. Native tasks in the same process keep their streams."""
+        with redirect_stdout(self._output or sys.stdout), redirect_stderr(self._output or sys.stderr):
+            yield
 
     def prepare_process(self) -> None:
         """Do what a process of Celery's pool does before its first task."""

@@ -64,6 +64,13 @@ def test_signals_of_start_up(shop):
     assert shop.s("signals_of_start_up").delay().get(WAIT_S) == expected
 
 
+def test_printed_text_passes_through_the_handlers_of_logging(shop):
+    result = shop.s("say", "hello").delay()
+    shop.settle()
+    job = shop.client.job(shop.jobs(result)[0].id)
+    assert b"WARNING/MainProcess] hello" in b"".join(chunk.data for chunk in job.logs())
+
+
 def test_serializers_and_large_messages(shop):
     pickled = shop.s("describe", Fraction(1, 3)).apply_async(serializer="pickle", compression="gzip")
     assert pickled.get(WAIT_S) == "Fraction(1, 3)"

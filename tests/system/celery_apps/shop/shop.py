@@ -77,6 +77,11 @@ def describe(value, password=""):
 
 
 @app.task
+def say(text):
+    print(text)
+
+
+@app.task
 def record(value, key):
     note(key, value)
     return value
