@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Never
 
+import celery.worker.request  # noqa: F401  otherwise, each forked worker would import its own copy
 import kombu
 from celery import signals
 from celery.exceptions import Ignore, Retry, TaskRevokedError
