@@ -1,0 +1,117 @@
+"""The outbox of a Django project. It has a table in each database that TIFLOW_OUTBOX_DATABASES lists."""
+
+import os
+import pickle
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from msgspec.structs import asdict
+
+from tiflow.django.outbox.models import OutboxRow
+from tiflow.outbox.relay import Relay, deliver_eagerly
+from tiflow.outbox.rows import DEFAULT_NAME, PAGE_ROWS, Keys, OpenTable, Row, verified_call
+from tiflow.outbox.sweeper import BaseOutbox
+from tiflow.outbox.writing import find_obstacle, is_eager, new_row
+from tiflow.python.runner import Arguments, Function
+from tiflow.spec.deployed.apps import APP_VARIABLE
+
+
+class DjangoOutbox(BaseOutbox):
+    _name = DEFAULT_NAME
+
+    def __init__(self) -> None:
+        self._relays: dict[str, Relay] = {}
+
+    def find_obstacle(self, connection: Any, task: Function) -> str:
+        """Return why a call cannot be written in the transaction of a connection, or "" if it can."""
+        if connection is not None and connection.alias not in _aliases():
+            return f"the database {connection.alias!r} has no outbox; add it to TIFLOW_OUTBOX_DATABASES"
+        if not os.environ.get(APP_VARIABLE) and not is_eager():
+            return f"the outbox starts only deployed functions; set {APP_VARIABLE}"
+        return find_obstacle(task)
+
+    def write(
+        self, connection: Any, id: str, task: Function, arguments: Arguments, on_written: Callable[[], object]
+    ) -> str:
+        """Write a call in the transaction of a connection, or with None in a new transaction. Return its job's id."""
+        alias = _aliases()[0] if connection is None else connection.alias
+        row = new_row(id, task, *arguments, self._keys())
+        with transaction.atomic(using=alias, savepoint=False):
+            OutboxRow.objects.using(alias).bulk_create([OutboxRow(**asdict(row))])  # unlike `save`, sends no signals
+            on_written()
+            transaction.on_commit(partial(self._deliver, alias, id), using=alias)
+        return row.job_id
+
+    def find(self, id: str) -> tuple[dict[str, Any], Arguments] | None:
+        """Return the options and the arguments of a row, or None. Raises InvalidArgument for a bad signature."""
+        for alias in _aliases():
+            for row in _Table(alias).read([id]):
+                call = verified_call(row, self._keys())
+                return call.options, pickle.loads(call.arguments)
+        return None
+
+    def _deliver(self, alias: str, id: str) -> None:
+        if is_eager():
+            deliver_eagerly(_Table(alias), [id], self._keys())
+            return
+        if alias not in self._relays:
+            self._relays.setdefault(alias, Relay(self._name, partial(_open_table, alias), self._keys))
+        self._relays[alias].add([id])
+
+    def _keys(self) -> Keys:
+        fallbacks = settings.SECRET_KEY_FALLBACKS
+        if isinstance(fallbacks, str | bytes):  # each of its characters would be a valid key
+            fallbacks = [fallbacks]
+        return [settings.SECRET_KEY, *filter(None, fallbacks)]  # anybody could sign with an empty key
+
+    def _tables(self) -> Sequence[OpenTable]:
+        return [partial(_open_table, alias) for alias in _aliases()]
+
+
+def _aliases() -> Sequence[str]:
+    return getattr(settings, "TIFLOW_OUTBOX_DATABASES", [DEFAULT_DB_ALIAS])
+
+
+@contextmanager
+def _open_table(alias: str) -> Iterator["_Table"]:
+    try:
+        transaction.set_autocommit(True, using=alias)  # the settings may have turned it off
+        yield _Table(alias)
+    finally:
+        connections[alias].close()
+
+
+class _Table:
+    """See `tiflow.outbox.rows.Table`. It uses the connection of the current thread."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+
+    def read(self, ids: Sequence[str]) -> list[Row]:
+        return self._select(id__in=ids)
+
+    def read_page(self, after_id: str, due_at_ms: int) -> list[Row]:
+        return self._select(id__gt=after_id, retry_at_ms__lte=due_at_ms)
+
+    def delete(self, ids: Sequence[str]) -> None:
+        self._change(f"DELETE FROM {DEFAULT_NAME} WHERE id = %s", [(id,) for id in ids])
+
+    def save_errors(self, rows: Sequence[Row]) -> None:
+        values = [(row.error, row.retry_at_ms, row.id) for row in rows]
+        self._change(f"UPDATE {DEFAULT_NAME} SET error = %s, retry_at_ms = %s WHERE id = %s", values)
+
+    def _select(self, **conditions: Any) -> list[Row]:
+        found = OutboxRow.objects.using(self._alias).filter(**conditions).order_by("id")
+        return [Row(**columns) for columns in found.values()[:PAGE_ROWS]]
+
+    def _change(self, statement: str, values: Sequence[tuple[Any, ...]]) -> None:
+        with transaction.atomic(using=self._alias), connections[self._alias].cursor() as cursor:
+            cursor.executemany(statement, values)
+
+
+outbox = DjangoOutbox()

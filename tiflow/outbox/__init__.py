@@ -1,0 +1,18 @@
+"""The transactional outbox, which `tiflow.sqlalchemy` and `tiflow.django.outbox` adapt to their libraries.
+
+A call is written as a signed row in the application's own transaction. Two parties turn rows into jobs. The relay is
+a thread of the writing process, which makes one attempt right after the commit. The sweeper is a scheduled task of
+the app, which starts whatever is left. Only the sweeper is needed for correctness.
+
+Both read a row from the database before they start its job, so a row that was rolled back never starts. Both delete
+the row only after the job exists. They take no locks: if both start a row, the job's id makes the second start a
+repeat. That works only while the cluster keeps the job, so an older row is refused.
+
+    rows       the row, its signature, and the interface of a table
+    writing    checks a call and turns it into a row, without a cluster
+    delivery   starts the jobs of some rows, and deletes those rows
+    relay      the thread that delivers after a commit
+    sweeper    the tasks that a deploy adds to the app
+
+Workers import this package with the app, so only `delivery` loads the client, and the others import it late.
+"""

@@ -1,0 +1,168 @@
+"""Starts the jobs of rows. The relay, the sweeper and eager mode all deliver through `Delivery.deliver`."""
+
+import pickle
+import pkgutil
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, TypeAlias
+
+from msgspec.structs import replace
+
+from tiflow.client.by_name import NamedFunction
+from tiflow.client.client import Client
+from tiflow.client.start_batches import Batch, NewJob
+from tiflow.errors import (
+    CLASSES,
+    AlreadyExists,
+    Internal,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    Rejected,
+    Unavailable,
+)
+from tiflow.outbox.rows import Keys, Row, StoredCall, Table, verified_call
+from tiflow.outbox.writing import eager_tasks, is_eager, now_ms
+from tiflow.python import runner
+from tiflow.rpc import api
+from tiflow.spec import names
+from tiflow.spec.model import DAY_MS
+from tiflow.spec.options import parsed
+
+DEFAULT_KEEP_MS = 7 * DAY_MS  #: the default of the masters' setting `archive.keep`
+#: A call that has expired in the table becomes a job that no executor can take. It then fails like any expired job,
+#: so that its id can be looked up and its `on_failure` runs.
+_EXPIRED = {"expires": "1ms", "selectors": ["tiflow-outbox=expired"]}
+
+_Outcomes: TypeAlias = dict[str, Exception | None]  #: by the id of the row; None means that the job exists
+
+
+class _Loaded(NamedTuple):
+    row: Row
+    target: str
+    options: dict[str, Any]
+    arguments: runner.Arguments
+
+
+@dataclass(frozen=True)
+class Delivery:
+    client: Client
+    keys: Keys
+    allow_old: bool = False  #: whether to start rows whose job the cluster may have run and forgotten
+
+    def deliver(self, table: Table, rows: Sequence[Row]) -> list[tuple[Row, Exception]]:
+        """Start the jobs of rows, and delete those rows. Return the other rows with their errors.
+
+        An error that concerns all rows, such as an outage, is raised. The rows then stay in the table.
+        """
+        outcomes: _Outcomes = {}
+        left = list(rows)
+        while left:  # a batch of several messages stops at the first message with a refusal
+            self._start(left, outcomes)
+            left = [row for row in left if row.id not in outcomes]
+
+        delivered, failed = [], []
+        for row in rows:
+            error = outcomes[row.id]
+            if error is None or isinstance(error, AlreadyExists):
+                delivered.append(row.id)
+            else:
+                failed.append((row, error))
+        if delivered:
+            table.delete(delivered)
+        return failed
+
+    def _start(self, rows: Sequence[Row], outcomes: _Outcomes) -> None:
+        """Add the outcome of at least one row."""
+        if is_eager():
+            self._add(None, rows[0], outcomes)
+            return
+        batch = Batch(self.client)
+        try:
+            for row in rows:
+                self._add(batch, row, outcomes)
+            batch.send()
+        except Rejected:
+            if not any(row.id in outcomes for row in rows):
+                raise
+        finally:
+            batch.release()
+
+    def _add(self, batch: Batch | None, row: Row, outcomes: _Outcomes) -> None:
+        """Add the job of a row to the batch, or else record an outcome. Eager mode has no batches."""
+        try:
+            loaded = self._load(row)
+            if batch is None:
+                self._start_eagerly(loaded)
+                outcomes[row.id] = None
+                return
+            function = NamedFunction(self.client, row.task, loaded.options, loaded.target, _is_prepared=True)
+            function._add(batch, *loaded.arguments)
+            _adapt(batch.waiting[-1], row, outcomes)
+        except (Unavailable, OutcomeUnknown):
+            raise
+        except Exception as error:  # noqa: BLE001  loading the arguments may raise anything
+            outcomes[row.id] = error
+
+    def _load(self, row: Row) -> _Loaded:
+        call = verified_call(row, self.keys)
+        if not self.allow_old:
+            self._check_age(row, call)
+        options = call.options | _remaining_times(call) | {"id": row.job_id}
+        return _Loaded(row, call.target, options, pickle.loads(call.arguments))
+
+    def _check_age(self, row: Row, call: StoredCall) -> None:
+        """Refuse a row that has outlived the memory of its job, such as a row that somebody has inserted again."""
+        if now_ms() - row.written_at_ms < _keep_ms(call):
+            return
+        with suppress(NotFound):
+            self.client.job(names.qualified(row.job_id, names.project_in(row.task, ""))).info()
+            raise AlreadyExists(f"job {row.job_id} exists")
+        raise InvalidArgument(
+            "the row is older than the `keep` of its job, so the job may have run already; if so, delete the row, "
+            "and otherwise retry with allow_old=true"
+        )
+
+    def _start_eagerly(self, loaded: _Loaded) -> None:
+        task: Any = eager_tasks.pop(loaded.row.id, None) or pkgutil.resolve_name(loaded.target)
+        self.client._calls.start_prepared(task.options(**loaded.options), *loaded.arguments)
+
+
+def _keep_ms(call: StoredCall) -> int:
+    if call.keep_ms is not None:
+        return call.keep_ms
+    defaults = runner.app_defaults()  # the sweeper knows them, but a web server does not
+    if "keep" in defaults:
+        return int(parsed(defaults, "keep"))
+    return DEFAULT_KEEP_MS
+
+
+def _remaining_times(call: StoredCall) -> dict[str, Any]:
+    """Return the options with which the times of the job count from the writing of its row."""
+    options: dict[str, Any] = {}
+    if call.start_at_ms:
+        options["delay"] = datetime.fromtimestamp(call.start_at_ms / 1_000, UTC).isoformat()
+    if not call.expires_at_ms:
+        return options
+    left_ms = call.expires_at_ms - max(call.start_at_ms, now_ms())
+    if left_ms <= 0:
+        return options | _EXPIRED
+    return options | {"expires": f"{left_ms}ms"}
+
+
+def _adapt(job: NewJob, row: Row, outcomes: _Outcomes) -> None:
+    """Record the answer to a job. Also detach the job from the running task, whose priority it would inherit."""
+    request = job.request
+
+    def detached_request(id: str, token: str, at_ms: int) -> api.Start:
+        return replace(request(id, token, at_ms), waiter=None)
+
+    def record(answer: api.StartAnswer) -> bool:
+        outcomes[row.id] = None
+        if answer.refusal is not None:
+            outcomes[row.id] = CLASSES.get(answer.refusal.kind, Internal)(answer.refusal.text)
+        return False
+
+    job.request, job.on_answer = detached_request, record

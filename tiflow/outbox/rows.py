@@ -1,0 +1,88 @@
+"""The rows of an outbox. They outlive releases, so a new field of `StoredCall` needs a default."""
+
+import hmac
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Protocol, TypeAlias
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+
+DEFAULT_NAME = "tiflow_outbox"
+PAGE_ROWS = 100  #: the rows that are read, started and deleted together
+_PURPOSE = b"tiflow.outbox.1"  #: keeps signatures apart from whatever else the application signs with its key
+
+Keys: TypeAlias = Sequence[str | bytes]  #: the first key signs, and all keys are accepted
+
+
+class StoredCall(Struct, frozen=True):
+    """The content of the column `payload`."""
+
+    target: str  #: see `StartCall.target`
+    arguments: bytes  #: the pickle of the positional and the keyword arguments
+    options: dict[str, Any]  #: the caller's options that do not depend on the time of delivery
+    start_at_ms: int = 0  #: the end of the `delay`, or 0
+    expires_at_ms: int = 0  #: 0 if the call never expires
+    keep_ms: int | None = None  #: the task's own `keep`
+
+
+class Row(Struct, frozen=True):
+    """The columns of the table. The signature covers all columns before it; the others cannot change what runs."""
+
+    #: Random, and usually equal to `job_id`. A job id of the caller cannot be the key, because repeating that id
+    #: would fail the transaction, and because MySQL ignores case.
+    id: str
+    job_id: str
+    task: str  #: APP/FUNCTION
+    written_at_ms: int
+    payload: bytes
+    signature: str = ""
+    error: str = ""  #: why the sweeper could not start the job
+    retry_at_ms: int = 0  #: the sweeper skips a refused row until then
+
+
+class Table(Protocol):
+    """An open connection to the table. Each method is a transaction, which sees only committed rows.
+
+    Rows are changed one by one, in the given order. With a list of keys, MySQL may scan the table instead, and would
+    then wait for the open transactions of requests.
+    """
+
+    def read(self, ids: Sequence[str]) -> list[Row]:
+        """Return the rows that exist, ordered by id."""
+
+    def read_page(self, after_id: str, due_at_ms: int) -> list[Row]:
+        """Return the next PAGE_ROWS rows whose `retry_at_ms` is at most `due_at_ms`, ordered by id."""
+
+    def delete(self, ids: Sequence[str]) -> None: ...
+
+    def save_errors(self, rows: Sequence[Row]) -> None:
+        """Update `error` and `retry_at_ms` of the rows that still exist."""
+
+
+OpenTable: TypeAlias = Callable[[], AbstractContextManager[Table]]
+
+
+def signed(row: Row, keys: Keys) -> Row:
+    return replace(row, signature=_signature(row, keys[0]))
+
+
+def verified_call(row: Row, keys: Keys) -> StoredCall:
+    """Return the call of a row. Raises InvalidArgument, before anything is decoded, unless the signature is right."""
+    signature = str(row.signature).encode()  # in SQLite, any column can hold any type
+    if not any(hmac.compare_digest(signature, _signature(row, key).encode()) for key in keys):
+        raise InvalidArgument(
+            "the signature matches no key, so the row was not loaded; deploy the app with the key of the process "
+            "that wrote the row, or delete the row if it is forged"
+        )
+    return msgpack.decode(row.payload, type=StoredCall)
+
+
+def _signature(row: Row, key: str | bytes) -> str:
+    if isinstance(key, str):
+        key = key.encode()
+    derived_key = hmac.digest(key, _PURPOSE, "sha256")
+    message = msgpack.encode([row.id, row.job_id, row.task, row.written_at_ms, row.payload])
+    return hmac.digest(derived_key, message, "sha256").hex()

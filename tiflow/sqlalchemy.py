@@ -1,0 +1,261 @@
+"""SQLAlchemy integration: an outbox, which starts a task if and only if the application's transaction commits."""
+
+import asyncio
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias
+
+import sqlalchemy as sa
+from msgspec.structs import asdict
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+
+from tiflow.errors import InvalidArgument
+from tiflow.outbox.relay import Relay, deliver_eagerly
+from tiflow.outbox.rows import DEFAULT_NAME, PAGE_ROWS, Keys, OpenTable, Row
+from tiflow.outbox.sweeper import BaseOutbox
+from tiflow.outbox.writing import is_eager, new_row
+from tiflow.python.runner import Function
+
+if TYPE_CHECKING:  # this module needs greenlet, which other applications may lack
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
+
+__all__ = ["Outbox"]
+
+P = ParamSpec("P")
+_Bind: TypeAlias = sa.Engine | sa.Connection
+_Work: TypeAlias = Callable[[sa.Connection], Any]
+
+_WRITTEN = "tiflow.outbox"  #: the key in `Session.info` for the ids of the transaction's rows, by outbox and bind
+_MEDIUM_BLOB_BYTES = (1 << 24) - 1  #: without a length, a column of MySQL holds only 64 KiB
+
+
+class Outbox(BaseOutbox):
+    """A table of calls that start when the transaction that wrote them has committed.
+
+    Create the outbox at the top level of a deployed module. `tiflow deploy` then adds a scheduled task, which starts
+    the calls that a crash or an outage has left behind.
+
+    Example::
+
+        outbox = tiflow.sqlalchemy.Outbox(engine, Base.metadata, key=os.environ["OUTBOX_KEY"])
+
+        with Session(engine) as session, session.begin():
+            session.add(order)
+            session.flush()
+            outbox.start(session, send_receipt, order.id)
+
+    Args:
+        engine: The plain or async engine of the database. The outbox opens a connection of its own with the settings
+            of this engine, so it takes no connection away from requests.
+        metadata: Receives the table, so that ``create_all`` and Alembic create it.
+        key: A long, random secret with which rows are signed. Web servers and the deployed app need the same key.
+        old_keys: Further keys whose signatures are accepted.
+        name: The name of the table, with which the names of its tasks begin. Each outbox of an app needs its own.
+
+    Attributes:
+        table: The ``sqlalchemy.Table``.
+
+    Raises:
+        InvalidArgument: A key is empty, or is neither a string nor bytes.
+    """
+
+    def __init__(
+        self,
+        engine: "sa.Engine | AsyncEngine",
+        metadata: sa.MetaData,
+        *,
+        key: str | bytes,
+        old_keys: Sequence[str | bytes] = (),
+        name: str = DEFAULT_NAME,
+    ) -> None:
+        if isinstance(old_keys, str | bytes):  # each of its characters would be a valid key
+            raise InvalidArgument("old_keys: must be a list of keys; write old_keys=[KEY]")
+        self._all_keys = (key, *old_keys)
+        if not all(isinstance(one, str | bytes) and one for one in self._all_keys):
+            raise InvalidArgument("key, old_keys: a key must be a non-empty string or bytes; use secrets.token_hex()")
+        self._name = name
+        self._engine = engine if isinstance(engine, sa.Engine) else engine.sync_engine
+        self._relay = Relay(name, self._open_table, self._keys)
+        self.table = sa.Table(
+            name,
+            metadata,
+            sa.Column("id", sa.String(32), primary_key=True),
+            sa.Column("job_id", sa.String(128), nullable=False),
+            sa.Column("task", sa.Text, nullable=False),
+            sa.Column("written_at_ms", sa.BigInteger, nullable=False),
+            sa.Column("payload", sa.LargeBinary(_MEDIUM_BLOB_BYTES), nullable=False),
+            sa.Column("signature", sa.String(64), nullable=False),
+            sa.Column("error", sa.Text, nullable=False),
+            sa.Column("retry_at_ms", sa.BigInteger, nullable=False),
+        )
+
+    def start(
+        self, session: "Session | scoped_session[Any]", task: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> str:
+        """Write a call of a task or a workflow in the session's transaction, and return the id of its future job.
+
+        This method does not contact the cluster. The job starts in the background shortly after the commit. It never
+        starts if the transaction or the enclosing savepoint is rolled back. Middleware sees the call now.
+
+        With ``task.options(...)``, a call can have `id`, `delay`, `expires`, `priority`, `labels` and `headers`. Its
+        times count from now.
+
+        Raises:
+            FailedPrecondition: TIFLOW_APP is not set.
+            InvalidArgument: The call has another option, or the task has `unique` or a `keep` under one day. Or the
+                arguments do not match the function, cannot be pickled, or exceed 1 MiB. Or the session uses another
+                database than the outbox.
+            TypeError: `session` is not a plain session, or `task` is not a task or a workflow.
+        """
+        if isinstance(session, scoped_session):
+            session = session()
+        if not isinstance(session, Session):
+            raise TypeError(
+                f"outbox.start needs a Session, got {type(session).__name__}; with an AsyncSession, write "
+                "`await outbox.astart(session, ...)`"
+            )
+        if not isinstance(task, Function):
+            raise TypeError(f"the outbox needs a task, got {task!r:.80}; write outbox.start(session, send, order.id)")
+        row = new_row(uuid.uuid4().hex, task, args, kwargs, self._all_keys)
+        insert = self.table.insert()
+        try:
+            bind = session.get_bind(clause=insert)
+        except UnboundExecutionError:  # the session has an engine for each model
+            bind = self._engine
+        connection = session.connection(bind_arguments={"bind": bind})
+        if not is_eager():  # tests often replace the database
+            self._check_database(connection)
+        connection.execute(insert, asdict(row))
+        written = session.info.setdefault(_WRITTEN, {})
+        written.setdefault((self, bind), []).append(row.id)
+        return row.job_id
+
+    async def astart(
+        self,
+        session: "AsyncSession | async_scoped_session[Any]",
+        task: Callable[P, Any],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> str:
+        """Like `start`, for an ``AsyncSession``."""
+        from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+
+        if isinstance(session, async_scoped_session):
+            session = session()
+        if not isinstance(session, AsyncSession):
+            raise TypeError(f"outbox.astart needs an AsyncSession, got {type(session).__name__}; use outbox.start")
+        return await session.run_sync(lambda plain: self.start(plain, task, *args, **kwargs))
+
+    def _check_database(self, connection: sa.Connection) -> None:
+        """Refuse to write a row where the sweeper would never find it."""
+        actual, expected = self._location(connection), self._location(self._engine)
+        if actual != expected:
+            raise InvalidArgument(
+                f"session: would write to {actual}, but the outbox reads {expected}; use an outbox for each "
+                "database, and add outbox.table to the `binds` of a session that has several"
+            )
+
+    def _location(self, bind: _Bind) -> str:
+        url = bind.engine.url
+        location = str(sa.URL.create(url.get_backend_name(), host=url.host, port=url.port, database=url.database))
+        schemas = bind.get_execution_options().get("schema_translate_map") or {}
+        schema = schemas.get(self.table.schema, self.table.schema)
+        if schema:
+            location += f" (schema {schema})"
+        return location
+
+    def _deliver(self, bind: _Bind, ids: Sequence[str]) -> None:
+        if is_eager():  # only this bind may be able to see the test's data
+            deliver_eagerly(_Table(self.table, partial(_transact, bind)), ids, self._all_keys)
+        else:
+            self._relay.add(ids)
+
+    def _keys(self) -> Keys:
+        return self._all_keys
+
+    def _tables(self) -> Sequence[OpenTable]:
+        return [self._open_table]
+
+    @contextmanager
+    def _open_table(self) -> Iterator["_Table"]:
+        """Use a new pool, because the application's connections may belong to an event loop or a parent process."""
+        options = dict(self._engine.get_execution_options())
+        if self._engine.dialect.name != "sqlite":  # with stricter levels, a delivery could block or abort a request
+            options["isolation_level"] = "READ COMMITTED"
+        engine = sa.Engine(self._engine.pool.recreate(), self._engine.dialect, self._engine.url)
+        engine.update_execution_options(**options)
+        with ExitStack() as stack:
+            if engine.dialect.is_async:
+                yield _Table(self.table, stack.enter_context(_own_event_loop(engine)))
+            else:
+                stack.callback(engine.dispose)
+                yield _Table(self.table, partial(_transact, engine))
+
+
+@sa.event.listens_for(Session, "after_transaction_end")
+def _after_transaction(session: Session, transaction: SessionTransaction) -> None:
+    """The database knows which rows were committed, so there is no need to follow rollbacks and savepoints."""
+    if transaction.parent is None:
+        for (outbox, bind), ids in session.info.pop(_WRITTEN, {}).items():
+            outbox._deliver(bind, ids)
+
+
+def _transact(bind: _Bind, work: _Work) -> Any:
+    if isinstance(bind, sa.Engine):
+        with bind.begin() as connection:
+            return work(connection)
+    if bind.in_transaction():  # a test will roll it back
+        return work(bind)
+    with bind.begin():
+        return work(bind)
+
+
+@contextmanager
+def _own_event_loop(engine: sa.Engine) -> Iterator[Callable[[_Work], Any]]:
+    """Yield a blocking function that runs a transaction with an async driver. Dispose of the engine afterwards."""
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    async_engine = AsyncEngine(engine)
+
+    async def transact(work: _Work) -> Any:
+        async with async_engine.begin() as connection:
+            return await connection.run_sync(work)
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        try:
+            yield lambda work: runner.run(transact(work))
+        finally:
+            runner.run(async_engine.dispose())
+
+
+class _Table:
+    """See `tiflow.outbox.rows.Table`."""
+
+    def __init__(self, table: sa.Table, transact: Callable[[_Work], Any]) -> None:
+        self._table, self._transact = table, transact
+
+    def read(self, ids: Sequence[str]) -> list[Row]:
+        return self._select(self._table.c.id.in_(ids))
+
+    def read_page(self, after_id: str, due_at_ms: int) -> list[Row]:
+        return self._select(self._table.c.id > after_id, self._table.c.retry_at_ms <= due_at_ms)
+
+    def delete(self, ids: Sequence[str]) -> None:
+        self._change(self._table.delete(), [{"row_id": id} for id in ids])
+
+    def save_errors(self, rows: Sequence[Row]) -> None:
+        values = [{"row_id": row.id, "error": row.error, "retry_at_ms": row.retry_at_ms} for row in rows]
+        self._change(self._table.update(), values)
+
+    def _select(self, *conditions: sa.ColumnElement[bool]) -> list[Row]:
+        query = self._table.select().where(*conditions).order_by(self._table.c.id).limit(PAGE_ROWS)
+        found = self._transact(lambda connection: connection.execute(query).all())
+        return [Row(*columns) for columns in found]
+
+    def _change(self, statement: sa.Update | sa.Delete, values: list[dict[str, Any]]) -> None:
+        of_one_row = statement.where(self._table.c.id == sa.bindparam("row_id"))
+        self._transact(lambda connection: connection.execute(of_one_row, values))
