@@ -132,6 +132,9 @@ SUBJECTS = {
         "use Middleware tiflow.opentelemetry",
     ),
     "django": Subject("Django", "Start tasks from Django. These names are in `tiflow.django`.", "tiflow.django"),
+    "sqlalchemy": Subject(
+        "SQLAlchemy", "Start tasks in a transaction. These names are in `tiflow.sqlalchemy`.", "tiflow.sqlalchemy"
+    ),
     "testing": Subject(
         "Testing",
         "Test your code without a cluster. These names are in `tiflow.testing`.",
@@ -140,7 +143,14 @@ SUBJECTS = {
     "errors": Subject("Errors", "Handle the exceptions in `tiflow.errors`.", "tiflow.errors"),
     "types": Subject("Records", "Read the records in `tiflow.types`, which describe the cluster.", "tiflow.types"),
 }
-MODULES = ("tiflow.errors", "tiflow.testing", "tiflow.django", "tiflow.opentelemetry", "tiflow.types")
+MODULES = (
+    "tiflow.errors",
+    "tiflow.testing",
+    "tiflow.django",
+    "tiflow.sqlalchemy",
+    "tiflow.opentelemetry",
+    "tiflow.types",
+)
 #: classes that users reach through attributes of the client instead of importing them
 CLIENT_PARTS = {
     "client.apps": "tiflow.client.apps.manager:Apps",

@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long chaos mysql k8s docker pythons newest)
+release_parts=(long chaos mysql outbox k8s docker pythons newest)
 # These parts mostly compute, so they run beside the others, in the time that those spend waiting.
 background_parts=(seeds release)
 
@@ -45,6 +45,11 @@ part_mysql() { # the metadata database with MySQL 9 instead of MariaDB
     scripts/mysql-server.sh
     TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/metadata \
         tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention}.py "$@"
+}
+
+part_outbox() { # orders through the outbox on PostgreSQL and MySQL 9, with crashes and an outage
+    scripts/mysql-server.sh
+    TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/outbox/with_database_servers.py "$@"
 }
 
 part_pythons() { # `make engine` and `make demo` with each Python from 3.11 to the newest

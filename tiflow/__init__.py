@@ -1,8 +1,8 @@
 """tiflow: a highly available distributed task scheduler.
 
 The public API consists of the names in `__all__`, the errors in `tiflow.errors`, the records in `tiflow.types`,
-`tiflow.testing`, `tiflow.django`, `tiflow.opentelemetry` and `tiflow.joblib`. Everything else may change in any
-release.
+`tiflow.testing`, `tiflow.django`, `tiflow.sqlalchemy`, `tiflow.opentelemetry` and `tiflow.joblib`. Everything else
+may change in any release.
 
 In records, the suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms`
 is a point in time, in milliseconds since 1970.
@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from tiflow import errors as errors
+    from tiflow import sqlalchemy as sqlalchemy
     from tiflow import types as types
     from tiflow.client.client import Client
     from tiflow.client.connect import connect, put
@@ -125,7 +126,7 @@ _MODULES = {
 if not TYPE_CHECKING:  # type checkers must not accept misspelled names
 
     def __getattr__(name: str) -> Any:
-        if name in ("errors", "types"):
+        if name in ("errors", "sqlalchemy", "types"):
             return import_module(f"tiflow.{name}")
         if name not in _MODULES:
             raise AttributeError(f"module 'tiflow' has no attribute {name!r}")

@@ -16,11 +16,12 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import tomlkit
 
-from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster
+from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, descendants
 
 SERVERS = {
     "django-shop": "gunicorn mysite.wsgi --preload --workers 2 --threads 4 --bind fd://{fd}",
     "fastapi-reports": "uvicorn reports.web:app --fd {fd}",
+    "outbox-shop": "gunicorn web:app --preload --workers 2 -k uvicorn.workers.UvicornWorker --bind fd://{fd}",
 }
 _opener = build_opener(ProxyHandler({}))
 
@@ -28,12 +29,14 @@ _opener = build_opener(ProxyHandler({}))
 class WebApp:
     """The socket stays open while the server restarts, so requests wait for the server instead of being refused."""
 
+    sources = REPOSITORY / "examples"
+
     def __init__(self, name: str, cluster: Cluster, directory: Path, env: Mapping[str, str] | None = None) -> None:
         """`env`: variables for both the web server and the tasks."""
         self.root = directory / name
         self.log = directory / "server.log"
         self._name = name
-        shutil.copytree(REPOSITORY / "examples" / name, self.root, ignore=shutil.ignore_patterns("__pycache__", ".*"))
+        shutil.copytree(self.sources / name, self.root, ignore=shutil.ignore_patterns("__pycache__", ".*"))
         shared = {"SHOP_DATA_DIR": str(directory / "data"), **(env or {})}
         project: Any = tomlkit.parse((self.root / "pyproject.toml").read_text())
         settings = project["tool"]["tiflow"]
@@ -70,6 +73,10 @@ class WebApp:
             self._server = subprocess.Popen(
                 argv, cwd=self.root, env=self._env, stdout=log, stderr=log, pass_fds=[fd], start_new_session=True
             )
+
+    def worker_pids(self) -> list[int]:
+        assert self._server is not None
+        return descendants(self._server.pid)
 
     def kill_server(self) -> None:
         server, self._server = self._server, None

@@ -10,7 +10,7 @@ import tiflow.types
 
 ROOT = Path(__file__).parents[2]
 PUBLIC = {"tiflow", "tiflow.joblib", "tiflow.opentelemetry", "tiflow.testing"}
-PUBLIC |= {"tiflow.django", "tiflow.errors", "tiflow.types"}
+PUBLIC |= {"tiflow.django", "tiflow.errors", "tiflow.sqlalchemy", "tiflow.types"}
 
 
 def test_all_contains_exactly_the_names_that_can_be_imported():

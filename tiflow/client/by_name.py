@@ -265,15 +265,21 @@ class DeployedFunctions:
 
 
 def _named_function(client: Connection, app: str, function: Function) -> NamedFunction:
+    name, target = deployed_name(app, function)
+    return NamedFunction(client, name, check_caller_options(own_options(function)), target, function)
+
+
+def deployed_name(app: str, function: Function) -> tuple[str, str]:
+    """Return APP/FUNCTION and `StartCall.target`, by which the masters find the deployed version of a function."""
     check_app_name(APP_VARIABLE, names.bare(app))
     target = f"{function.__module__}:{function.__qualname__}"
     name = function._explicit_options.get("name", function.__name__)
     if function.__module__ == "__main__" and "name" in function._explicit_options:
         target = ""  # a module of the app may run as a script, and the name identifies its function
-    return NamedFunction(client, f"{app}/{name}", check_caller_options(_own_options(function)), target, function)
+    return f"{app}/{name}", target
 
 
-def _own_options(function: Function) -> dict[str, Any]:
+def own_options(function: Function) -> dict[str, Any]:
     """Return the options that the deployed decorator does not have. Raises InvalidArgument for a wrapper."""
     if isinstance(function.function, str):  # the app may contain this exact task, or only its function
         given = {name: value for name, value in _without_defaults(function).items() if name not in ONLY_DEPLOYED}

@@ -10,6 +10,7 @@ Database connections need no setup: worker processes close them between calls as
 # tasks_api     the classes of Django 6 or of the backport
 # backend       `Backend`, which turns each Django task into a tiflow task, and reads jobs as task results
 # commit        `start_on_commit`
+# outbox        the optional Django app with which both write their calls in the transaction
 # workers       the middleware for database connections, which worker processes install
 
 from typing import TYPE_CHECKING, Any

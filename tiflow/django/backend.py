@@ -20,9 +20,10 @@ from msgspec import msgpack
 
 from tiflow.base.annotations import signature_of
 from tiflow.django import tasks_api
-from tiflow.django.commit import require_app
+from tiflow.django.commit import PreparedCall, installed_outbox, require_app, start_with_transaction
 from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
 from tiflow.errors import InvalidArgument, NotFound, TaskFailed
+from tiflow.outbox.writing import is_eager
 from tiflow.python import middleware, runner, running
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.raised import remote_traceback
@@ -135,15 +136,25 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Start a job, and return its task result. When this returns, a majority of the masters has the job on disk.
 
+        With ``"tiflow.django.outbox"`` in INSTALLED_APPS, this method works like `start_on_commit` instead.
+
         Raises:
             ImproperlyConfigured: TIFLOW_APP is not set.
             NotFound: The app or the task is not deployed.
             InvalidArgument: The arguments do not match the function's signature, or exceed 64 KiB.
         """
-        return self.prepare(task, args, kwargs, None)()
+        call, result = self.prepare(task, args, kwargs)
+        if installed_outbox() is not None:
+            start_with_transaction(call, None)
+        elif is_eager():
+            call.start()
+        else:  # nobody needs the id in advance, and a generated id is cheaper for the masters
+            _set(result, id=call.task.start(*result.args, **result.kwargs).id)
+            call.announce()
+        return result
 
-    def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], id: str | None) -> Callable[[], Any]:
-        """Check a call and copy its arguments. Return a function that enqueues it with this id."""
+    def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[PreparedCall, Any]:
+        """Check a call and copy its arguments. Return the call and its task result."""
         self.validate_task(task)
         require_app(task.name)
         args, kwargs = normalize_json(args), normalize_json(kwargs)
@@ -154,24 +165,11 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
                 f"the arguments of {task.name} must be JSON of at most {INLINE_BYTES_MAX >> 10} KiB, with strings as "
                 "keys and integers of 64 bits; store them, and pass their id"
             )
-        return functools.partial(self._start, task, args, kwargs, id)
-
-    def _start(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], id: str | None) -> Any:
-        from tiflow.client import connect
-
         headers = _headers_of(task, int(runner.wall_time() * 1_000))
-        given = self._job_options(task) | {"headers": headers}
-
-        def announce(job_id: str) -> Any:
-            result = _new_result(task, job_id, args, kwargs, enqueued_at=_enqueued_at(headers))
-            signals.task_enqueued.send(type(self), task_result=result)
-            return result
-
-        if connect.substitute is None:
-            return announce(task.tiflow_task.options(id=id, **given).start(*args, **kwargs).id)
-        result = announce(id or uuid.uuid4().hex)  # in eager mode, `start` runs the task, whose signals must follow
-        task.tiflow_task.options(id=result.id, **given).start(*args, **kwargs)
-        return result
+        with_options = task.tiflow_task.options(**self._job_options(task), headers=headers)
+        result = _new_result(task, uuid.uuid4().hex, args, kwargs, enqueued_at=_enqueued_at(headers))
+        announce = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
+        return PreparedCall(result.id, with_options, (tuple(args), dict(kwargs)), announce), result
 
     def _job_options(self, task: Any) -> dict[str, Any]:
         given = dict(self._queue_options.get(task.queue_name, {}))
@@ -191,6 +189,9 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
         from tiflow.client.connect import current_client
 
         try:
+            waiting = self._result_in_outbox(result_id)  # first, because a row is deleted after its job has started
+            if waiting is not None:
+                return waiting
             job = current_client().job(result_id)
             info = job.info(spec=True)
             assert info.spec is not None
@@ -221,6 +222,19 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             else:
                 _set(result, _return_value=value)
         return result
+
+    def _result_in_outbox(self, result_id: str) -> Any:
+        """Return the task result of a call that is still in the outbox, or None."""
+        outbox = installed_outbox()
+        if outbox is None:
+            return None
+        found = outbox.find(result_id)
+        if found is None:
+            return None
+        options, (args, kwargs) = found
+        headers = options.get("headers") or {}
+        task = self._task_of(options.get("labels") or {}, headers)
+        return _new_result(task, result_id, args, kwargs, enqueued_at=_enqueued_at(headers))
 
     def _task_of(self, labels: Mapping[str, str], headers: Mapping[str, str]) -> Any:
         """Return the task as it was enqueued. Raises NotFound."""

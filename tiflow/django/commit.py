@@ -5,22 +5,28 @@ import logging
 import os
 import pickle
 import uuid
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from tiflow.base.annotations import signature_of
 from tiflow.errors import InvalidArgument
+from tiflow.outbox.writing import is_eager
 from tiflow.python.identity import with_filled_key
 from tiflow.python.pickling import culprits, pickler
-from tiflow.python.runner import Function
+from tiflow.python.runner import Arguments, Function
 from tiflow.python.signatures import check_arguments
 from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.failures import describe
+
+if TYPE_CHECKING:
+    from tiflow.django.outbox.databases import DjangoOutbox
 
 #: For each database connection, the starts that wait for a commit, in order. Only Django's list of hooks keeps a
 #: start alive, so a start disappears from here when its transaction or its savepoint is rolled back.
@@ -30,11 +36,41 @@ _numbers = itertools.count()
 log = logging.getLogger(__name__)
 
 
+class PreparedCall(NamedTuple):
+    """A checked call of a tiflow task or a Django task."""
+
+    id: str  #: random; it becomes the id of the job unless the task has the option `id`
+    task: Any  #: a tiflow task or workflow, with the caller's options
+    arguments: Arguments
+    announce: Callable[[], object] = lambda: None  #: sends Django's signal `task_enqueued`
+
+    @property
+    def job_id(self) -> str:
+        return str(self.task._explicit_options.get("id", self.id))
+
+    def start(self) -> None:
+        """Start the job now, without the outbox."""
+        args, kwargs = self.arguments
+        start = partial(self.task.options(id=self.job_id).start, *args, **kwargs)
+        if is_eager():  # `start` runs the task, whose signals must follow
+            self.announce()
+            start()
+        else:
+            start()
+            self.announce()
+
+
+def installed_outbox() -> "DjangoOutbox | None":
+    if not apps.is_installed("tiflow.django.outbox"):
+        return None
+    from tiflow.django.outbox.databases import outbox  # its model can be imported only if it is installed
+
+    return outbox
+
+
 def require_app(task_name: str) -> None:
     """Raise ImproperlyConfigured unless calls go to a deployed app. Only its workers have Django's settings."""
-    from tiflow.client import connect  # most worker processes never need the client
-
-    if connect.substitute is None and not os.environ.get(APP_VARIABLE):
+    if not is_eager() and not os.environ.get(APP_VARIABLE):
         raise ImproperlyConfigured(
             f"{task_name} cannot be started, because {APP_VARIABLE} is not set; run `tiflow deploy`, and set "
             f"{APP_VARIABLE} to the `app` in pyproject.toml. In tests, use tiflow.testing.eager"
@@ -45,9 +81,14 @@ def start_on_commit(task: Any, /, *args: Any, using: str | None = None, **kwargs
     """Start a call when the open database transaction commits, or now if there is none.
 
     Nothing starts if the transaction is rolled back. The arguments are checked and copied now, so that a mistake
-    still rolls the transaction back. Cluster errors are raised after the commit, once all other calls of the
-    transaction have been started. A process that dies just after the commit starts nothing. If the call must never be
-    lost, store the returned id in the same transaction.
+    still rolls the transaction back.
+
+    With ``"tiflow.django.outbox"`` in INSTALLED_APPS, the call is written in the transaction, so it survives crashes
+    and outages. Its job starts in the background. A call that the outbox cannot hold, such as a call with `unique`,
+    causes a RuntimeWarning, and is started as if there were no outbox.
+
+    Without the outbox, cluster errors are raised after the commit, once all other calls of the transaction have been
+    started. A process that dies just after the commit starts nothing.
 
     Args:
         task: A tiflow task or workflow, or a Django task whose backend is `Backend`.
@@ -59,30 +100,43 @@ def start_on_commit(task: Any, /, *args: Any, using: str | None = None, **kwargs
 
     Raises:
         ImproperlyConfigured: TIFLOW_APP is not set, and the task has no `setup` option.
-        InvalidArgument: The arguments do not match the function's signature, or cannot be pickled. Or several
-            databases have an open transaction, and `using` is not set.
+        InvalidArgument: The arguments do not match the function's signature, cannot be pickled, or exceed the
+            outbox's 1 MiB. Or several databases have an open transaction, and `using` is not set.
         TypeError: `task` is not a task, or an argument of a Django task is not a JSON value.
     """
     if hasattr(type(task), "tiflow_task"):
-        function, id = task.tiflow_task, uuid.uuid4().hex
-        start = task.get_backend().prepare(task, args, kwargs, id)
+        call, _ = task.get_backend().prepare(task, args, kwargs)
     else:
-        function = task
-        id, start = _prepare(task, args, kwargs)
+        call = _prepare(task, args, kwargs)
+    start_with_transaction(call, using)
+    return call.job_id
+
+
+def start_with_transaction(call: PreparedCall, using: str | None) -> None:
+    """Write a call to the outbox, or else start it after the commit."""
     if using is None:
         connection = _connection_to_wait_for()
     else:
-        _check_using(function, args)
+        _check_using(call.task, call.arguments[0])
         connection = connections[using]
+
+    name, outbox = call.task.__name__, installed_outbox()
+    if outbox is not None:
+        obstacle = outbox.find_obstacle(connection, call.task)
+        if not obstacle:
+            outbox.write(connection, call.id, call.task, call.arguments, call.announce)
+            return
+        message = f"{name} bypasses the outbox, so a crash or an outage can lose the call: {obstacle}"
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+
     if connection is None:
-        start()
+        call.start()
     else:
-        connection.on_commit(_Start(connection, f"{function.__name__} (job {id})", start))
-    return id
+        connection.on_commit(_Start(connection, f"{name} (job {call.job_id})", call.start))
 
 
-def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, Callable[[], Any]]:
-    """Check a call of a tiflow task and copy its arguments. Return its id, and a function that starts it."""
+def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PreparedCall:
+    """Check a call of a tiflow task and copy its arguments."""
     if not isinstance(task, Function):
         raise TypeError(
             f"start_on_commit needs a task, or a Django task with tiflow's backend, got {task!r:.80}; write "
@@ -94,12 +148,10 @@ def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple
     if "{" in task._explicit_options.get("unique", ""):
         with_filled_key(task, args, kwargs)  # an argument that cannot be part of the key must fail before the commit
     try:
-        args, kwargs = pickle.loads(pickler.dumps((args, kwargs)))
+        arguments = pickle.loads(pickler.dumps((args, kwargs)))
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"{culprits.describe_arguments(task, args, kwargs)}: {describe(error)}") from error
-    id = str(task._explicit_options.get("id", uuid.uuid4().hex))
-    with_id = task.options(id=id)  # type: ignore[attr-defined]
-    return id, partial(with_id.start, *args, **kwargs)
+    return PreparedCall(uuid.uuid4().hex, task, arguments)
 
 
 def _check_using(function: Function, args: Sequence[Any]) -> None:

@@ -84,9 +84,16 @@ class Delivery:
             for row in rows:
                 self._add(batch, row, outcomes)
             batch.send()
-        except Rejected:
-            if not any(row.id in outcomes for row in rows):
+        except Rejected as error:
+            if any(row.id in outcomes for row in rows):
+                return
+            if not isinstance(error, InvalidArgument):
                 raise
+            if len(rows) == 1:
+                outcomes[rows[0].id] = error
+                return
+            for row in rows:  # one of them has made the whole message invalid
+                self._start([row], outcomes)
         finally:
             batch.release()
 
@@ -135,7 +142,7 @@ def _keep_ms(call: StoredCall) -> int:
         return call.keep_ms
     defaults = runner.app_defaults()  # the sweeper knows them, but a web server does not
     if "keep" in defaults:
-        return int(parsed(defaults, "keep"))
+        return min(int(parsed(defaults, "keep")), DEFAULT_KEEP_MS)  # a task can opt out of the defaults
     return DEFAULT_KEEP_MS
 
 

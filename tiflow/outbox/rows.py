@@ -22,7 +22,7 @@ class StoredCall(Struct, frozen=True):
 
     target: str  #: see `StartCall.target`
     arguments: bytes  #: the pickle of the positional and the keyword arguments
-    options: dict[str, Any]  #: the caller's options that do not depend on the time of delivery
+    options: dict[str, Any]  #: the caller's options, without `id`; the times below override `delay` and `expires`
     start_at_ms: int = 0  #: the end of the `delay`, or 0
     expires_at_ms: int = 0  #: 0 if the call never expires
     keep_ms: int | None = None  #: the task's own `keep`

@@ -5,8 +5,8 @@ fails with the same error, and is kept like any other failed job.
 """
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 HOUR_MS = 3_600_000
 ERROR_CHARS_MAX = 500
 _END_OF_TIME_MS = (1 << 63) - 1
-
 
 
 class OutboxError(Exception):

@@ -41,6 +41,7 @@ from tiflow.spec.options import FOLLOW_UPS, TASK, plain, without_retry_functions
 
 FOLLOW_UP_RULE = "in an app, it must be a task, a workflow, a URL, or a command that is installed on the executors"
 _REPORT_CRASH = "tiflow.sdk.crashes:tiflow_report_crash"
+_OUTBOXES = "tiflow.outbox.sweeper"  #: an app has imported this module if it has an outbox
 _WARNINGS_MAX, _VARIABLES_MAX, _LINE_CHARS_MAX = 20, 1_000, 500
 _Line = Annotated[str, Meta(max_length=_LINE_CHARS_MAX)]
 
@@ -216,7 +217,7 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
     pending = []
     for entry, matched in modules.items():
         own = [function for name in matched for function in _functions_in(importlib.import_module(name))]
-        if not own and middleware.installing_modules.keys().isdisjoint(matched):
+        if not own and middleware.installing_modules.keys().isdisjoint(matched) and not _has_outbox(matched):
             raise InvalidArgument(
                 f"modules: {entry} defines no task or workflow; put @tiflow.task or @tiflow.workflow above a "
                 "function at its top level, or remove the module from the list; `setup` does not need it there"
@@ -224,6 +225,8 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
         pending += own
     if running.working_dir and any("*" in entry for entry in modules):  # as in Celery, an imported task counts too
         pending += _imported_functions()
+    if _OUTBOXES in sys.modules:
+        pending += sys.modules[_OUTBOXES].tasks_to_deploy()
     found: dict[str, Function] = {}
     while pending:
         function = pending.pop()
@@ -238,6 +241,12 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
                 f"{_target(function)} would be deployed twice with different options; set them in its decorator"
             )
     return dict(sorted(found.items()))
+
+
+def _has_outbox(modules: Iterable[str]) -> bool:
+    if _OUTBOXES not in sys.modules:
+        return False
+    return any(sys.modules[_OUTBOXES].outboxes_in(sys.modules[name]) for name in modules)
 
 
 def _imported_functions() -> Iterator[Function]:

@@ -346,9 +346,7 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
     In the processes of an app, the app's `defaults` lie beneath the options of each Python task. A workflow gets
     only their follow-ups. Other callers need not know the defaults, because the deployed function has them.
     """
-    options, defaults = function._explicit_options, eager_defaults
-    if running.task_spec is not None and DEFAULTS_VARIABLE in running.task_spec.env:
-        defaults = json.decode(running.task_spec.env[DEFAULTS_VARIABLE])
+    options, defaults = function._explicit_options, app_defaults()
     if defaults and not function.is_command:
         unset = set(function._unset_options)
         if function.is_workflow:
@@ -366,6 +364,13 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
     if options.get("unique") is None and "if_exists" not in function._caller_options:
         kept.discard("if_exists")
     return {name: value for name, value in options.items() if name in kept}
+
+
+def app_defaults() -> Mapping[str, Any]:
+    """Return the `defaults` of the app. Only the app's own processes and eager mode know them."""
+    if running.task_spec is not None and DEFAULTS_VARIABLE in running.task_spec.env:
+        return json.decode(running.task_spec.env[DEFAULTS_VARIABLE], type=dict)
+    return eager_defaults
 
 
 def _with_follow_ups(defaults: dict[str, Any], function: Function) -> dict[str, Any]:

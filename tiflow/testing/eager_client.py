@@ -245,6 +245,10 @@ class _Runner:
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
         function = with_filled_key(function, args, kwargs)
         function = middleware.prepared(function, "start", (args, kwargs))
+        return self.start_prepared(function, args, kwargs)
+
+    def start_prepared(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
+        """Start a call that middleware has already seen."""
         return self._start(function, [(args, kwargs)], is_call=not function.is_workflow)
 
     def start_many(self, function: Function, rows: Iterable[tuple[Any, ...]], kwargs: dict[str, Any]) -> list[Any]:

@@ -1,6 +1,7 @@
 """Checks of `tiflow.django` in eager mode. `test_django.py` runs them in a new process, as they set up Django."""
 
 import sys
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from importlib import import_module
 from importlib.util import find_spec
@@ -8,8 +9,9 @@ from importlib.util import find_spec
 import django
 import pytest
 from django.conf import settings
-from django.db import transaction
-from django.test import TestCase
+from django.core.management import call_command
+from django.db import connections, transaction
+from django.test import TestCase, modify_settings, override_settings
 from django.utils import functional, safestring, translation
 
 import tiflow
@@ -22,6 +24,7 @@ settings.configure(
         alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in ("default", "orders")
     },
     INSTALLED_APPS=[] if find_spec("django.tasks") else ["django_tasks"],
+    SECRET_KEY="first",
     TASKS={"default": {"BACKEND": "tiflow.django.Backend", "QUEUES": []}},
 )
 django.setup()
@@ -140,8 +143,75 @@ def check_that_lazy_values_without_a_text_are_kept():
     assert plural % {"count": 2} == "2 eggs"
 
 
+@contextmanager
+def with_outbox(*aliases):
+    installed = modify_settings(INSTALLED_APPS={"append": "tiflow.django.outbox"})
+    with installed, override_settings(TIFLOW_OUTBOX_DATABASES=aliases):
+        for alias in aliases:
+            call_command("migrate", database=alias, verbosity=0)
+        yield import_module("tiflow.django.outbox.databases").outbox
+
+
+def count_rows(alias="default"):
+    with connections[alias].cursor() as cursor:
+        return cursor.execute("SELECT count(*) FROM tiflow_outbox").fetchone()[0]
+
+
+def check_that_the_migration_of_the_outbox_matches_its_model():
+    with with_outbox("default"):
+        call_command("makemigrations", "tiflow_outbox", check=True, verbosity=0)
+
+
+def check_that_a_row_belongs_to_the_open_transaction():
+    with with_outbox("default", "orders"):
+        with transaction.atomic(using="orders"):
+            job_id = start_on_commit(note, "kept")
+            savepoint = transaction.savepoint(using="orders")  # Django's commit hooks survive this kind of rollback
+            start_on_commit(note, "rolled back")
+            transaction.savepoint_rollback(savepoint, using="orders")
+            assert (started, count_rows(), count_rows("orders")) == ([], 0, 1)
+        start_on_commit(note, "now")
+        assert (started, count_rows(), count_rows("orders")) == (["kept", "now"], 0, 0)
+        assert tiflow.connect().job(job_id).info().state == "succeeded"
+
+
+def check_that_the_sweeper_visits_each_database_and_accepts_older_keys():
+    with with_outbox("default", "orders") as outbox:
+        for alias in ("default", "orders"):
+            with transaction.atomic(using=alias):
+                start_on_commit(note, alias)
+                connections[alias].run_on_commit.clear()  # as in a crash
+        with override_settings(SECRET_KEY="second"), pytest.raises(Exception, match="refused rows: 2"):
+            outbox._sweep()
+        with override_settings(SECRET_KEY="second", SECRET_KEY_FALLBACKS=["first"]):
+            assert (outbox._sweep(), outbox._retry()) == (0, 2)
+        assert started == ["default", "orders"]
+
+
+def check_that_a_result_can_be_read_while_its_call_is_in_the_outbox():
+    with with_outbox("default"):
+        with transaction.atomic():
+            result = describe.using(priority=7).enqueue()
+            assert (count_rows(), describe.get_result(result.id)) == (1, result)
+        assert describe.get_result(result.id).return_value[0] == 7
+
+
+def check_that_a_call_which_does_not_fit_the_outbox_warns_and_starts_after_the_commit():
+    cases = [
+        (note.options(unique="key"), "default", "unique"),
+        (note.options(keep="1h"), "default", "keep = 3600s"),
+        (note, "orders", "TIFLOW_OUTBOX_DATABASES"),
+    ]
+    with with_outbox("default"):
+        for task, alias, reason in cases:
+            with transaction.atomic(using=alias), pytest.warns(RuntimeWarning, match=reason):  # noqa: PT031
+                start_on_commit(task, reason)
+                assert (started, count_rows()) == ([], 0)
+            assert started.pop() == reason
+
+
 def main():
-    for name, check in globals().items():
+    for name, check in list(globals().items()):
         if name.startswith("check_"):
             started.clear()
             finished.clear()

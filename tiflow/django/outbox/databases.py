@@ -2,8 +2,7 @@
 
 import os
 import pickle
-import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -37,15 +36,14 @@ class DjangoOutbox(BaseOutbox):
 
     def write(
         self, connection: Any, id: str, task: Function, arguments: Arguments, on_written: Callable[[], object]
-    ) -> str:
-        """Write a call in the transaction of a connection, or with None in a new transaction. Return its job's id."""
+    ) -> None:
+        """Write a call in the transaction of a connection, or with None in a new transaction."""
         alias = _aliases()[0] if connection is None else connection.alias
         row = new_row(id, task, *arguments, self._keys())
         with transaction.atomic(using=alias, savepoint=False):
             OutboxRow.objects.using(alias).bulk_create([OutboxRow(**asdict(row))])  # unlike `save`, sends no signals
             on_written()
             transaction.on_commit(partial(self._deliver, alias, id), using=alias)
-        return row.job_id
 
     def find(self, id: str) -> tuple[dict[str, Any], Arguments] | None:
         """Return the options and the arguments of a row, or None. Raises InvalidArgument for a bad signature."""
@@ -64,10 +62,10 @@ class DjangoOutbox(BaseOutbox):
         self._relays[alias].add([id])
 
     def _keys(self) -> Keys:
-        fallbacks = settings.SECRET_KEY_FALLBACKS
-        if isinstance(fallbacks, str | bytes):  # each of its characters would be a valid key
-            fallbacks = [fallbacks]
-        return [settings.SECRET_KEY, *filter(None, fallbacks)]  # anybody could sign with an empty key
+        return [
+            settings.SECRET_KEY,
+            *filter(None, settings.SECRET_KEY_FALLBACKS),
+        ]  # an empty key is no secret
 
     def _tables(self) -> Sequence[OpenTable]:
         return [partial(_open_table, alias) for alias in _aliases()]

@@ -1,0 +1,169 @@
+"""What the relay and the sweeper do with the answers of a real cluster."""
+
+import os
+import sqlite3
+import subprocess
+import sys
+import textwrap
+from contextlib import closing
+
+import pytest
+
+import tiflow
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster, eventually
+
+DATABASE = """
+import sqlalchemy as sa, tiflow
+engine = sa.create_engine("sqlite:///{path}", connect_args={{"timeout": 60}})
+outbox = tiflow.sqlalchemy.Outbox(engine, sa.MetaData(), key="secret")
+"""
+TASKS = """
+import database
+from sqlalchemy.orm import Session
+
+def commit(task, *args, crash=False, count=1):
+    with Session(database.engine) as session, session.begin():
+        ids = [database.outbox.start(session, task, *args) for _ in range(count)]
+        if crash:
+            session.info.clear()
+    return ids[0]
+
+@tiflow.task
+def measure(value):
+    return len(value)
+
+@tiflow.workflow
+def flow(value):
+    return measure(value)
+
+@tiflow.task
+def write_in_task():
+    return commit(measure, "abc")
+"""
+#: runs in each writing process, which waits longer at its exit, because the machine may be busy
+PREAMBLE = """
+from tasks import *
+import tiflow.outbox.relay
+tiflow.outbox.relay.EXIT_S = 60
+database.outbox.table.create(database.engine, checkfirst=True)
+"""
+
+
+class App:
+    def __init__(self, cluster, directory):
+        self.client, self.path = cluster.client(), directory / "shop.db"
+        self.root = write_app(directory / "app", TASKS)
+        self._env = os.environ | cluster.client_environment() | {"TIFLOW_APP": "team:shop"}
+        (self.root / "database.py").write_text(DATABASE.format(path=self.path))
+        self.write("")
+        self.client.projects.set("team")
+        self.client.apps.deploy(self.root, project="team")
+        self.client.schedules.pause("team:shop.tiflow_outbox_sweep")
+
+    def write(self, code):
+        command = [sys.executable, "-c", PREAMBLE + textwrap.dedent(code)]
+        done = subprocess.run(command, cwd=self.root, env=self._env, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stderr
+
+    def sql(self, statement):
+        with closing(sqlite3.connect(self.path, timeout=60)) as connection, connection:
+            return connection.execute(statement).fetchall()
+
+    def job(self, id):
+        return self.client.job(f"team:{id}")
+
+    def run(self, function):
+        return self.client.function(f"team:shop/{function}").start().result()
+
+
+@pytest.fixture(scope="module")
+def app(tmp_path_factory):
+    with Cluster(masters=1, executors=1, tls=True) as cluster:
+        yield App(cluster, tmp_path_factory.mktemp("outbox"))
+
+
+def test_a_script_and_its_forked_child_deliver_before_they_exit(app):
+    errors = app.write("""
+        import os, time
+        commit(measure.options(id="before"), bytes(900_000))
+        with database.engine.connect() as connection:
+            while connection.execute(database.outbox.table.select()).all():
+                time.sleep(0.01)
+        database.engine.dispose()
+        if os.fork():
+            os.wait()
+            commit(measure.options(id="parent"), "a")
+        else:
+            commit(flow.options(id="child"), "ab")
+    """)
+
+    assert app.sql("SELECT id FROM tiflow_outbox") == [], errors
+    assert [app.job(id).result() for id in ("before", "parent", "child")] == [900_000, 1, 2]
+
+
+def test_the_sweeper_starts_keeps_or_reports_each_row(app):
+    app.write("""
+        commit(measure.options(id="low", priority=3, labels={"a": "b"}, expires="1h"), "a", crash=True)
+        commit(measure.options(id="expired", expires="1ms"), "a", crash=True)
+        commit(flow.options(id="expired-flow", expires="1ms"), "a", crash=True)
+        commit(measure.options(id="twice"), "a", crash=True)
+        commit(measure.options(id="twice"), "b", crash=True)
+        commit(measure, bytes(60_000), crash=True, count=30)
+        commit(tiflow.task("tasks:unknown").options(id="unknown"), crash=True)
+        commit(tiflow.task("tasks:measure").options(id="wrong"), 1, 2, crash=True)
+        commit(tiflow.task("tasks:measure").options(id="wide"), *[0] * 300_000, crash=True)
+    """)
+
+    app.client.schedules.trigger("team:shop.tiflow_outbox_sweep")
+
+    (report,) = eventually(lambda: app.client.jobs(function="tiflow_outbox_report", state="failed"), 60)
+    assert "refused rows: 2" in report.error
+    left = app.sql("SELECT job_id, substr(error, 1, 8), retry_at_ms > 0 FROM tiflow_outbox ORDER BY job_id")
+    app.sql("DELETE FROM tiflow_outbox")
+    assert left == [("unknown", "NotFound", False), ("wide", "InvalidA", True), ("wrong", "InvalidA", True)]
+    low = app.job("low")
+    assert (low.result(), low.info().priority, low.info().labels) == (1, 3, {"a": "b"})
+    for id in ("expired", "expired-flow"):
+        with pytest.raises(tiflow.TaskFailed, match="expires"):
+            app.job(id).result()
+
+
+@pytest.mark.tier(3)
+def test_an_empty_sweep_leaves_no_job(app):
+    sweep = app.client.schedules.trigger("team:shop.tiflow_outbox_sweep")
+
+    eventually(lambda: sweep.id not in [job.id for job in app.client.jobs()], 120)
+
+
+@pytest.mark.tier(3)
+def test_a_task_delivers_its_own_rows(app):
+    ids = [app.run("write_in_task") for _ in range(3)]
+
+    assert [app.job(id).result() for id in ids] == [3, 3, 3]
+
+
+@pytest.mark.tier(3)
+def test_a_writer_reports_that_the_app_has_no_sweeper(app):
+    errors = app.write("""
+        database.outbox = tiflow.sqlalchemy.Outbox(database.engine, database.sa.MetaData(), key="a", name="other")
+        database.outbox.table.create(database.engine)
+        commit(measure, "a")
+    """)
+
+    assert "has no task other_sweep" in errors
+
+
+@pytest.mark.tier(3)
+def test_a_backlog_waits_for_room_in_the_project(app):
+    count = int(os.environ.get("TIFLOW_OUTBOX_ROWS", "10000"))
+    app.write(f'commit(measure.options(delay="1h"), "a", crash=True, count={count})')
+    app.client.projects.set("team", jobs=50)
+
+    delivered = app.run("tiflow_outbox_retry")
+
+    assert 0 < delivered < count
+    assert app.sql("SELECT count(*), max(retry_at_ms) FROM tiflow_outbox") == [(count - delivered, 0)]
+    app.client.projects.set("team", jobs=0, tasks=0)
+    assert app.run("tiflow_outbox_retry") == count - delivered
