@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias
 
 import sqlalchemy as sa
 from msgspec.structs import asdict
+from sqlalchemy.dialects.mysql import LONGTEXT
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
@@ -29,7 +30,7 @@ _Bind: TypeAlias = sa.Engine | sa.Connection
 _Work: TypeAlias = Callable[[sa.Connection], Any]
 
 _WRITTEN = "tiflow.outbox"  #: the key in `Session.info` for the ids of the transaction's rows, by outbox and bind
-_MEDIUM_BLOB_BYTES = (1 << 24) - 1  #: without a length, a column of MySQL holds only 64 KiB
+_LONG_TEXT = sa.Text().with_variant(LONGTEXT(), "mysql", "mariadb")  #: their TEXT holds only 64 KiB
 
 
 class Outbox(BaseOutbox):
@@ -86,7 +87,7 @@ class Outbox(BaseOutbox):
             sa.Column("job_id", sa.String(128), nullable=False),
             sa.Column("task", sa.Text, nullable=False),
             sa.Column("written_at_ms", sa.BigInteger, nullable=False),
-            sa.Column("payload", sa.LargeBinary(_MEDIUM_BLOB_BYTES), nullable=False),
+            sa.Column("payload", _LONG_TEXT, nullable=False),
             sa.Column("signature", sa.String(64), nullable=False),
             sa.Column("error", sa.Text, nullable=False),
             sa.Column("retry_at_ms", sa.BigInteger, nullable=False),

@@ -104,6 +104,7 @@ def start_on_commit(task: Any, /, *args: Any, using: str | None = None, **kwargs
             outbox's 1 MiB. Or several databases have an open transaction, and `using` is not set.
         TypeError: `task` is not a task, or an argument of a Django task is not a JSON value.
     """
+    call: PreparedCall
     if hasattr(type(task), "tiflow_task"):
         call, _ = task.get_backend().prepare(task, args, kwargs)
     else:

@@ -1,6 +1,7 @@
 """The rows of an outbox. They outlive releases, so a new field of `StoredCall` needs a default."""
 
 import hmac
+from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeAlias
@@ -27,6 +28,9 @@ class StoredCall(Struct, frozen=True):
     expires_at_ms: int = 0  #: 0 if the call never expires
     keep_ms: int | None = None  #: the task's own `keep`
 
+    def encode(self) -> str:
+        return b64encode(msgpack.encode(self)).decode()
+
 
 class Row(Struct, frozen=True):
     """The columns of the table. The signature covers all columns before it; the others cannot change what runs."""
@@ -37,7 +41,7 @@ class Row(Struct, frozen=True):
     job_id: str
     task: str  #: APP/FUNCTION
     written_at_ms: int
-    payload: bytes
+    payload: str  #: in base64, because aiomysql cannot send bytes with recent versions of PyMySQL
     signature: str = ""
     error: str = ""  #: why the sweeper could not start the job
     retry_at_ms: int = 0  #: the sweeper skips a refused row until then
@@ -77,7 +81,7 @@ def verified_call(row: Row, keys: Keys) -> StoredCall:
             "the signature matches no key, so the row was not loaded; deploy the app with the key of the process "
             "that wrote the row, or delete the row if it is forged"
         )
-    return msgpack.decode(row.payload, type=StoredCall)
+    return msgpack.decode(b64decode(row.payload), type=StoredCall)
 
 
 def _signature(row: Row, key: str | bytes) -> str:

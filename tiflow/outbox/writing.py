@@ -4,8 +4,6 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from msgspec import msgpack
-
 from tiflow.base.values import show
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.outbox.rows import Keys, Row, StoredCall, signed
@@ -96,7 +94,7 @@ def new_row(id: str, task: Function, args: Sequence[Any], kwargs: Mapping[str, A
     call = StoredCall(target, _pickled(task, arguments), options, start_at_ms, expires_at_ms, option_of(task, "keep"))
     if is_eager():
         eager_tasks[id] = task
-    return signed(Row(id, job_id, name, written_at_ms, msgpack.encode(call)), keys)
+    return signed(Row(id, job_id, name, written_at_ms, call.encode()), keys)
 
 
 def _app_of(task: Function) -> str:

@@ -124,7 +124,7 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
     app.sql("DELETE FROM tiflow_outbox")
     assert left == [("unknown", "NotFound", False), ("wide", "InvalidA", True), ("wrong", "InvalidA", True)]
     low = app.job("low")
-    assert (low.result(), low.info().priority, low.info().labels) == (1, 3, {"a": "b"})
+    assert (low.result(), low.info(spec=True).spec.priority, low.info().labels) == (1, 3, {"a": "b"})
     for id in ("expired", "expired-flow"):
         with pytest.raises(tiflow.TaskFailed, match="expires"):
             app.job(id).result()

@@ -153,7 +153,7 @@ def test_writing_needs_an_app_and_the_right_database_but_no_client(engine, outbo
 @pytest.mark.parametrize("column", ["id", "job_id", "task", "written_at_ms", "payload", "signature"])
 def test_a_changed_row_is_reported_and_never_loaded(client, outbox, monkeypatch, column):
     leave(outbox, note, "changed")
-    execute(outbox, sa.text(f"UPDATE tiflow_outbox SET {column} = CAST({column} || 'é' AS BLOB)"))
+    execute(outbox, sa.text(f"UPDATE tiflow_outbox SET {column} = {column} || 'é'"))
     monkeypatch.setattr(pickle, "loads", lambda data: pytest.fail("the row was loaded"))
 
     with pytest.raises(OutboxError, match="signature matches no key"):

@@ -47,6 +47,8 @@ class DjangoOutbox(BaseOutbox):
 
     def find(self, id: str) -> tuple[dict[str, Any], Arguments] | None:
         """Return the options and the arguments of a row, or None. Raises InvalidArgument for a bad signature."""
+        if not id.isalnum():  # it may come from a URL, and PostgreSQL refuses some characters
+            return None
         for alias in _aliases():
             for row in _Table(alias).read([id]):
                 call = verified_call(row, self._keys())
@@ -72,7 +74,7 @@ class DjangoOutbox(BaseOutbox):
 
 
 def _aliases() -> Sequence[str]:
-    return getattr(settings, "TIFLOW_OUTBOX_DATABASES", [DEFAULT_DB_ALIAS])
+    return list(getattr(settings, "TIFLOW_OUTBOX_DATABASES", [DEFAULT_DB_ALIAS]))
 
 
 @contextmanager

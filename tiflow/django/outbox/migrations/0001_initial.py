@@ -11,7 +11,7 @@ class Migration(migrations.Migration):  # type: ignore[misc]
                 ("job_id", models.CharField(max_length=128)),
                 ("task", models.TextField()),
                 ("written_at_ms", models.BigIntegerField()),
-                ("payload", models.BinaryField()),
+                ("payload", models.TextField()),
                 ("signature", models.CharField(max_length=64)),
                 ("error", models.TextField()),
                 ("retry_at_ms", models.BigIntegerField()),
