@@ -27,7 +27,7 @@ demo: engine  ## Run a job on a local cluster and kill the leader while it runs
 	$(PY) examples/demo.py
 
 .PHONY: dev
-dev: engine  ## Run 3 masters and 2 executors on this machine until Ctrl-C
+dev: engine  ## Run a cluster on this machine until Ctrl-C
 	bin/tiflow dev
 
 ##@ Develop

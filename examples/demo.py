@@ -160,8 +160,9 @@ def count_here(paths: Iterable[str]) -> tuple[Counter[str], float]:
 
 def start_cluster(directory: Path) -> tuple[subprocess.Popen[bytes], dict[str, Any]]:
     """Start `tiflow dev`. Returns the process and the contents of its dev.json."""
+    size = ["--masters", "3", "--executors", "2"]
     process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "tiflow", "dev", "--data-dir", str(directory), "--port-base", "0"],
+        [sys.executable, "-P", "-m", "tiflow", "dev", *size, "--data-dir", str(directory), "--port-base", "0"],
         cwd=ROOT,
         stdout=subprocess.DEVNULL,
     )

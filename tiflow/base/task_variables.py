@@ -15,6 +15,8 @@ CALL_TOKEN = "TIFLOW_CALL_TOKEN"
 MASTERS_FILE = "TIFLOW_MASTERS_FILE"
 #: Set if the sandbox cuts off the network, so that a task does not mistake that for an outage of the masters.
 NO_NETWORK = "TIFLOW_NO_NETWORK"
+#: Set under `tiflow dev`; see `tiflow.exec.dev.protocol.DevSettings`.
+DEV_DEBUGGER, DEV_VENV = "TIFLOW_DEV_DEBUGGER", "TIFLOW_DEV_VENV"
 
 call_variables: ContextVar[Mapping[str, str] | None] = ContextVar("call_variables", default=None)
 

@@ -16,6 +16,8 @@ An assignment goes through these steps:
 6. When a task ends, the driver moves its results to the data directory (`data/`) and tells the state machine. The
    report is written to the journal (`reports/`), and the session sends it to the leader.
 
+`dev/` connects an executor to the terminal of `tiflow dev`.
+
 `linux/` wraps the operating system for all of these. The guardian and the worker processes fork, so their code
 (`guardian/`, and the packages that it imports) must not import gRPC, which starts threads.
 """

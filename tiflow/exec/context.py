@@ -53,6 +53,7 @@ class ExecutorContext:
     memory_bytes: int = AMOUNT_MAX  #: the resource `memory` of this executor
     gpus: Gpus = field(default_factory=Gpus)
     image_engine: str = ""  #: the program that pulls images; "": this executor runs no containers
+    is_dev: bool = False  #: whether `tiflow dev` has started this executor
     cluster: JoinedCluster = field(default_factory=JoinedCluster)
     progress: ProgressReader = field(default_factory=ProgressReader)
     usage: UsageReport = field(default_factory=UsageReport)

@@ -83,6 +83,7 @@ class Startup:
     restart: procs.Restart
     tls: Tls | None
     enrollment: "Enrollment | None"  #: renews the certificate of an executor that has joined with a token
+    is_dev: bool = False  #: whether `tiflow dev` has started this executor
 
 
 async def serve(startup: Startup) -> None:
@@ -307,7 +308,9 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
             min(KEPT_BYTES_MAX, config.retention.logs_size.bytes // 10),
             config.results.store,
             prints=config.print_task_logs,
+            is_dev=startup.is_dev,
         ),
+        is_dev=startup.is_dev,
         channels=channels,
         masters=Masters(channels, config.join),
         tasks=tasks,

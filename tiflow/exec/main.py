@@ -31,6 +31,8 @@ from tiflow.errors import FailedPrecondition
 from tiflow.exec.boxes import confinement
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.data.location import location
+from tiflow.exec.dev.protocol import DevSettings
+from tiflow.exec.dev.variables import developer_variables
 from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user
 from tiflow.exec.worker.main import Settings
 from tiflow.security.principal import EXECUTOR
@@ -50,13 +52,14 @@ DATA_MAGIC = "tiflow-executor-1"  #: marks the data directories that tiflow can 
 log = structlog.get_logger()
 
 
-def run(config: ExecutorConfig, config_path: str = "") -> int:
+def run(config: ExecutorConfig, config_path: str = "", dev_json: str = "") -> int:
     """Run an executor until SIGTERM or SIGINT. Return the exit code. Raises TiflowError if it cannot run."""
+    dev = msgspec.json.decode(dev_json, type=DevSettings) if dev_json else None
     try:
         config = check_executor(config)
         logs = config.log
         with logging_setup.in_background(logs.level, logs.file, logs.file_bytes_max, logs.file_backups):
-            return _run(config, config_path)
+            return _run(config, config_path, dev)
     except OSError as error:
         raise FailedPrecondition(
             f"data-dir = {config.data_dir}: {error.strerror or error}; check that the disk is healthy and has free "
@@ -64,7 +67,7 @@ def run(config: ExecutorConfig, config_path: str = "") -> int:
         ) from error
 
 
-def _run(config: ExecutorConfig, config_path: str) -> int:
+def _run(config: ExecutorConfig, config_path: str, dev: DevSettings | None) -> int:
     restart = procs.Restart()
     user, uids = confinement.task_user_of(config)
     data_dir = prepare(config.data_dir, private=user is None)
@@ -74,7 +77,7 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
         if is_temporary(data_dir):
             log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
         sandbox = confinement.set_up(config, config_path, data_dir, user, uids)
-        settings = _task_settings(config, data_dir, user)  # must come first: tasks must not inherit gRPC's variables
+        settings = _task_settings(config, data_dir, user, dev)  # first, because tasks must not inherit gRPC's variables
         # the name includes the location, so that a copy of the data directory cannot clear the original's cgroup
         groups = _cgroups(config, f"{uid}-{location(data_dir)}")
         guardian = GuardianClient.start(lock_fd, groups, sandbox.policy, user.name if user else "", settings.env)
@@ -103,6 +106,7 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
                 restart=restart,
                 tls=tls,
                 enrollment=enrollment,
+                is_dev=dev is not None,
             )
             eventloop.run(executor.serve(startup))
             guardian.set_final_report("")  # the leader knows that this executor has stopped
@@ -240,8 +244,10 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
     return config.address_name
 
 
-def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None) -> Settings:
+def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None, dev: DevSettings | None) -> Settings:
     passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in config.pass_env)}
+    if dev is not None:
+        passed = developer_variables(dev)
     if user:
         passed |= user.variables
     return Settings(

@@ -53,7 +53,7 @@ def test_no_finished_step_runs_twice(reader: Reader, tmp_path: Path):
         return len(re.findall(r"^ *\d+ +call ", table, re.MULTILINE))
 
     reader.type("python -m http.server 8000 --bind 127.0.0.1 --directory docs", "Serving HTTP ...")
-    reader.type("tiflow dev --executors 2 --slots 2")
+    reader.type("tiflow dev --masters 3 --executors 2 --slots 2")
     reader.type("cd examples/search && tiflow deploy")
     reader.type("tiflow job run -d --id index search/build_index http://127.0.0.1:8000/index.md $PWD/index.npz")
     eventually(lambda: finished_steps() >= 20, within_s=180, every_s=0.5)

@@ -28,25 +28,26 @@ _LEVELS = {
 }
 
 
-def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int = 2) -> None:
+def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int = 2, newline: bool = True) -> None:
     """Print a message with its control characters escaped. All commands print through this function.
 
     Continuation lines are indented, so that untrusted text cannot imitate another message.
     """
     text = escape(text, keep="\n\t").replace("\n", "\n" + " " * indent)
-    click.echo(click.style(text, bold=True) if bold else text, err=err)  # noqa: TID251
+    click.echo(click.style(text, bold=True) if bold else text, err=err, nl=newline)  # noqa: TID251
 
 
-def echo_parts(*parts: str | tuple[str, str]) -> None:
+def echo_parts(*parts: str | tuple[str, str], err: bool = False) -> None:
     """Print one line like `echo`. A part with a style, which is "bold" or a level, is highlighted on a terminal."""
     line = ""
+    is_seen = sys.stderr.isatty() if err else is_live()
     for part in parts:
         text, style = (part, "") if isinstance(part, str) else part
         text = escape(text, keep="\t")
-        if style and is_live() and not os.environ.get("NO_COLOR"):
+        if style and is_seen and not os.environ.get("NO_COLOR"):
             text = click.style(text, bold=True) if style == "bold" else click.style(text, _LEVELS[style][2])
         line += text
-    click.echo(line.rstrip())  # noqa: TID251
+    click.echo(line.rstrip(), err=err)  # noqa: TID251
 
 
 def mark(level: str) -> tuple[str, str]:

@@ -6,6 +6,7 @@ from typing import Any
 import click
 from msgspec import DecodeError, json
 
+from tiflow.base.env_file import ENV_FILE, read_env_file
 from tiflow.cli.common import job_file
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
@@ -110,6 +111,27 @@ def _deploy_app(path: str, project: str, dry_run: bool) -> None:
         raise
     if not print_data(deployment):
         print_deployment(deployment, dry_run=dry_run)
+    _warn_of_env_file(path, deployment.variables)
+
+
+def _warn_of_env_file(path: str, given: tuple[str, ...]) -> None:
+    """Name the variables that tasks get from .env under `tiflow dev`, but not in this cluster."""
+    from tiflow.client.apps.settings import find_root
+
+    root = find_root(path)
+    if root is None or not given:  # an unchanged version was not imported, so its variables are unknown
+        return
+    try:
+        missing = sorted(read_env_file(root).keys() - given)
+    except InvalidArgument as error:
+        echo(f"warning: {error}", err=True)
+        return
+    if missing:
+        echo(
+            f"warning: tasks do not get these variables of {ENV_FILE}: {', '.join(missing)}; if they need them, set "
+            "them with `env` or `secrets` in [tool.tiflow]",
+            err=True,
+        )
 
 
 def _schedule_function(function: str, kwargs: str, *, name: str, **settings: Any) -> ScheduleInfo:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import IO, Any
 
 import click
 
@@ -27,7 +27,7 @@ from tiflow.cli.admin.ui import open_browser, write_login_page
 from tiflow.cli.common.command import command, only_on_linux
 from tiflow.cli.common.output import echo, print_data, print_table
 from tiflow.client.contexts import read_config
-from tiflow.client.target import dev_addresses_path
+from tiflow.client.target import CREDENTIAL_VARIABLES, dev_addresses_path
 from tiflow.config.executor import SANDBOX_LEVELS
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
@@ -58,10 +58,10 @@ _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary 
 @click.option("--fresh", is_flag=True, help="Delete the saved cluster and its jobs, and start an empty one.")
 @click.option("--temporary", is_flag=True, help="Start a separate, empty cluster, and delete it at the end.")
 @click.option(
-    "--masters", type=click.IntRange(1, 7), metavar="N", help="Number of masters of a new cluster. Default: 3."
+    "--masters", type=click.IntRange(1, 7), metavar="N", help="Number of masters of a new cluster. Default: 1."
 )
 @click.option(
-    "--executors", default=2, type=click.IntRange(0, 64), metavar="N", help="Number of executors. Default: 2."
+    "--executors", default=1, type=click.IntRange(0, 64), metavar="N", help="Number of executors. Default: 1."
 )
 @click.option("--slots", default=4, type=click.IntRange(1, 256), metavar="N", help="Slots per executor. Default: 4.")
 @click.option(
@@ -108,6 +108,9 @@ def dev(
     If this directory or a parent contains a pyproject.toml with [tool.tiflow], its app is deployed, and redeployed
     whenever its code changes. After a broken edit, the last good version stays current.
 
+    Tasks get the variables of this shell and of the app's .env file, and use the active virtual environment. This
+    terminal shows each call with its output, and opens a debugger when a task calls breakpoint().
+
     You can kill processes to see what happens; they are not restarted. DIR/dev.json lists their addresses and pids,
     and DIR/NAME.log is the log of each process.
 
@@ -115,7 +118,7 @@ def dev(
     Examples:
       tiflow dev --open
       tiflow dev --fresh
-      tiflow dev --masters 1 --executors 4 --slots 2 --data-dir ./dev
+      tiflow dev --masters 3 --executors 2 --data-dir ./dev
     """
     only_on_linux()
     if masters is not None and masters % 2 == 0:
@@ -130,6 +133,8 @@ def dev(
             f"--sandbox = {sandbox}: tasks run as other users, who cannot reach the data in your home directory; add "
             "--temporary, or --data-dir /var/tmp/tiflow-dev"
         )
+    # These credentials belong to another cluster, and this cluster would refuse them.
+    credentials = [name for name in CREDENTIAL_VARIABLES if os.environ.pop(name, "")]
     with ExitStack() as stack:
         directory = _directory(data_dir, temporary, stack)
         _lock(directory, stack)
@@ -142,6 +147,13 @@ def dev(
             _let_tasks_pass(directory, children, stack)
         reserved = _reserve_ports(cluster.children, stack)
         after_stop = stack.enter_context(ExitStack())  # clients need their tokens for as long as the masters answer
+        console = None
+        if executors and parent is None:  # a cluster that a script has started has no terminal, and ignores any app
+            from tiflow.cli.dev.console import Console
+
+            console = Console(directory)
+            after_stop.callback(console.close)
+            cluster.dev_settings = console.executor_settings
         stack.callback(cluster.stop, stop, is_patient=parent is None)
         stack.callback((directory / DESCRIPTION).unlink, missing_ok=True)
         cluster.start()
@@ -153,16 +165,14 @@ def dev(
         cluster.write_tokens()
         _write_json(directory / DESCRIPTION, cluster.describe())
         if not print_data(cluster.describe()):
-            _welcome(cluster, temporary)
+            _welcome(cluster, temporary, credentials)
         if sandbox:
             cluster.report_sandbox()
         page = (directory / LOGIN_PAGE).as_uri()
         if opens and not open_browser(page):
             echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
-        if executors and parent is None:  # a cluster that a script has started ignores any app in the directory
-            from tiflow.cli.servers.dev_app import watch_app
-
-            stack.callback(watch_app(cluster.master_addrs))
+        if console is not None:
+            console.start(cluster.master_addrs, cluster.feeds, stack)
         while not stop.asked and parent in (None, os.getppid()):
             cluster.report_ended()
             time.sleep(POLL_S)
@@ -196,6 +206,12 @@ class DevCluster:
     slots: int
     master_config: str | None = None
     sandbox: str = "basic"
+    dev_settings: str = ""  #: see `DevSettings`; without them, the executors behave as in any other cluster
+
+    @property
+    def feeds(self) -> list[IO[bytes]]:
+        """The pipes on which the executors report calls."""
+        return [child.process.stdout for child in self.children if child.process and child.process.stdout]
 
     @property
     def master_addrs(self) -> str:
@@ -222,11 +238,12 @@ class DevCluster:
         for child in self.children:
             with self._log_path(child).open("ab") as log:
                 child.log_start = log.tell()
+                has_feed = self.dev_settings and child.kind == "executor"
                 child.process = subprocess.Popen(
                     # -P: a secrets.py or click.py in the current directory must not replace the real module
                     [sys.executable, "-P", "-m", "tiflow", *self._arguments(child)],
                     stdin=subprocess.DEVNULL,
-                    stdout=log,
+                    stdout=subprocess.PIPE if has_feed else log,
                     stderr=log,
                     process_group=0,  # Ctrl-C reaches only this process, which then stops the others in order
                     env=os.environ | {RESERVED_ADDRESS: child.addr},
@@ -344,6 +361,8 @@ class DevCluster:
             sandbox = [f"--sandbox={self.sandbox}", *(f"--sandbox-hide={path}" for path in private)]
             if child is not next(one for one in self.children if one.kind == "executor"):
                 own += ["--gpus", "none"]  # two executors would hand out the same devices
+            if self.dev_settings:
+                own += ["--dev", self.dev_settings]
             return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *sandbox]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]
@@ -454,7 +473,7 @@ def _plan(directory: Path, masters: int | None, executors: int, port_base: int |
     saved = _saved_children(directory)
     saved_addresses = [child.addr for child in saved if child.kind == "master"]
     if masters is None:
-        masters = len(saved_addresses) or 3
+        masters = len(saved_addresses) or 1
     if saved and masters != len(saved_addresses):
         raise FailedPrecondition(
             f"--masters = {masters}: the cluster in {directory} has {len(saved_addresses)}, which cannot change; "
@@ -556,7 +575,7 @@ def _pid(child: Child) -> int:
     return child.process.pid if child.process is not None else 0
 
 
-def _welcome(cluster: DevCluster, temporary: bool = False) -> None:
+def _welcome(cluster: DevCluster, temporary: bool = False, credentials: Sequence[str] = ()) -> None:
     print_table(
         ("NAME", "GRPC", "HTTP", "PID"),
         [(child.name, child.addr, child.http or "-", _pid(child)) for child in cluster.children],
@@ -576,6 +595,8 @@ def _welcome(cluster: DevCluster, temporary: bool = False) -> None:
         commands.insert(0, export)
     if "TIFLOW_CONTEXT" in os.environ:
         commands.insert(0, "unset TIFLOW_CONTEXT")
+    if credentials:
+        commands.insert(0, f"unset {' '.join(credentials)}")
     environment = os.environ.get("VIRTUAL_ENV")
     if environment and program == "tiflow":
         commands.insert(0, f". {environment}/bin/activate")

@@ -59,8 +59,9 @@ from tiflow.cli.common.no_pickles import refuse_pickles
     help="For demos: join without a token, and trust the first certificate that a master presents.",
 )
 @click.option("--insecure", is_flag=True, default=None, help="Serve other machines without TLS.")
+@click.option("--dev", hidden=True, help="The settings of `tiflow dev`, as JSON.")
 @click.pass_context
-def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> int:
+def executor(ctx: click.Context, /, config: str | None, dev: str | None, **overrides: object) -> int:
     """Run an executor until SIGTERM or Ctrl-C. With a subcommand, inspect or drain executors.
 
     After the signal, running tasks have `drain-timeout` to finish. The remaining tasks are then stopped, get their
@@ -85,7 +86,7 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
         from tiflow.daemon import log  # noqa: F401  must be imported first
         from tiflow.exec.main import run
 
-    return run(settings, config or "")
+    return run(settings, config or "", dev or "")
 
 
 for _command in (list_, get, drain):

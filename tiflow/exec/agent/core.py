@@ -175,7 +175,7 @@ class _Batch(Struct):
     kill_at: float | None = None
     run_us: int = 0  #: total run time of the ended tasks
     truncate_at: float | None = None  #: when the tasks after `current` can no longer start, and can be taken back
-    #: when a wait for disk space ended, which restarts the time limit; infinite during the wait
+    #: when a wait for disk space or a debugger ended, which restarts the time limit; infinite during a wait for space
     resumed_at: float = 0.0
     beat_at: float = 0.0  #: the newest heartbeat that is known; see `Agent.read_beats`
     has_time_limit: bool = True  #: see `end_time_limit`
@@ -728,6 +728,13 @@ class Agent:
             batch.next += 1
             self._free_slot(slot, batch)
         return actions + self._fill(now)
+
+    def restart_time_limits(self, slot: int, at: float) -> None:
+        """Let `timeout` and `heartbeat` count from this time for the tasks in a slot that have begun earlier."""
+        if slot in self._shared:
+            self._shared[slot].restart_time_limits(at)
+        elif slot >= 0 and (batch := self._batches[slot]) is not None:
+            batch.resumed_at = max(batch.resumed_at, at)
 
     def end_time_limit(self, slot: int, number: int) -> None:
         """Record that a batch's only task has finished, and that its durable result is waiting for disk space."""

@@ -152,6 +152,11 @@ class SharedProcess:
                 call.start_clocks(now)
                 self.tick_at = min(self.tick_at, call.due_at)
 
+    def restart_time_limits(self, at: float) -> None:
+        for call in self.calls.values():
+            if call.since < at and not (call.is_stalled or call.reason):
+                call.start_clocks(at)
+
     def tick(
         self,
         outbox: Outbox,

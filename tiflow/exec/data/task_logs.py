@@ -1,7 +1,7 @@
 """Passes the output of attempts to all its readers, and decides what happens to a log when its attempt ends.
 
 Output goes to the files of `logs`, to the client of a submitted call, and, with `print-task-logs`, to the executor's
-stdout. Its end stays in memory for the report of a failure.
+stdout, where `tiflow dev` reads it too. Its end stays in memory for the report of a failure.
 
 A program may submit calls to one job for weeks, and has usually printed their output already. So the logs of
 submitted calls that have succeeded are not copied to the shared store, and have a limit of their own, or they would
@@ -25,6 +25,7 @@ from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.data.logs import BoundedLog, log_path
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.data.stored_logs import StoredLogs
+from tiflow.exec.dev.feed import Feed, dropped_notice
 from tiflow.spec import names
 from tiflow.spec.data.logs import END_BYTES_MAX, LogEnd, StreamEnd
 
@@ -49,6 +50,7 @@ class TaskLogs:
         store_url: str = "",
         *,
         prints: bool = False,
+        is_dev: bool = False,
     ) -> None:
         #: by job uid, index and attempt, the attempts that have written output and have not ended
         self.unended: OrderedDict[tuple[int, int, int], AttemptOutput] = OrderedDict()
@@ -57,7 +59,11 @@ class TaskLogs:
         self.recent = RecentOutput()
         self.stored = StoredLogs(store_url)
         self.printed: QueuedStream | None = None
-        if prints:
+        self.feed: Feed | None = None
+        if is_dev:
+            self.printed = QueuedStream(partial(write_blocking, 1), dropped_notice, PRINT_QUEUE_BYTES_MAX)
+            self.feed = Feed(self.printed.write)
+        elif prints:
             notice = '{{"dropped_lines":{}}}'.format
             self.printed = QueuedStream(partial(write_blocking, 1), notice, PRINT_QUEUE_BYTES_MAX)
         self._kept_bytes_max = kept_bytes_max
@@ -74,11 +80,14 @@ class TaskLogs:
     def end(self, attempts: Iterable[EndedAttempt]) -> None:
         """Finish the logs of attempts that have ended."""
         for ended in attempts:
-            task = ended.assignment
+            task, traceback = ended.assignment, ""
             for index in range(ended.start, ended.start + ended.tasks):
                 output = self.unended.pop((task.job_uid, index, task.attempt), None)
                 if output is not None:
                     self._finish(output, is_routine=task.spec.is_attached and ended.kind == "succeeded")
+                    traceback = output.traceback
+            if self.feed is not None:
+                self.feed.ended(ended, traceback)
         while len(self._kept) > KEPT_MAX or self._kept_bytes > self._kept_bytes_max:
             log, size_bytes = self._kept.popleft()
             self._kept_bytes -= size_bytes
@@ -125,6 +134,7 @@ class AttemptOutput:
         self.key = task.job_uid, index, task.attempt
         self.streams: dict[str, _Stream] = {}  #: each is added by its first write
         self.has_printed = False  #: whether there is more than the traceback, which the masters keep anyway
+        self.traceback = ""  #: kept only for the feed, which shows it together with the failure
         self._logs = logs
         self._task = task
         self._index = index
@@ -138,7 +148,9 @@ class AttemptOutput:
         stream.file.write(data)
         stream.tail = (stream.tail + data[-END_BYTES_MAX:])[-END_BYTES_MAX:]
         stream.written_bytes += len(data)
-        if self._logs.printed is not None:
+        if is_traceback and self._logs.feed is not None:
+            self.traceback = data.decode(errors="replace")
+        elif self._logs.printed is not None:
             self.print_lines(stream, data)
         if is_traceback:
             return
@@ -164,6 +176,9 @@ class AttemptOutput:
         if len(stream.unprinted) >= PRINTED_LINE_BYTES_MAX:
             lines.append(stream.unprinted)
             stream.unprinted = b""
+        if self._logs.feed is not None:
+            self._logs.feed.printed(self._task, self._index, lines)
+            return
         fields = {
             "time": datetime.now(UTC),
             "project": self._task.project,

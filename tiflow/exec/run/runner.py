@@ -162,7 +162,7 @@ class AgentRunner:
             context.journal.keep(agent.outbox)  # before the reports are sent, and with one write for all actions
         if agent.ended:
             context.ended_attempts.add(context.cluster.id, agent.ended, now())
-            if context.task_logs.unended:
+            if context.task_logs.unended or context.is_dev:
                 context.task_logs.end(agent.ended)
             agent.ended.clear()
         self._set_timer()
@@ -296,7 +296,18 @@ class AgentRunner:
             actions += driver.poll()
             stages |= driver.stages()  # first, or a task that has just begun would have the time of its loading
             positions |= driver.positions()
-        self.perform(actions + self._agent.tick(positions, now(), stages))
+        now_s = now()
+        if self._context.is_dev:
+            self._spare_debugged(now_s)
+        self.perform(actions + self._agent.tick(positions, now_s, stages))
+
+    def _spare_debugged(self, now_s: float) -> None:
+        """Keep tasks from timing out while a debugger stops their process."""
+        for driver in self._drivers:
+            for slot, process in driver.busy.items():
+                worker = self.workers.processes.get(process.token)
+                if worker is not None:
+                    self._agent.restart_time_limits(slot, min(worker.debugged_at, now_s))
 
     # ---- state
 

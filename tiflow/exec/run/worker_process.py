@@ -30,7 +30,7 @@ from tiflow.exec.reports import salvage
 from tiflow.exec.run.driver import identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.step_calls import StepCalls
-from tiflow.exec.worker import functions, streams
+from tiflow.exec.worker import breakpoints, functions, streams
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.step_clock import StepClock
 from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
@@ -227,6 +227,11 @@ class WorkerProcess:
     def begun(self) -> int:
         """The number of the newest batch that a shared process has begun."""
         return self._words[worker.BEGUN]
+
+    @property
+    def debugged_at(self) -> float:
+        """When a debugger has last let the process continue. While the process is stopped, this is in the future."""
+        return self._words[breakpoints.DEBUGGED_NS] / 1e9
 
     def drain_output(self) -> None:
         self._pipes.drain()
@@ -442,7 +447,7 @@ class WorkerProcess:
         request = self._memory[worker.TOLD_AT : worker.TOLD_AT + (told & 0xFFFFFFFF)]
         if self._words[worker.TOLD] == told:  # otherwise the process has sent the step itself in the meantime
             self._told = told
-            self._step_calls.tell(run.assignment.placement, run.start, request, self._log_ends_for(run, request))
+            self._step_calls.tell(run.assignment.placement, run.start, request, self._log_steps(run, request))
 
     def announce_step(self) -> None:
         """Tell the leader about a step that has been running in this process for a while."""
@@ -517,10 +522,14 @@ class WorkerProcess:
             self._logs[key] = AttemptOutput(self._context.task_logs, run.assignment, index)
         return self._logs[key]
 
-    def _log_ends_for(self, run: Run, request: bytes) -> bytes:
-        """Return `StepCall.log_ends`. A step that fails in the process of its workflow has written to the workflow's
-        log, and the workflow's attempt may end without a report of a failure."""
+    def _log_steps(self, run: Run, request: bytes) -> bytes:
+        """Complete the output of the steps in a request, and return `StepCall.log_ends`.
+
+        A step that fails in the process of its workflow has written to the workflow's log, and the workflow's attempt
+        may end without a report of a failure."""
         self._pipes.drain()
+        if self._context.task_logs.feed is not None:
+            self._context.task_logs.feed.steps_ended(run.assignment, request)
         if self._logged is None:
             return b""
         with contextlib.suppress(ValueError, RecursionError):  # the leader rejects an invalid request
@@ -617,7 +626,7 @@ class WorkerProcess:
         placement, may_yield = run.assignment.placement, self._words[worker.YIELDS]
         if not may_yield:  # the request may suspend the workflow, whose last report is shown while it waits
             self._context.progress.read(self.box, {placement: run.assignment})
-        log_ends = self._log_ends_for(run, request)
+        log_ends = self._log_steps(run, request)
         self._call_id = self._step_calls.ask(placement, index, request, self._on_reply, self._call_id, log_ends)
         if may_yield and (actions := self._context.agent.yield_slot(run.slot, run.number, procs.now())):
             self._perform(actions)

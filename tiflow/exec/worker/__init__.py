@@ -18,6 +18,7 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     sent_directory             restores the copy of the job's files between tasks
     unfinished                 waits for the threads of a task, and flushes its files
     env_entry, env_imports     switch to the environment of a job; `stub/` makes tiflow importable there
+    breakpoints                opens a debugger under `tiflow dev`, and skips `breakpoint()` elsewhere
     webhook                    the built-in task that delivers a notification
 
 The agent imports some of these modules for their types. Only worker processes load pickles.

@@ -14,6 +14,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.worker import env_imports
 from tiflow.python import running
 from tiflow.python.pickling.versions import PYTHON
+from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.model import TaskSpec
 
 STUB = f"{os.path.dirname(__file__)}/stub"
@@ -65,6 +66,14 @@ def enter(directory: str, spec: TaskSpec) -> None:
         for one in site.getsitepackages([sys.base_prefix]):
             site.addsitedir(one)
     sys.path_importer_cache.clear()  # the code of local projects has not been unpacked yet
+
+
+def enter_for_app(directory: str, spec: TaskSpec) -> None:
+    """Enter the developer's environment under `tiflow dev`. Scripts and images bring their own packages."""
+    if APP_VARIABLE in spec.env and not spec.image:
+        os.environ["TIFLOW_OWN_PATH"] = variables(directory, "")["TIFLOW_OWN_PATH"]
+        enter(directory, spec)
+        running.inherited = None  # the environment is not an option that other jobs could inherit
 
 
 def _own_path() -> list[str]:

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from tiflow.exec.data import layout, unpacking
 from tiflow.exec.linux import procs, recipes
-from tiflow.exec.worker import main, shared, unfinished
+from tiflow.exec.worker import breakpoints, main, shared, unfinished
 from tiflow.exec.worker.fork_protocol import ADOPTED, FDS_MAX, Handover, LoadReport
 from tiflow.exec.worker.fork_safety import ForkCheck
 from tiflow.exec.worker.functions import Batch, Functions
@@ -109,6 +109,7 @@ class ForkServer:
         batch, settings = self._batch, self._settings
         faulthandler.enable(file=2)
         main.log_at_info()
+        breakpoints.install()
         shared.route_output()
         running.task_spec = batch.spec
         if batch.spec.secrets:

@@ -24,6 +24,7 @@ from typing import Any, Never
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.base.task_variables import DEV_VENV
 from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import Stage
 from tiflow.exec.agent.batch_size import BATCH_S
@@ -31,7 +32,7 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import env_entry, environment, functions, task_paths, unfinished
+from tiflow.exec.worker import breakpoints, env_entry, environment, functions, task_paths, unfinished
 from tiflow.exec.worker.fork_safety import ForkCheck, ForkSandbox
 from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.lifetime import Lifetime
@@ -105,7 +106,8 @@ YIELDS = 22  #: set by the worker before each request: whether other tasks may u
 PARKED = 23  #: set by the agent before a batch to MAY_PARK or 0, and by the worker before DONE to IS_PARKED
 MAY_PARK, IS_PARKED = 1, 2
 ROOM = 24  #: set by the agent: the bytes of memory that it can spare for this process; see `lifetime`
-WORDS = 28
+#: 28 is in breakpoints.py
+WORDS = 29
 ENDS_AT = WORDS * 8
 TOLD_AT = (
     SHARED_BYTES // 2
@@ -209,6 +211,7 @@ def serve(fd: int, memory_fd: int, settings: Settings, loaded: Loaded | None = N
     faulthandler.register(STACK_SIGNAL, file=2)
     worker = Worker(fd, memory, settings, loaded)
     worker.words[SERVING] = 1
+    breakpoints.install(worker.words)
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)
     if loaded is None:
@@ -246,6 +249,8 @@ def enter_environment(batch: Batch, work_dir: str, *, has_packages: bool = False
     os.environ.update(paths)  # .pth files need them
     if batch.spec.packages is not None and not has_packages:
         env_entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
+    elif DEV_VENV in os.environ and not has_packages:
+        env_entry.enter_for_app(os.environ[DEV_VENV], batch.spec)
     return paths
 
 

@@ -1,0 +1,30 @@
+"""Reads the file `.env` of an app."""
+
+from pathlib import Path
+
+from tiflow.errors import InvalidArgument
+
+ENV_FILE = ".env"
+
+
+def read_env_file(directory: Path) -> dict[str, str]:
+    """Return the variables of the `.env` in a directory, if there is such a file. Raises InvalidArgument.
+
+    The variables of tiflow itself are left out, because they often name a production cluster and its token."""
+    path = directory / ENV_FILE
+    if not path.is_file():  # some people give this name to their virtual environment
+        return {}
+    from dotenv import dotenv_values
+
+    try:
+        values = dotenv_values(path, encoding="utf-8-sig")
+    except (OSError, UnicodeDecodeError) as error:
+        raise InvalidArgument(f"{path}: cannot be read ({error}); make it a readable file in UTF-8") from None
+    variables = {}
+    for name, value in values.items():
+        if value is None or name.startswith("TIFLOW_"):
+            continue
+        if "=" in name or "\0" in name + value:
+            raise InvalidArgument(f"{path}: {name!r} cannot be an environment variable; correct it, or remove it")
+        variables[name] = value
+    return variables

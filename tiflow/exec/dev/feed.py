@@ -1,0 +1,85 @@
+"""Tells `tiflow dev` what calls print and how they end."""
+
+import os
+import time
+from collections import deque
+from collections.abc import Callable
+
+from msgspec import json, msgpack
+
+from tiflow.exec.agent.actions import Assignment, EndedAttempt
+from tiflow.exec.dev.protocol import CallEvent, Dropped, Ended, Printed
+from tiflow.spec import names
+from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP
+from tiflow.spec.model import Command, Python
+from tiflow.spec.steps import StepRequest
+
+STEPS_KEPT = 1_000
+
+
+def dropped_notice(count: int) -> str:
+    return json.encode(Dropped(count)).decode()
+
+
+class Feed:
+    """Passes each event as a line to `write`, which must not block."""
+
+    def __init__(self, write: Callable[[str], object]) -> None:
+        self._write = write
+        #: The placements and numbers of the newest steps. A workflow repeats a step until the leader confirms it.
+        self._steps: deque[tuple[int, int]] = deque(maxlen=STEPS_KEPT)
+
+    def printed(self, task: Assignment, index: int, lines: list[bytes]) -> None:
+        if lines:
+            self._send(Printed(*_origin(task, index), [line.decode(errors="replace") for line in lines]))
+
+    def ended(self, end: EndedAttempt, traceback: str) -> None:
+        task = end.assignment
+        if _is_deploy_check(task):  # the deploy reports its outcome
+            return
+        kind = end.kind
+        if kind == "released" and task.spec.is_workflow:
+            kind = "suspended"
+        origin = _origin(task, end.start)
+        self._send(Ended(*origin, kind, end.run_us, end.error, traceback, task.failures + 1, end.tasks))
+
+    def steps_ended(self, workflow: Assignment, request: bytes) -> None:
+        """Report the steps in a request that have run in the process of their workflow."""
+        try:
+            steps = msgpack.decode(request, type=StepRequest)
+        except (ValueError, RecursionError):  # the leader rejects an invalid request
+            return
+        ends = [(one.spec, one.run_us, one.outcome.error) for one in steps.finished if one.run_us]
+        ends += [(one.spec, one.run_us, one.failure) for one in steps.calls if one.failure]
+        at_s, _, job, _, source = _origin(workflow, workflow.start)
+        for spec, run_us, error in ends:
+            if (workflow.placement, spec.number) in self._steps:
+                continue
+            self._steps.append((workflow.placement, spec.number))
+            kind = "failed" if error else "succeeded"
+            self._send(Ended(at_s, spec.name.rpartition(":")[2], job, None, source, kind, run_us, error))
+
+    def _send(self, event: CallEvent) -> None:
+        self._write(json.encode(event).decode() + "\n")
+
+
+def _origin(task: Assignment, index: int) -> tuple[float, str, str, int | None, str]:
+    """Return the fields of `CallEvent`."""
+    spec, source = task.spec, ""
+    if spec.files is not None and APP_VARIABLE not in spec.env:
+        source = spec.files.working_dir
+    is_single = spec.is_workflow_or_step or (task.is_whole_job and task.stop == 1)
+    return time.time(), _function(task), names.bare(task.job_id), None if is_single else index, source
+
+
+def _function(task: Assignment) -> str:
+    work = task.spec.work
+    if isinstance(work, Command):
+        return os.path.basename(work.argv[0])
+    if _is_deploy_check(task):
+        return "deploy"
+    return work.deployed.partition("/")[2] or work.function.rpartition(":")[2]
+
+
+def _is_deploy_check(task: Assignment) -> bool:
+    return isinstance(task.spec.work, Python) and task.spec.work.function == DESCRIBE_APP
