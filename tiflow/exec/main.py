@@ -77,7 +77,9 @@ def _run(config: ExecutorConfig, config_path: str, dev: DevSettings | None) -> i
         if is_temporary(data_dir):
             log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
         sandbox = confinement.set_up(config, config_path, data_dir, user, uids)
-        settings = _task_settings(config, data_dir, user, dev)  # first, because tasks must not inherit gRPC's variables
+        settings = _task_settings(
+            config, data_dir, user, dev
+        )  # first, because tasks must not inherit gRPC's variables
         # the name includes the location, so that a copy of the data directory cannot clear the original's cgroup
         groups = _cgroups(config, f"{uid}-{location(data_dir)}")
         guardian = GuardianClient.start(lock_fd, groups, sandbox.policy, user.name if user else "", settings.env)
@@ -244,7 +246,9 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
     return config.address_name
 
 
-def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None, dev: DevSettings | None) -> Settings:
+def _task_settings(
+    config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None, dev: DevSettings | None
+) -> Settings:
     passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in config.pass_env)}
     if dev is not None:
         passed = developer_variables(dev)

@@ -15,8 +15,8 @@ import click
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import eventually
-from tests.support.calls import start_command, start_map
 
 WAIT_S = 120
 APP = """\
@@ -134,6 +134,7 @@ def test_tasks_get_the_developers_variables_and_packages_without_an_upload(dev: 
     assert (variables["FILE"], variables["BOTH"]) == ("correct horse", "battery staple")
     assert variables["TIFLOW_MASTER_ADDRS"] == dev.address
     assert "TIFLOW_TOKEN" not in variables
+    assert "not deployed" not in dev.welcome
     start_command(dev.client, ["printenv", "COPY"], env={"COPY": "$BOTH"})
     dev.expect(r"printenv \| battery staple")
 
@@ -187,9 +188,9 @@ def test_the_timeout_applies_again_after_the_debugger(dev: Terminal):
 def test_stepping_over_a_wait_frees_the_terminal(dev: Terminal):
     job = dev.start("parent")
     dev.answer("return")
-    dev.expect(r"\)stop\(\)")
+    assert "--Return--" not in dev.expect(r"(?s).*\)stop\(\)")[0]
     dev.answer("c")
-    dev.expect(r"\)parent\(\)")
+    dev.expect(r"(?s)(?=.*stop succeeded).*\)parent\(\)")
     dev.answer("c")
 
     assert job.result(WAIT_S) == 2

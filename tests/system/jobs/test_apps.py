@@ -96,6 +96,16 @@ def server(): return HOST, os.environ.get("VARIABLE") == "correct horse"
     assert "cannot be imported: ValueError: no login" in cluster.cli("deploy", str(root)).stderr
 
 
+def test_a_real_cluster_names_the_missing_variables_and_skips_breakpoints(cluster: Cluster, tmp_path: Path):
+    code = "@tiflow.task\ndef stop():\n    breakpoint()\n    return 1"
+    root = write_app(tmp_path, code, app="laptop", settings='env = { GIVEN = "1" }')
+    (root / ".env").write_text("GIVEN=2\nexport SMTP_URL=secret\nTIFLOW_APP=laptop")
+
+    assert "variables of .env: SMTP_URL\n" in cluster.cli("deploy", str(root), check=True).stdout
+    done = cluster.cli("job", "run", "laptop/stop", check=True)
+    assert "skipped the breakpoint() in stop" in done.stdout + done.stderr
+
+
 def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     code = "@tiflow.task(cron='* * * * * *')\ndef tick(): return {!r}\n@tiflow.workflow(cron='@daily')\ndef {}(): ..."

@@ -10,6 +10,7 @@ from threading import Event, Thread
 
 from msgspec.structs import replace
 
+from tiflow.base.env_file import ENV_FILE
 from tiflow.cli.common.output import echo, print_error
 from tiflow.cli.dev.workspace import Workspace
 from tiflow.cli.schedules.app import print_deployment
@@ -34,6 +35,8 @@ class _OnlyOnce(logging.Filter):
         self._seen: set[str] = set()
 
     def filter(self, record: logging.LogRecord) -> bool:
+        if getattr(record, "patterns", None) == [ENV_FILE]:  # in this cluster, tasks get its variables anyway
+            return False
         is_new = record.getMessage() not in self._seen
         self._seen.add(record.getMessage())
         return is_new

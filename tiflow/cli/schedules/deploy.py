@@ -111,10 +111,10 @@ def _deploy_app(path: str, project: str, dry_run: bool) -> None:
         raise
     if not print_data(deployment):
         print_deployment(deployment, dry_run=dry_run)
-    _warn_of_env_file(path, deployment.variables)
+        _print_missing_variables(path, deployment.variables)
 
 
-def _warn_of_env_file(path: str, given: tuple[str, ...]) -> None:
+def _print_missing_variables(path: str, given: tuple[str, ...]) -> None:
     """Name the variables that tasks get from .env under `tiflow dev`, but not in this cluster."""
     from tiflow.client.apps.settings import find_root
 
@@ -127,11 +127,7 @@ def _warn_of_env_file(path: str, given: tuple[str, ...]) -> None:
         echo(f"warning: {error}", err=True)
         return
     if missing:
-        echo(
-            f"warning: tasks do not get these variables of {ENV_FILE}: {', '.join(missing)}; if they need them, set "
-            "them with `env` or `secrets` in [tool.tiflow]",
-            err=True,
-        )
+        echo(f"tasks do not get these variables of {ENV_FILE}: {', '.join(missing)}")
 
 
 def _schedule_function(function: str, kwargs: str, *, name: str, **settings: Any) -> ScheduleInfo:

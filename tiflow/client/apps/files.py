@@ -200,6 +200,7 @@ def _warn(kind: str, patterns: Sequence[str], first_remedy: str = "") -> None:
         first_remedy,
         json.dumps(shown, ensure_ascii=False)[1:-1],
         f"/{shown[0]}",
+        extra={"patterns": list(patterns)},
     )
 
 

@@ -18,6 +18,7 @@ from typing import Any
 from msgspec import json
 
 from tiflow.base.task_variables import task_variables
+from tiflow.errors import TaskStopped
 from tiflow.exec.dev.protocol import Prompt, is_own_user
 from tiflow.python import running
 
@@ -92,11 +93,11 @@ class Debugger(pdb.Pdb):
         if caller is not None and self.is_skipped_module(caller.f_globals.get("__name__", "")):
             self.set_continue()  # a further step would stop in the libraries that tiflow uses
 
-    def user_exception(self, frame: FrameType, exc_info: Any) -> None:
-        if issubclass(exc_info[0], running.Leaving):  # a workflow that must wait has only a moment to unwind
+    def dispatch_exception(self, frame: FrameType, arg: Any) -> Any:
+        # A workflow that must wait, or a task that was stopped, has only a moment to unwind.
+        if issubclass(arg[0], running.Leaving | TaskStopped):
             self.set_continue()
-        else:
-            super().user_exception(frame, exc_info)
+        return super().dispatch_exception(frame, arg)
 
     def _detach(self) -> None:
         """Let the next call in this process run undisturbed."""

@@ -78,7 +78,9 @@ def _function(task: Assignment) -> str:
         return os.path.basename(work.argv[0])
     if _is_deploy_check(task):
         return "deploy"
-    return work.deployed.partition("/")[2] or work.function.rpartition(":")[2]
+    if work.deployed and work.runs_as != "step":  # a step has the deployed name of its workflow
+        return work.deployed.partition("/")[2]
+    return work.function.rpartition(":")[2]
 
 
 def _is_deploy_check(task: Assignment) -> bool:

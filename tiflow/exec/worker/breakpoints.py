@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 from functools import partial
 from types import FrameType
 from typing import Any
@@ -13,6 +14,8 @@ from tiflow.exec.linux.procs import boot_ns
 #: (CLOCK_BOOTTIME), and is STOPPED meanwhile. Only the executors of `tiflow dev` read it, to restart time limits.
 DEBUGGED_NS = 28
 STOPPED = (1 << 64) - 1
+
+_stopped_threads: set[int] = set()
 
 
 def install(words: memoryview | None = None) -> None:
@@ -28,14 +31,19 @@ def _on_breakpoint(words: memoryview | None, /, *args: Any, **kwargs: Any) -> No
     if DEV_DEBUGGER not in os.environ:
         _log_skipped(frame)
         return
+    _note_stop(words, True)
     from tiflow.exec.dev.debugger import Debugger  # imported late, because pdb is large
 
     Debugger(os.environ[DEV_DEBUGGER], partial(_note_stop, words), partial(_log_skipped, frame)).set_trace(frame)
 
 
 def _note_stop(words: memoryview | None, is_stopped: bool) -> None:
+    if is_stopped:
+        _stopped_threads.add(threading.get_ident())
+    else:
+        _stopped_threads.discard(threading.get_ident())
     if words is not None:
-        words[DEBUGGED_NS] = STOPPED if is_stopped else boot_ns()
+        words[DEBUGGED_NS] = STOPPED if _stopped_threads else boot_ns()
 
 
 def _log_skipped(frame: FrameType) -> None:
