@@ -77,9 +77,7 @@ def _run(config: ExecutorConfig, config_path: str, dev: DevSettings | None) -> i
         if is_temporary(data_dir):
             log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
         sandbox = confinement.set_up(config, config_path, data_dir, user, uids)
-        settings = _task_settings(
-            config, data_dir, user, dev
-        )  # first, because tasks must not inherit gRPC's variables
+        settings = _task_settings(config, data_dir, user, dev)  # first: tasks must not inherit gRPC's variables
         # the name includes the location, so that a copy of the data directory cannot clear the original's cgroup
         groups = _cgroups(config, f"{uid}-{location(data_dir)}")
         guardian = GuardianClient.start(lock_fd, groups, sandbox.policy, user.name if user else "", settings.env)

@@ -102,7 +102,9 @@ def test_a_real_cluster_names_the_missing_variables_and_skips_breakpoints(cluste
     (root / ".env").write_text("GIVEN=2\nexport SMTP_URL=secret\nTIFLOW_APP=laptop")
 
     assert "variables of .env: SMTP_URL\n" in cluster.cli("deploy", str(root), check=True).stdout
-    done = cluster.cli("job", "run", "laptop/stop", check=True)
+    job = cluster.client().function("laptop/stop").start()
+    assert job.result() == 1
+    done = cluster.cli("job", "logs", job.id, check=True)
     assert "skipped the breakpoint() in stop" in done.stdout + done.stderr
 
 
