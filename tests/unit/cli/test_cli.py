@@ -94,7 +94,7 @@ def test_an_executor_starts_without_grpc(tmp_path: Path):
 import sys, types
 from tiflow.cli.main import main
 started = types.ModuleType("tiflow.exec.main")
-started.run = lambda config, path: 42 if "grpc" not in sys.modules and config.join == ("127.0.0.1:1",) else 43
+started.run = lambda config, *_: 42 if "grpc" not in sys.modules and config.join == ("127.0.0.1:1",) else 43
 sys.modules["tiflow.exec.main"] = started
 sys.exit(main(["executor", "--join", "127.0.0.1:1"]))
 """
