@@ -41,6 +41,16 @@ def test_a_flood_is_counted_and_hides_neither_failures_nor_other_functions(works
     ]
 
 
+def test_a_traceback_that_the_task_has_logged_is_not_repeated(workspace: Workspace, capsys):
+    printer = CallPrinter(workspace)
+    printer.show(Printed(0, "f", "job", None, "", ["Traceback", "  line 1", "Error"]))
+    for line in (1, 2):
+        printer.show(Ended(0, "f", "job", None, "", "failed", 1, "Error", f"Traceback\n  line {line}\nError\n"))
+
+    text = capsys.readouterr().err
+    assert text.count("line 1") == text.count("line 2") == 1
+
+
 def test_output_cannot_control_the_terminal(workspace: Workspace, capsys):
     CallPrinter(workspace).show(Printed(0, "f", "job", None, "", ["1%\r\x1b[31m100%\x1b]0;title\x07\r"]))
 

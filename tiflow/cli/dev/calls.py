@@ -35,6 +35,7 @@ class _Window:
     shown: Counter[str] = field(default_factory=Counter)
     hidden: Counter[str] = field(default_factory=Counter)
     job: str = ""  #: the last job of which something was hidden
+    lines: set[str] = field(default_factory=set)  #: the output that was shown
 
 
 class CallPrinter:
@@ -85,7 +86,7 @@ class CallPrinter:
         noun = "failure" if event.kind == "failed" else "call"
         if window.shown[noun] < SHOWN_MAX[noun]:
             window.shown[noun] += 1
-            self._show_end(event)
+            self._show_end(event, window)
         else:
             window.hidden[noun] += event.count
             window.job = event.job
@@ -105,6 +106,7 @@ class CallPrinter:
         noun = "output line"
         lines = event.lines[: SHOWN_MAX[noun] - window.shown[noun]]
         window.shown[noun] += len(lines)
+        window.lines.update(lines)
         for line in lines:
             visible = click.unstyle(line).rstrip("\r").rpartition("\r")[2]  # the last state of a progress bar
             text = self._workspace.with_own_paths(visible, event.source)
@@ -113,7 +115,7 @@ class CallPrinter:
             window.hidden[noun] += len(event.lines) - len(lines)
             window.job = event.job
 
-    def _show_end(self, event: Ended) -> None:
+    def _show_end(self, event: Ended, window: _Window) -> None:
         outcome = _OUTCOMES.get(event.kind, ("was stopped", "warning"))
         details = f"job {event.job}"
         if event.attempt > 1:
@@ -122,7 +124,8 @@ class CallPrinter:
         if event.error:
             rest += f": {event.error.splitlines()[0]}"
         echo_parts(f"{_clock(event.at_s)} ", (_name(event, event.count), "bold"), " ", outcome, rest, err=True)
-        if event.traceback and event.error:
+        # If the app has a log handler, as every Celery app does, the handler has just printed the traceback.
+        if event.error and not window.lines.issuperset(event.traceback.splitlines()):
             echo("  " + self._workspace.with_own_paths(event.traceback.rstrip(), event.source), err=True)
 
 
