@@ -271,10 +271,10 @@ class MasterChannel:
                 return stream, address, api.decode_reply(kind, reply)
         raise api.outcome_unknown("the client has stopped waiting", request.advice())
 
-    def refuse_in_outage(self) -> None:
-        """Raise Unavailable if an outage is known and continues, except in a task. Starts call this method first."""
+    def refuse_in_outage(self, wait: Wait | None = None) -> None:
+        """Raise Unavailable if an outage is known and continues, except in a task or for a wait. Starts call this."""
         outage = self.outage
-        if outage is None or self.patience.is_in_task:
+        if outage is None or self.patience.is_in_task or wait is not None:
             return
         if not outage.is_over({self.preferred, *self.addresses}, self._reaches_leader):
             raise Unavailable(f"the request was not sent, because the cluster is still unavailable: {outage.cause}")

@@ -76,6 +76,9 @@ def test_whatever_waits_outlasts_an_outage(new_cluster: Any, tmp_path: Path, mon
                 run.wait(6)  # longer than the timeouts, the heartbeat and the lease of the submitted calls
             with pytest.raises(Unavailable, match="was not sent"):
                 tiflow.command(["true"]).start()
+            futures.append(tiflow.task(len).submit(bytes(1 << 20)))
+            with pytest.raises(TimeoutError):
+                futures[-1].result(2)
         finally:
             client._masters.timeout_s = LONG_S
             for name in victims:

@@ -25,6 +25,7 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.rpc import api
+from tiflow.rpc.patience import Wait
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.data.blobs import PART_BYTES, BlobLeaseStatus, BlobPart, ResultFile, Route
@@ -57,31 +58,32 @@ class ClientBlobs:
     def close(self) -> None:
         self.leases.close()
 
-    def resolve(self, project: str) -> str:
+    def resolve(self, project: str, wait: Wait | None = None) -> str:
         """Return the project that the masters actually use, because a token may replace the default project."""
         if project == DEFAULT_PROJECT and not self._default_project:
-            self._masters.refuse_in_outage()
-            self._default_project = self._masters.call(api.GetCaller()).default_project or project
+            self._masters.refuse_in_outage(wait)
+            self._default_project = self._masters.call(api.GetCaller(), wait=wait).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
 
-    def store(self, project: str, blobs: Mapping[Blob, Read], name: str) -> HeldLease:
+    def store(self, project: str, blobs: Mapping[Blob, Read], name: str, wait: Wait | None = None) -> HeldLease:
         """Store blobs, and return once they are on two machines. Only blobs that the cluster lacks are sent.
 
         Args:
             blobs: At most BLOBS_PER_REQUEST.
             name: A description of the blobs, for the progress bar and for errors.
+            wait: The wait that the upload serves.
 
         Raises:
             ResourceExhausted: The quota of the project is reached, or disks are full.
             TiflowError: As for other requests.
         """
-        self._masters.refuse_in_outage()
+        self._masters.refuse_in_outage(wait)
         lease, size_bytes = HeldLease(), sum(blob.size_bytes for blob in blobs)
         try:
             with ExitStack() as stack:
                 is_shown = size_bytes > PART_BYTES and _has_terminal()
                 bar = stack.enter_context(ProgressBar()) if is_shown else ProgressBar()
-                self._store(lease, api.KeepBlobs(lease.id, project, tuple(blobs)), blobs, bar, name)
+                self._store(lease, api.KeepBlobs(lease.id, project, tuple(blobs)), blobs, bar, name, wait)
         except BaseException as error:
             self.leases.end(lease.id)
             if isinstance(error, OutcomeUnknown):  # the job that needs the blobs was certainly not sent
@@ -92,13 +94,19 @@ class ClientBlobs:
         return lease
 
     def _store(
-        self, lease: HeldLease, request: api.KeepBlobs, blobs: Mapping[Blob, Read], bar: ProgressBar, name: str
+        self,
+        lease: HeldLease,
+        request: api.KeepBlobs,
+        blobs: Mapping[Blob, Read],
+        bar: ProgressBar,
+        name: str,
+        wait: Wait | None,
     ) -> None:
         failures: Counter[str] = Counter()
         failure, lacks_space = "", False  # not the error, whose traceback would keep this frame and the lease alive
         problem_s = 0.0  # when the leader first had no holder for the next copy
         while True:
-            kept = self._keep(lease, request)
+            kept = self._keep(lease, request, wait)
             if kept.is_safe:
                 break
             if kept.target is not None:
@@ -120,16 +128,16 @@ class ClientBlobs:
                     raise Unavailable(f"it cannot be stored on two machines: {failure or kept.problem}")
                 time.sleep(RETRY_S)
 
-    def confirm(self, lease: HeldLease) -> str:
+    def confirm(self, lease: HeldLease, wait: Wait | None = None) -> str:
         """Return why the blobs of a lease are gone, or "" if they still exist. Raises TiflowError."""
         request = self.leases.request_of(lease)
         if request is None:
             return "its client was closed, or the value was put before this process was forked"
         until_s = time.monotonic() + REPORTED_S
         while self.leases.may_have_expired(lease):
-            self._masters.refuse_in_outage()
-            self._masters.call(request)
-            if all(self._masters.call(api.FindBlobs(request.project, request.blobs)).holders):
+            self._masters.refuse_in_outage(wait)
+            self._masters.call(request, wait=wait)
+            if all(self._masters.call(api.FindBlobs(request.project, request.blobs), wait=wait).holders):
                 lease.was_interrupted = False
                 break
             if time.monotonic() > until_s:
@@ -152,12 +160,12 @@ class ClientBlobs:
             return None
         return lease
 
-    def _keep(self, lease: HeldLease, request: api.KeepBlobs) -> BlobLeaseStatus:
+    def _keep(self, lease: HeldLease, request: api.KeepBlobs, wait: Wait | None = None) -> BlobLeaseStatus:
         try:
-            kept = self._masters.call(request)
+            kept = self._masters.call(request, wait=wait)
         except ResourceExhausted:
             self.leases.end()  # handles may have been deleted just before
-            kept = self._masters.call(request)
+            kept = self._masters.call(request, wait=wait)
         if self.leases.request_of(lease) is None:
             self.leases.hold(lease, request, kept.lease_ms)
         return kept

@@ -185,8 +185,10 @@ class Packed:
     def _checked(self, handle: Ref[Any]) -> Ref[Any]:
         upload = handle._upload
         if upload is not self.upload:
-            if reason := next(filter(None, map(upload.blobs.confirm, upload.leases)), ""):
-                raise FailedPrecondition(f"{handle!r}: {reason}; put the value again")
+            for lease in upload.leases:
+                reason = upload.blobs.confirm(lease, self.upload.wait)
+                if reason:
+                    raise FailedPrecondition(f"{handle!r}: {reason}; put the value again")
             if not _is_same_place(upload, self.upload):
                 raise InvalidArgument(
                     f"{handle!r}: belongs to another project or cluster than this job, which is in project "
@@ -226,7 +228,8 @@ def _is_same_place(one: Upload, other: Upload) -> bool:
     is_same_cluster = one.blobs is other.blobs or bool(one.blobs.addresses & other.blobs.addresses)
     if one.blobs is other.blobs and one.project == other.project:
         return True
-    return is_same_cluster and one.blobs.resolve(one.project) == other.blobs.resolve(other.project)
+    wait = other.wait
+    return is_same_cluster and one.blobs.resolve(one.project, wait) == other.blobs.resolve(other.project, wait)
 
 
 class CallPacker:

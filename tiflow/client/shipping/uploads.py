@@ -15,6 +15,7 @@ from typing import Any, BinaryIO, Self
 from tiflow.client.shipping.blobs import ClientBlobs, Read
 from tiflow.client.shipping.leases import HeldLease
 from tiflow.errors import InvalidArgument, TiflowError
+from tiflow.rpc.patience import UNLIMITED
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
 from tiflow.spec.model import Blob
 
@@ -36,6 +37,7 @@ class Upload:
         self.used: list[object] = []  #: handles that must live as long as this upload
         self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
         self.dry_run, self.is_deferred = dry_run, is_deferred
+        self.wait = UNLIMITED if is_deferred else None  #: the futures of submitted calls outlast an outage
         self.is_flushed = False  #: whether `flush` has succeeded
         self._lock, self._flush_lock = threading.RLock(), threading.Lock()
         self._known: set[Blob] = set()
@@ -128,7 +130,7 @@ class Upload:
     def _send(self, blobs: dict[Blob, Read], name: str) -> None:
         try:
             if blobs and self.error is None:
-                self.leases.append(self.blobs.store(self.project, blobs, name or "data"))
+                self.leases.append(self.blobs.store(self.project, blobs, name or "data", self.wait))
         except TiflowError as error:
             self.error = error
         if self.error is not None:
