@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import eventually
 from tiflow.client.client import Client
+from tiflow.client.shipping.blobs import ClientBlobs
 from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
 from tiflow.python.future import JobFuture
 from tiflow.rpc import api, outage
@@ -23,6 +25,7 @@ from tiflow.rpc.channel import Channel, ReplyStream
 from tiflow.rpc.patience import UNREACHED_S_MAX
 from tiflow.rpc.status import UNSENT, CallError, StatusCode, no_answer, trailing_metadata
 from tiflow.sched.state.cluster import Bounds
+from tiflow.spec.data.blobs import Route, Sources
 
 HOUR_S = 3_600
 FAILURES = {
@@ -174,6 +177,25 @@ def test_no_start_is_sent_during_a_known_outage(client: Client, master: Any, net
     client._starts.close()
     network.down_s += 10  # an election
     start()
+
+
+@pytest.mark.parametrize("method", ["read", "confirm"])
+def test_a_value_is_not_lost_because_a_new_leader_does_not_know_it_yet(monkeypatch: pytest.MonkeyPatch, method: str):
+    clock = Mock(monotonic=lambda: 0)
+    monkeypatch.setattr("tiflow.client.shipping.blobs.time", clock)
+    holders = [(), (0,)]
+
+    def answer_after_outage(request: object, wait: object = None) -> Sources | None:
+        clock.monotonic = lambda: 600
+        return Sources((Route("e", "e:1"),), (holders.pop(0),), False) if isinstance(request, api.FindBlobs) else None
+
+    blobs = ClientBlobs(Mock(addresses=(), timeout_s=15, call=answer_after_outage), Mock())
+    blobs.leases = blobs._read = Mock()
+
+    if method == "read":
+        assert blobs.read("p", Mock(size_bytes=0)) == b""
+    else:
+        assert blobs.confirm(Mock()) == ""
 
 
 @pytest.fixture

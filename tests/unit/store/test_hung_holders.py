@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tests.support.replica import lone_replica
 from tests.unit.sched.support import Cluster
 from tiflow.errors import Unavailable
+from tiflow.exec.agent.contact import Contact
 from tiflow.exec.prepare.blobs import ExecutorBlobs
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs.replicator import BlobReplicator
@@ -135,6 +136,21 @@ async def test_an_executor_fetches_from_the_next_source_once_the_first_is_down(t
     assert fetching.done()
     assert KEY in blobs.store.blobs
     assert call.await_count >= 4
+
+
+async def test_an_executor_does_not_give_up_a_fetch_during_an_outage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tiflow.exec.prepare.blobs.WAIT_S_MAX", -1)
+    contact, call = Contact(), AsyncMock(side_effect=Unavailable("no leader"))
+    contact.note_grant(0, interval_s=1)
+    blobs = ExecutorBlobs(Mock(data_dir=str(tmp_path), masters=Mock(call=call), agent=Mock(contact=contact)))
+
+    fetching = asyncio.create_task(blobs._fetch_in_time([KEY]))
+    await spin()
+    assert not fetching.done()
+
+    contact.note_grant(float("inf"), interval_s=1)
+    with pytest.raises(Unavailable, match="cannot be fetched"):
+        await fetching
 
 
 @pytest.mark.parametrize("is_down", [False, True])

@@ -1,6 +1,7 @@
 """Writes blobs to the cluster and reads them, for a client. See `tiflow.store`."""
 
 import hashlib
+import math
 import sys
 import threading
 import time
@@ -133,13 +134,14 @@ class ClientBlobs:
         request = self.leases.request_of(lease)
         if request is None:
             return "its client was closed, or the value was put before this process was forked"
-        until_s = time.monotonic() + REPORTED_S
+        until_s = math.inf
         while self.leases.may_have_expired(lease):
             self._masters.refuse_in_outage(wait)
             self._masters.call(request, wait=wait)
             if all(self._masters.call(api.FindBlobs(request.project, request.blobs), wait=wait).holders):
                 lease.was_interrupted = False
                 break
+            until_s = min(until_s, time.monotonic() + REPORTED_S)  # counted from the first answer
             if time.monotonic() > until_s:
                 return f"it is no longer in the cluster: {_WHY_GONE}"
             time.sleep(RETRY_S)
@@ -196,7 +198,9 @@ class ClientBlobs:
         project = self.resolve(project)  # an executor knows only the project in the ticket
         until_s = time.monotonic() + self._masters.timeout_s
         while time.monotonic() < until_s:
+            left_s = until_s - time.monotonic()
             sources = self._masters.call(api.FindBlobs(project, (blob,)))
+            until_s = time.monotonic() + left_s  # after an outage, the holders must first report to the new leader
             for route in (sources.routes[at] for at in sources.holders[0]):
                 before = len(data)
                 try:

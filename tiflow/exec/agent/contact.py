@@ -18,6 +18,9 @@ class Contact:
         self._missed_at = self.missed_at(now)
         self._due_at = now + interval_s + LATE_S
 
+    def is_missing(self, now: float) -> bool:
+        return now > self._due_at
+
     def missed_at(self, now: float) -> float:
         """Return `now` during an outage, and otherwise the end of the last outage."""
-        return now if now > self._due_at else self._missed_at
+        return now if self.is_missing(now) else self._missed_at

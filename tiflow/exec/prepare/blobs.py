@@ -18,6 +18,7 @@ from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, outputs
+from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.step import doing
 from tiflow.exec.worker.pages import MemoryPages
 from tiflow.rpc import api
@@ -146,7 +147,8 @@ class ExecutorBlobs:
             if not keys:
                 return
             before, size_bytes = size_bytes, sum(key.blob.size_bytes - self.store.offset(key) for key in keys)
-            if is_busy or size_bytes < before:
+            is_in_outage = self._agent.contact.is_missing(now())  # the attempt's lease limits this wait
+            if is_busy or is_in_outage or size_bytes < before:
                 progress_s = time.monotonic()
             elif time.monotonic() - progress_s > WAIT_S_MAX or (keys[0] in self._given_up and not reason):
                 self._given_up |= dict.fromkeys(keys, time.monotonic())
