@@ -45,7 +45,7 @@ class Leader:
     def __init__(self) -> None:
         self.cluster = Cluster()
         self.executor = self.cluster.join()
-        self.holders = {"executor": self.executor.uid, "follower": "m2:1"}
+        self.holders = {"executor": self.executor.uid, "long lease": self.executor.uid, "follower": "m2:1"}
         self.sessions = {self.executor.uid: Mock(machine="e", draining=False)}
         self.calls: list[Any] = []  #: the requests in flight
         lone = lone_replica(self.cluster.machine)
@@ -56,7 +56,8 @@ class Leader:
         ]
         raft, channels = Mock(status=lambda: Mock(peers=self.peers)), Mock(ask_holder=self._hang)
         self.replica = Replica(lone.config, "m1", members, raft, lone.machine, Mock(), Mock(), channels)
-        self.replicator = BlobReplicator(self.replica, self.sessions, Mock())
+        self.silent: set[str] = set()
+        self.replicator = BlobReplicator(self.replica, self.sessions, Mock(), self.silent)
         self.replicator._ticket = lambda executor, project: b""
         for holder in (self.executor.uid, *self.replicator.masters):
             self.replicator.catalog.begin_inventory(holder, "s", holder, float("inf"))
@@ -71,12 +72,14 @@ class Leader:
     def lose(self, kind: str) -> None:
         if kind == "follower":
             self.peers[0] = replace(self.peers[0], silent=True)
+        elif kind == "long lease":
+            self.silent.add(self.executor.uid)
         else:
             self.cluster.lose()
             self.sessions.clear()
 
 
-@pytest.mark.parametrize("kind", ["follower", "executor"])
+@pytest.mark.parametrize("kind", ["follower", "executor", "long lease"])
 @pytest.mark.parametrize("side", ["source", "target"])
 async def test_a_copy_continues_until_one_of_its_holders_is_down(kind: str, side: str):
     leader = Leader()

@@ -57,15 +57,19 @@ log = structlog.get_logger()
 
 
 class BlobReplicator:
-    """`sessions` holds the leader's sessions, by executor uid. `rows.follow` must receive each log entry."""
+    """`sessions` holds the leader's sessions, by executor uid, and `silent` is `Leases.postponed`. `rows.follow` must
+    receive each log entry."""
 
-    def __init__(self, replica: Replica, sessions: Mapping[str, Session], archive: Archive) -> None:
+    def __init__(
+        self, replica: Replica, sessions: Mapping[str, Session], archive: Archive, silent: Collection[str] = ()
+    ) -> None:
         self.catalog = Catalog()
         self.census = Census(self.catalog)
         self.rows = BlobRows(replica.machine)
         self.masters = replica.addresses  #: the leader's address comes first
         self._replica = replica
         self._sessions = sessions
+        self._silent = silent
         self._archive = archive
         self._config = config = replica.config.data
         self._channels = replica.channels
@@ -147,13 +151,13 @@ class BlobReplicator:
         return Places(places, live)
 
     def is_down(self, holder: str) -> bool:
-        """Whether a holder is a gone executor or a silent follower. Like the log, blobs do not wait for it.
+        """Whether a holder is gone or silent. Like the log, blobs do not wait for it.
 
         Its process may still run and report, and may accept calls that it never answers because its disk hangs.
         """
         if holder not in self.masters:
             executor = self._replica.state.executors.get(holder)
-            return executor is None or not executor.is_alive
+            return executor is None or not executor.is_alive or holder in self._silent
         names = [member.name for member in self._replica.other_members if member.address == holder]
         peers = self._replica.raft.status().peers if names else ()
         return any(peer.silent for peer in peers if peer.name in names)

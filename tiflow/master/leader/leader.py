@@ -71,7 +71,7 @@ class Leader:
         self.waits = Waits(term)
         self.reserve = Reserve()
         self.watchers = Watchers()
-        self.blobs = BlobReplicator(replica, term.sessions, archive)
+        self.blobs = BlobReplicator(replica, term.sessions, archive, self.leases.table.postponed)
         term.listeners.append(self.blobs.rows.follow)
         self.progress = ProgressTracker(replica.machine, self.watchers)
         self.items = ItemReader(term, replica.channels)
