@@ -8,12 +8,14 @@ after its starts have failed, so a slow leader ends the outage too.
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import NamedTuple
 
 from tiflow.base.threads import OwnThread
 
 PROBE_WAIT_S = 1.0  #: starts wait for a probe until it has this age
 POLL_S = 0.005
+RECHECK_S = 5.0
 
 
 class _Probe(NamedTuple):
@@ -64,3 +66,18 @@ class Outage:
         except RuntimeError:  # no thread can be started, for example while the program exits
             run()
         return new
+
+
+def keep_probing(probe: Callable[[], bool]) -> None:
+    """Repeat `probe` in a thread until it returns False.
+
+    Otherwise an idle client would miss the end of an outage, and its starts would fail in a later election.
+    """
+
+    def run() -> None:
+        time.sleep(RECHECK_S)
+        while probe():
+            time.sleep(RECHECK_S)
+
+    with suppress(RuntimeError):  # no thread can be started
+        OwnThread(target=run, name="tiflow-outage", daemon=True).start()

@@ -10,8 +10,10 @@ import logging
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -34,7 +36,7 @@ from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
-from tiflow.rpc.outage import Outage
+from tiflow.rpc.outage import Outage, keep_probing
 from tiflow.rpc.patience import Patience, Wait
 from tiflow.rpc.status import (
     CallError,
@@ -271,6 +273,15 @@ class MasterChannel:
                 return stream, address, api.decode_reply(kind, reply)
         raise api.outcome_unknown("the client has stopped waiting", request.advice())
 
+    def note_outage(self, cause: str) -> Outage:
+        """Return the current outage, which begins now unless it is already known."""
+        outage = self.outage
+        if outage is None:
+            outage = self.outage = Outage(cause)
+            if not self.patience.is_in_task:
+                keep_probing(partial(_recheck, weakref.ref(self), outage, self.times_closed))
+        return outage
+
     def refuse_in_outage(self, wait: Wait | None = None) -> None:
         """Raise Unavailable if an outage is known and continues, except in a task or for a wait. Starts call this."""
         outage = self.outage
@@ -401,7 +412,7 @@ class MasterChannel:
                     break
                 if time.monotonic() >= deadline:
                     cause = f"{error}; is the cluster up? check these addresses"
-                    self.outage = self.outage or Outage(cause)
+                    self.note_outage(cause)
                     raise Unavailable(cause) from None
                 time.sleep(BACKOFF_S_MAX)
         return self._tls
@@ -553,7 +564,7 @@ class _Attempts:
         self._has_seen_outage = True
         master = self._master
         cause = f"no leader answers at {', '.join(master.addresses)}: {self._answer or error}"
-        outage = master.outage = master.outage or Outage(cause)
+        outage = master.note_outage(cause)
         if not (warns and outage.claim_warning()):
             return
         if not master.patience.has_answered:
@@ -625,6 +636,16 @@ class _Attempts:
                 f"which identifies the CA, or specify the CA with {how}"
             )
         return Unavailable(f"no master answered at {listed}: {error}; is the cluster up? {remedy}")
+
+
+def _recheck(channel: weakref.ref[MasterChannel], outage: Outage, times_closed: int) -> bool:
+    """Probe the masters. Return False instead if the outage has ended, or if the channel is no longer in use."""
+    master = channel()
+    if master is None or master.outage is not outage or master.times_closed != times_closed:
+        return False
+    with suppress(Unavailable):
+        master.refuse_in_outage()
+    return True
 
 
 def _speaks_tls(address: str) -> bool:

@@ -81,6 +81,7 @@ def network(request: pytest.FixtureRequest, master: Any, monkeypatch: pytest.Mon
     monkeypatch.setattr(outage, "PROBE_WAIT_S", 60)
     for module in ("rpc.to_masters", "client.job"):
         monkeypatch.setattr(f"tiflow.{module}.time", network)
+    monkeypatch.setattr(outage, "RECHECK_S", 60)  # each probe would advance the time
     master.get_result_store = lambda *_: ""
     master.add_job("a", 1)
     master.end("a", succeeded=1)
@@ -177,6 +178,17 @@ def test_no_start_is_sent_during_a_known_outage(client: Client, master: Any, net
     client._starts.close()
     network.down_s += 10  # an election
     start()
+
+
+def test_an_idle_client_forgets_an_outage(client: Client, network: Network, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(outage, "RECHECK_S", 0.001)
+    network.down_s = math.inf
+    with pytest.raises(Unavailable):
+        client.jobs()
+
+    network.down_s = 0
+
+    eventually(lambda: client._masters.outage is None)
 
 
 @pytest.mark.parametrize("method", ["read", "confirm"])
