@@ -71,6 +71,9 @@ class WorkflowHost(Protocol):
         The executor shows a step that lasts as running, and stops this process after `timeout_ms`, unless that is 0.
         """
 
+    def mark_transfer(self, *, is_active: bool) -> None:
+        """Say whether a large value of a step is being stored or read. No time limit expires meanwhile."""
+
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """Exit if the marked step, which has failed, has left threads or processes running. The workflow is
         replayed when all of them are gone. Pass the `error` of a step that will be retried, and is not recorded."""

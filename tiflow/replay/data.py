@@ -1,8 +1,8 @@
 """Stores the large values of steps."""
 
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -69,7 +69,8 @@ class WorkerStore:
         until_s = time.monotonic() + STORE_S_MAX
         while True:
             try:
-                return _context_for_clients().run(action)
+                with transferring(self._process):
+                    return _context_for_clients().run(action)
             except (ResourceExhausted, Unavailable, OutcomeUnknown) as error:
                 ask(self._process, StepRequest(no_room=str(error)[:ERROR_CHARS_MAX]))
                 until_s = time.monotonic() + STORE_S_MAX
@@ -85,6 +86,16 @@ class WorkerStore:
         upload.flush()
         self._uploads.append(upload)
         return blob
+
+
+@contextmanager
+def transferring(process: WorkflowHost) -> Iterator[None]:
+    """Keep a step from timing out while its values wait for the masters."""
+    process.mark_transfer(is_active=True)
+    try:
+        yield
+    finally:
+        process.mark_transfer(is_active=False)
 
 
 def load_call(pickled: bytes, fetch: packing.Fetch) -> Any:

@@ -23,7 +23,7 @@ from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import events
 from tiflow.replay.check import CheckLedger
-from tiflow.replay.data import WorkerStore, load_call
+from tiflow.replay.data import WorkerStore, load_call, transferring
 from tiflow.replay.ledger import Ledger, ask
 from tiflow.replay.perform import attempt_of_job, perform, run
 from tiflow.replay.replay import Replay
@@ -247,7 +247,8 @@ def run_step(
     read it, whereas an executor may keep a large result or exception for itself."""
     inputs: list[RecordedStep] = []
     while len(inputs) < item.inputs:
-        inputs += ask(process, StepRequest(len(inputs))).steps
+        with transferring(process):
+            inputs += ask(process, StepRequest(len(inputs))).steps
     retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
     number, pickled = item.earlier + attempt.number, store.read(item.pickled)
     job = attempt_of_job(attempt)._replace(task_index=int(task_variables().get("TIFLOW_INDEX", "0")))
@@ -257,7 +258,8 @@ def run_step(
 
     data = outcome.data
     if not isinstance(data, bytes) or len(data) > COLLECTED_INLINE_BYTES_MAX:
-        ask(process, StepRequest(report=outcome))
+        with transferring(process):
+            ask(process, StepRequest(report=outcome))
         data = b""  # the leader ignores the report that follows
     if not outcome.error:
         return data

@@ -325,6 +325,9 @@ class _Process:
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
         """Do nothing: eager mode enforces no timeouts."""
 
+    def mark_transfer(self, *, is_active: bool) -> None:
+        """Do nothing: eager mode enforces no timeouts."""
+
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """Do nothing: the threads and processes belong to the test."""
 

@@ -68,6 +68,9 @@ class _LocalProcess:
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
         """Do nothing: a check runs no steps."""
 
+    def mark_transfer(self, *, is_active: bool) -> None:
+        """Do nothing: a check runs no steps."""
+
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """Do nothing: a check runs no steps."""
 

@@ -166,6 +166,9 @@ class Process:
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
         self.timed_step = spec if timeout_ms else None
 
+    def mark_transfer(self, *, is_active: bool) -> None:
+        """A simulated transfer takes no time."""
+
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """A simulated step starts no threads or processes."""
 

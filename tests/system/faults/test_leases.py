@@ -146,6 +146,26 @@ def test_results_and_timeouts_count_during_an_outage(connected: Callable[..., Cl
     assert [len(processes(path)) for path in paths] == [1, 1, 1, 2, 2]
 
 
+def test_a_finished_step_does_not_time_out_while_its_result_waits(connected: Callable[..., Cluster], tmp_path: Path):
+    timed = work.options(timeout="15s")
+
+    @tiflow.workflow
+    def run(path: str, size: int, is_local: bool) -> int:
+        return len(timed(path, size) if is_local else timed.options(lease="5m")(path, size))
+
+    cluster = connected(masters=1, executors=1, slots=6, master_config=DEFAULTS)
+    cases = {tmp_path / "a": (1 << 20, True), tmp_path / "b": (1 << 20, False), tmp_path / "c": (30_000, False)}
+    jobs = [run.start(str(path), *case) for path, case in cases.items()]
+    eventually(lambda: all(map(processes, cases)), 60)
+
+    cluster.kill("m1")
+    end(*cases)
+    time.sleep(16)
+    cluster.restart("m1")
+
+    assert [job.result(60) for job in jobs] == [size for size, _ in cases.values()]
+
+
 def test_each_task_of_a_frozen_agent_moves_when_its_own_lease_ends(connected: Callable[..., Cluster], tmp_path: Path):
     cluster = connected(masters=3, executors=1, slots=3, master_config=SHORT)
     paths = short, medium, long = [tmp_path / name for name in "abc"]

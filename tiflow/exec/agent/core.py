@@ -175,7 +175,7 @@ class _Batch(Struct):
     kill_at: float | None = None
     run_us: int = 0  #: total run time of the ended tasks
     truncate_at: float | None = None  #: when the tasks after `current` can no longer start, and can be taken back
-    #: when a wait for disk space or a debugger ended, which restarts the time limit; infinite during a wait for space
+    #: when a transfer, a debugger or a wait for disk space ended, and restarted the time limit; infinite in that wait
     resumed_at: float = 0.0
     beat_at: float = 0.0  #: the newest heartbeat that is known; see `Agent.read_beats`
     has_time_limit: bool = True  #: see `end_time_limit`
@@ -905,6 +905,8 @@ class Agent:
             if batch is not None and batch.next <= current < batch.stop:
                 batch.current, batch.since, batch.seen = current, since, True
                 batch.stage = stages.get(slot, Stage.RUNNING)
+                if batch.stage is Stage.TRANSFERRING:
+                    batch.stage, batch.resumed_at = Stage.RUNNING, max(batch.resumed_at, now)
                 if batch.truncate_at is not None and now >= batch.truncate_at and current + 1 < batch.stop:
                     self._put_back(batch, current + 1)
                     batch.stop = current + 1

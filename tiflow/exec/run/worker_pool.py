@@ -207,7 +207,7 @@ class WorkerPool:
         if process.parked_job:  # an earlier attempt may have been parked too, if this one did not get its process
             self._end_idle(lambda other: other.parked_job == process.parked_job)
         if process.must_recycle or (process.bound_job and (process.has_job_ended or process.ends_job)):
-            if process.server and process.stage is not Stage.RUNNING and not process.stopping:
+            if process.server and process.stage < Stage.RUNNING and not process.stopping:
                 self.servers.note_outdated(process)
             self._end(process)
             return

@@ -340,7 +340,8 @@ class WorkerProcess:
     @property
     def stage(self) -> Stage:
         """The stage of the current task. In a shared process, it is the stage of the first call."""
-        return Stage(min(self._words[worker.STAGE], Stage.RUNNING))  # a task may have overwritten the word
+        word = self._words[worker.STAGE]
+        return Stage(word) if word <= Stage.TRANSFERRING else Stage.RUNNING  # a task may have overwritten the word
 
     def position(self) -> tuple[Run, int, float] | None:
         """Return the batch that the process has reached, its current or last task, and the start time of that task

@@ -469,6 +469,10 @@ class Worker:
         if procs.get_handler(signal.SIGTERM) is not self._handler:
             procs.set_handler(signal.SIGTERM, self._handler)
 
+    def mark_transfer(self, *, is_active: bool) -> None:
+        """See `running.WorkflowHost`."""
+        self.words[STAGE] = Stage.TRANSFERRING if is_active else Stage.RUNNING
+
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """See `running.WorkflowHost`."""
         if not self._has_leftovers(is_strict=bool(error)):

@@ -357,6 +357,9 @@ class _WorkerCall:
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
         """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
+    def mark_transfer(self, *, is_active: bool) -> None:
+        """Do nothing: the calls of a shared process have no stages of their own."""
+
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
