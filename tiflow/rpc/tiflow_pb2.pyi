@@ -52,7 +52,7 @@ class ExecutorMessage(_message.Message):
     def __init__(self, outdated_hello: _Optional[bytes] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., step_calls: _Optional[_Iterable[_Union[StepCall, _Mapping]]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "key", "machine", "dedicated_projects", "dedicated_label", "installation")
+    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "key", "machine", "dedicated_projects", "dedicated_label", "has_lapsed", "installation")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +86,7 @@ class Hello(_message.Message):
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     DEDICATED_PROJECTS_FIELD_NUMBER: _ClassVar[int]
     DEDICATED_LABEL_FIELD_NUMBER: _ClassVar[int]
+    HAS_LAPSED_FIELD_NUMBER: _ClassVar[int]
     INSTALLATION_FIELD_NUMBER: _ClassVar[int]
     uid: str
     boot_id: str
@@ -106,8 +107,9 @@ class Hello(_message.Message):
     machine: str
     dedicated_projects: _containers.RepeatedScalarFieldContainer[str]
     dedicated_label: str
+    has_lapsed: bool
     installation: str
-    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ..., installation: _Optional[str] = ...) -> None: ...
+    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ..., has_lapsed: bool = ..., installation: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage", "certificate_due_ms")

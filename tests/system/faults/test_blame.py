@@ -1,5 +1,7 @@
 """An outage of the masters is neither the fault of an executor nor the failure of a task."""
 
+import os
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -58,6 +60,25 @@ def test_a_command_that_was_killed_for_its_lease_runs_again(new_cluster: Callabl
         cluster.restart("e1")
 
         assert job.wait(60).state == "succeeded"
+
+
+@pytest.mark.tier(3)
+def test_a_kill_during_an_outage_does_not_count_as_a_loss(new_cluster: Callable[..., Cluster], tmp_path: Path):
+    patches = {"m1": "from tiflow.sched.actions import attempts; attempts.LOSSES_MAX = 1"}
+    cluster = new_cluster(masters=1, executors=1, slots=2, master_config=CONFIG, patches=patches)
+    with cluster.client():
+        job = start_command(tmp_path / "pids")
+        start_command(tmp_path / "other")
+
+        for has_journal in (True, False):
+            cluster.kill("m1")
+            if has_journal:
+                os.kill(int((tmp_path / "other").read_text()), signal.SIGKILL)
+            eventually(lambda: not is_running(tmp_path / "pids"))
+            cluster.restart("m1")
+            eventually(lambda: is_running(tmp_path / "pids"), 60)
+
+        job.cancel()
 
 
 def test_status_warns_before_the_certificate_of_an_executor_expires(new_cluster: Callable[..., Cluster]):

@@ -38,3 +38,14 @@ def test_losses_in_outages_are_limited_too_because_a_task_can_bring_down_a_singl
 
     assert not cluster.state.faults
     assert full_error(cluster.state, cluster[uid]).endswith("during an outage of the masters")
+
+
+def test_a_task_may_be_killed_in_any_number_of_outages_that_its_executor_survives() -> None:
+    cluster = Cluster()
+    uid = cluster.start(cluster.function())
+
+    for _ in range(attempts.LOSSES_MAX):
+        cluster.run(executors.expire, "e0", cluster.join().incarnation, Ending.LAPSED)
+
+    assert not cluster.state.faults
+    assert (cluster[uid].outcome, cluster[uid].lost_on) == (None, ())

@@ -201,6 +201,8 @@ class LeaderSession:
         self._agent.begin_incarnation()
         self._hold.revision = 0  # its long lease has ended, too
         self._old_journal = journal.read(self._journal.path)  # tasks that ended in time may still count
+        if self._old_journal[0] is not None:
+            self._old_journal[0].has_lapsed = True
         self._incarnation = 0
         self._boot_id = new_uid(self._rng)
 
@@ -289,6 +291,7 @@ class LeaderSession:
             incarnation=self._incarnation,
             held=self._agent.held(),
             cluster_id=self._cluster_id,
+            has_lapsed=bool(self._cluster_id) and not self._incarnation,
             draining=self._agent.draining,
             key=self._gate.key,
             unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],

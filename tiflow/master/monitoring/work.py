@@ -39,6 +39,7 @@ _LOSS_REASONS = {
     Ending.LEASE_EXPIRED: "expired",
     Ending.AGENT_DIED: "expired",
     Ending.MASTERS_ABSENT: "expired",
+    Ending.LAPSED: "expired",
     Ending.REPLACED: "restarted",
     Ending.SHUT_DOWN: "shutdown",
 }

@@ -51,6 +51,7 @@ class Session:
         self.certificate_due_ms = 0  #: see `pb.Heartbeat`
         self.hold = 0  #: revision of the hold that the executor has confirmed
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
+        self.has_lapsed = False  #: of a final report; see `pb.Hello`
         self.templates = SentTemplates()
         self._mismatched: set[int] = set()  #: ids of placements; see `matches`
         self.outbox: list[pb.LeaderMessage] = []  #: the queued messages; only this class changes the list

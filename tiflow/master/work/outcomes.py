@@ -80,6 +80,7 @@ ENDINGS = {
     Ending.SHUT_DOWN: "it was shut down",
     Ending.REPLACED: "its process was replaced by another one",
     Ending.MASTERS_ABSENT: "its lease expired during an outage of the masters",
+    Ending.LAPSED: "it killed its tasks when their leases expired during an outage of the masters",
 }
 
 encode_result = msgpack.Encoder().encode

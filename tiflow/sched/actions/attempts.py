@@ -9,6 +9,7 @@ from tiflow.errors import InvalidArgument, ResourceExhausted
 from tiflow.sched.actions import at_most_once, calls, faults, limits
 from tiflow.sched.actions.busy import spare_turns
 from tiflow.sched.actions.lookup import leased_call, options_of
+from tiflow.sched.actions.published import note_forgiven_losses
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import (
@@ -23,7 +24,7 @@ from tiflow.sched.state.calls import (
     PastAttempt,
     Phase,
 )
-from tiflow.sched.state.cluster import RunTime
+from tiflow.sched.state.cluster import Ending, RunTime
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
@@ -348,7 +349,10 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
             calls.close(state, call, failure)
             return
     is_limited = options.retries != UNLIMITED_RETRIES
-    if code is Code.LOST:
+    if code is Code.LOST and outcome.exit_code == Ending.LAPSED:
+        note_forgiven_losses(state, call, 1)
+        _wait_again(state, call, 0)
+    elif code is Code.LOST:
         _retry_lost(state, call, outcome, options)
     elif code in _FAULTS and is_limited and not outcome.is_final and len(call.lost_on) < FREE_FAULTS:
         _retry_elsewhere(state, call, min(backoff_ms(call, options, 1), FAULT_BACKOFF_MS))

@@ -65,7 +65,7 @@ def expire(state: State, uid: str, incarnation: int, ending: Ending = Ending.LEA
     executor = state.executors.get(uid)
     if executor is None or not executor.is_alive or executor.incarnation != incarnation:
         return
-    if ending not in (Ending.SHUT_DOWN, Ending.MASTERS_ABSENT):
+    if ending not in (Ending.SHUT_DOWN, Ending.MASTERS_ABSENT, Ending.LAPSED):
         faults.count_crash(state, executor, ending)
     executor = replace(executor, ending=ending, ended_revision=state.revision + 1)
     clock = state.clock

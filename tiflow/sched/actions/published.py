@@ -99,14 +99,14 @@ def save(state: State, call: Call, row: Published) -> None:
     check_quota(state, row.project, Level.DONE, added_bytes)
     state.published.put(row)
     if call.lost_on and (old is None or old.values != row.values):  # it makes progress, so it may lose more executors
-        _forgive_losses(state, call)
+        state.calls.put(replace(call, lost_on=()))
+        note_forgiven_losses(state, call, len(call.lost_on))
 
 
-def _forgive_losses(state: State, call: Call) -> None:
-    state.calls.put(replace(call, lost_on=()))
+def note_forgiven_losses(state: State, call: Call, count: int) -> None:
     if call.kind is Kind.WORKFLOW:
         progress = state.workflows[call.uid]
-        state.workflows.put(replace(progress, forgiven_losses=progress.forgiven_losses + len(call.lost_on)))
+        state.workflows.put(replace(progress, forgiven_losses=progress.forgiven_losses + count))
 
 
 def forget_checkpoints_of(state: State, call: Call) -> None:

@@ -246,9 +246,10 @@ class Ending(IntEnum):
     SHUT_DOWN = 2
     REPLACED = 3  #: a new process has registered with its data directory
     MASTERS_ABSENT = 4  #: it has ended during an outage of the masters, so it is not to blame
+    LAPSED = 5  #: like MASTERS_ABSENT, but its process has survived, so its tasks are not to blame either
 
 
-_NEW_ENDINGS = Since(2, (Ending.MASTERS_ABSENT,))
+_NEW_ENDINGS = Since(2, (Ending.MASTERS_ABSENT, Ending.LAPSED))
 
 
 class Executor(Record, frozen=True):

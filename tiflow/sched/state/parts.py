@@ -171,7 +171,7 @@ class WorkflowRow(Record, frozen=True):
     #: child will continue when its parent adopts it.
     rewind: Rewind | None = None
     has_start_signals: bool = False  #: whether it has ever had a signal with `Signal.is_of_start`
-    #: The losses that checkpoints have removed from `Call.lost_on` since the last step was added. They still count as
+    #: The losses since the last step was added that `Call.lost_on` omits, as after a checkpoint. They still count as
     #: attempts of the step that runs in the process of the workflow.
     forgiven_losses: int = 0
     local_step: Annotated[LocalStep | None, Since(2)] = None

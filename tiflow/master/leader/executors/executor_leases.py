@@ -154,7 +154,7 @@ class ExecutorLeases:
             self.table.postpone(uid, incarnation, next_ms)
             log.warning("executor_silent", executor=self._machine.state.executors[uid].name, lease_ms=next_ms)
 
-    async def expire(self, uid: str, incarnation: int, ending: Ending) -> None:
+    async def expire(self, uid: str, incarnation: int, ending: Ending, *, has_lapsed: bool = False) -> None:
         """End an incarnation of an executor, which makes its tasks wait for another executor."""
         session = self._term.sessions.get(uid)
         if session is not None and session.incarnation == incarnation:
@@ -163,7 +163,7 @@ class ExecutorLeases:
         executor = self._machine.state.executors.get(uid)
         if executor is not None and executor.is_alive and executor.incarnation == incarnation:
             if ending is not Ending.SHUT_DOWN and self.is_excused(incarnation):
-                ending = Ending.MASTERS_ABSENT
+                ending = Ending.LAPSED if has_lapsed else Ending.MASTERS_ABSENT
             await self._proposer.propose_internal(executors.expire, uid, incarnation, ending)
             write_log = log.info if ending is Ending.SHUT_DOWN else log.warning
             write_log("executor_expired", executor=executor.name, reason=ENDINGS[ending])

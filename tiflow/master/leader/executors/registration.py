@@ -114,7 +114,7 @@ class Registration:
         if old is not None and old.incarnation == hello.incarnation:  # stop placing tasks on the executor
             self._term.remove_session(old)
             old.close()
-        session.final_report = True
+        session.final_report, session.has_lapsed = True, hello.has_lapsed
         return session
 
     async def _register(self, hello: pb.Hello, caller: Caller) -> Executor:
@@ -145,7 +145,9 @@ class Registration:
             if old is not None and old.is_alive and old.address != hello.address:
                 raise executors.copy_error(old, hello.address)
             if old is not None and _is_replaced_by(old, executor) and self._leases.is_excused(old.incarnation):
-                await self._leases.expire(old.uid, old.incarnation, Ending.MASTERS_ABSENT)
+                await self._leases.expire(
+                    old.uid, old.incarnation, Ending.MASTERS_ABSENT, has_lapsed=hello.has_lapsed
+                )
             return await self._proposer.propose_internal(executors.register, executor)
         except AlreadyExists as error:
             holder = self._sessions.get(state.index.executors.get(hello.name, hello.uid))

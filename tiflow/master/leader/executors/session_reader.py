@@ -113,7 +113,7 @@ class SessionReader:
 
     async def _expire_session(self, session: Session) -> None:
         ending = Ending.AGENT_DIED if session.final_report else Ending.SHUT_DOWN
-        await self._leases.expire(session.executor_uid, session.incarnation, ending)
+        await self._leases.expire(session.executor_uid, session.incarnation, ending, has_lapsed=session.has_lapsed)
         session.close(pb.LeaderMessage(expired=pb.Expired()))
 
 
