@@ -83,8 +83,8 @@ def test_whatever_waits_outlasts_an_outage(new_cluster: Any, tmp_path: Path, mon
             client._masters.timeout_s = LONG_S
             for name in victims:
                 (cluster.resume if kind == "silent" else cluster.restart)(name)
+            run.signal("go")  # even after a failure, because the threads would wait forever
 
-        run.signal("go")
         for one in (*futures, *jobs):
             one.result(LONG_S)
         assert {job.tasks()[0].attempt for job in jobs} == {1}
