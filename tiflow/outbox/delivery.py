@@ -32,9 +32,6 @@ from tiflow.spec.model import DAY_MS
 from tiflow.spec.options import parsed
 
 DEFAULT_KEEP_MS = 7 * DAY_MS  #: the default of the masters' setting `archive.keep`
-#: A call that has expired in the table becomes a job that no executor can take. It then fails like any expired job,
-#: so that its id can be looked up and its `on_failure` runs.
-_EXPIRED = {"expires": "1ms", "selectors": ["tiflow-outbox=expired"]}
 
 _Outcomes: TypeAlias = dict[str, Exception | None]  #: by the id of the row; None means that the job exists
 
@@ -44,6 +41,7 @@ class _Loaded(NamedTuple):
     target: str
     options: dict[str, Any]
     arguments: runner.Arguments
+    waited_ms: int  #: since the row was written, or since the end of its delay
 
 
 @dataclass(frozen=True)
@@ -107,7 +105,7 @@ class Delivery:
                 return
             function = NamedFunction(self.client, row.task, loaded.options, loaded.target, _is_prepared=True)
             function._add(batch, *loaded.arguments)
-            _adapt(batch.waiting[-1], row, outcomes)
+            _adapt(batch.waiting[-1], loaded, outcomes)
         except (Unavailable, OutcomeUnknown):
             raise
         except Exception as error:  # noqa: BLE001  loading the arguments may raise anything
@@ -117,8 +115,11 @@ class Delivery:
         call = verified_call(row, self.keys)
         if not self.allow_old:
             self._check_age(row, call)
-        options = call.options | _remaining_times(call) | {"id": row.job_id}
-        return _Loaded(row, call.target, options, pickle.loads(call.arguments))
+        options = call.options | {"id": row.job_id}
+        if call.start_at_ms:
+            options["delay"] = datetime.fromtimestamp(call.start_at_ms / 1_000, UTC).isoformat()
+        waited_ms = max(0, now_ms() - max(row.written_at_ms, call.start_at_ms))
+        return _Loaded(row, call.target, options, pickle.loads(call.arguments), waited_ms)
 
     def _check_age(self, row: Row, call: StoredCall) -> None:
         """Refuse a row that has outlived the memory of its job, such as a row that somebody has inserted again."""
@@ -146,25 +147,12 @@ def _keep_ms(call: StoredCall) -> int:
     return DEFAULT_KEEP_MS
 
 
-def _remaining_times(call: StoredCall) -> dict[str, Any]:
-    """Return the options with which the times of the job count from the writing of its row."""
-    options: dict[str, Any] = {}
-    if call.start_at_ms:
-        options["delay"] = datetime.fromtimestamp(call.start_at_ms / 1_000, UTC).isoformat()
-    if not call.expires_at_ms:
-        return options
-    left_ms = call.expires_at_ms - max(call.start_at_ms, now_ms())
-    if left_ms <= 0:
-        return options | _EXPIRED
-    return options | {"expires": f"{left_ms}ms"}
-
-
-def _adapt(job: NewJob, row: Row, outcomes: _Outcomes) -> None:
+def _adapt(job: NewJob, loaded: _Loaded, outcomes: _Outcomes) -> None:
     """Record the answer to a job. Also detach the job from the running task, whose priority it would inherit."""
-    request = job.request
+    request, row = job.request, loaded.row
 
     def detached_request(id: str, token: str, at_ms: int) -> api.Start:
-        return replace(request(id, token, at_ms), waiter=None)
+        return replace(request(id, token, at_ms), waiter=None, waited_ms=loaded.waited_ms)
 
     def record(answer: api.StartAnswer) -> bool:
         outcomes[row.id] = None

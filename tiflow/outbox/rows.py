@@ -23,9 +23,8 @@ class StoredCall(Struct, frozen=True):
 
     target: str  #: see `StartCall.target`
     arguments: bytes  #: the pickle of the positional and the keyword arguments
-    options: dict[str, Any]  #: the caller's options, without `id`; the times below override `delay` and `expires`
+    options: dict[str, Any]  #: the caller's options, without `id`; `start_at_ms` overrides `delay`
     start_at_ms: int = 0  #: the end of the `delay`, or 0
-    expires_at_ms: int = 0  #: 0 if the call never expires
     keep_ms: int | None = None  #: the task's own `keep`
 
     def encode(self) -> str:

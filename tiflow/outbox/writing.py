@@ -90,8 +90,10 @@ def new_row(id: str, task: Function, args: Sequence[Any], kwargs: Mapping[str, A
     check_job_fields(JobSpec(job_id, labels=options.get("labels") or {}))
 
     written_at_ms = now_ms()
-    start_at_ms, expires_at_ms = _times(task, written_at_ms)
-    call = StoredCall(target, _pickled(task, arguments), options, start_at_ms, expires_at_ms, option_of(task, "keep"))
+    delay_ms, start_at_ms = option_of(task, "delay") or (0, 0)
+    if delay_ms:
+        start_at_ms = written_at_ms + delay_ms
+    call = StoredCall(target, _pickled(task, arguments), options, start_at_ms, option_of(task, "keep"))
     if is_eager():
         eager_tasks[id] = task
     return signed(Row(id, job_id, name, written_at_ms, call.encode()), keys)
@@ -107,17 +109,6 @@ def _app_of(task: Function) -> str:
         f"the outbox cannot start {task.__name__}, because {APP_VARIABLE} is not set; run `tiflow deploy`, and set "
         f"{APP_VARIABLE} to the `app` in pyproject.toml. In tests, use tiflow.testing.eager"
     )
-
-
-def _times(task: Function, written_at_ms: int) -> tuple[int, int]:
-    """Return `start_at_ms` and `expires_at_ms` of a `StoredCall`."""
-    delay_ms, start_at_ms = option_of(task, "delay") or (0, 0)
-    if delay_ms:
-        start_at_ms = written_at_ms + delay_ms
-    expires_ms = option_of(task, "expires")
-    if expires_ms is None:
-        return start_at_ms, 0
-    return start_at_ms, max(start_at_ms, written_at_ms) + expires_ms
 
 
 def _pickled(task: Function, arguments: runner.Arguments) -> bytes:

@@ -211,6 +211,7 @@ class StartCall(Request[JobInfo], frozen=True, tag="call"):
     is_id_generated: bool = False
     target: Text = ""  #: module:qualname of the function, if the caller has its code
     waiter: CallingTask | None = None
+    waited_ms: Count = 0  #: how much of its `expires` the call has already spent in an outbox
 
 
 class SendSignal(Request[None], frozen=True):

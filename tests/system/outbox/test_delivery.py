@@ -105,9 +105,13 @@ def test_a_script_and_its_forked_child_deliver_before_they_exit(app):
 
 def test_the_sweeper_starts_keeps_or_reports_each_row(app):
     app.write("""
+        import time
+        from unittest import mock
         commit(measure.options(id="low", priority=3, labels={"a": "b"}, expires="1h"), "a", crash=True)
-        commit(measure.options(id="expired", expires="1ms"), "a", crash=True)
-        commit(flow.options(id="expired-flow", expires="1ms"), "a", crash=True)
+        with mock.patch("tiflow.outbox.writing.now_ms", return_value=int(time.time() - 7_200) * 1_000):
+            commit(measure.options(id="expired", expires="1h"), "a", crash=True)
+            commit(flow.options(id="expired-flow", expires="1h"), "a", crash=True)
+            commit(measure.options(id="delayed", delay="90m", expires="1h"), "a", crash=True)
         commit(measure.options(id="twice"), "a", crash=True)
         commit(measure.options(id="twice"), "b", crash=True)
         commit(measure, bytes(60_000), crash=True, count=30)
@@ -128,6 +132,8 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
     for id in ("expired", "expired-flow"):
         with pytest.raises(tiflow.TaskFailed, match="expires"):
             app.job(id).result()
+    app.job("expired").retry()
+    assert [app.job(id).result() for id in ("expired", "delayed")] == [1, 1]
 
 
 @pytest.mark.tier(3)

@@ -77,7 +77,10 @@ def _admit(state: State, template: Template, request: api.StartCall, by: str, st
     arguments, is_id_generated = request.arguments, request.is_id_generated
     if isinstance(arguments, api.JsonArguments):
         arguments = _from_json(template, arguments.text, steps_max, needs_digest=not is_id_generated)
-    return admit_call(state, template.name, arguments, request.options, by, request.new_id, is_id_generated)
+    admitted = admit_call(state, template.name, arguments, request.options, by, request.new_id, is_id_generated)
+    if request.waited_ms:
+        return replace(admitted, waited_ms=request.waited_ms)
+    return admitted
 
 
 def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest: bool) -> api.EncodedArguments:

@@ -78,6 +78,7 @@ class Admitted(Struct, frozen=True):
     cron_target: str = ""  #: the module:qualname of the function, if `CallDetails.has_cron` is set
     signal: StartSignal | None = None  #: for the job that the request starts or joins
     level: Level = Level.NEW  #: higher if the leader has verified that a running task makes the request
+    waited_ms: int = 0  #: see `StartCall.waited_ms`
 
 
 def admit(spec: JobSpec, by: str) -> Admitted:
@@ -551,7 +552,8 @@ def start(
         level = Level.RUNNING
     if admitted.templates or admitted.secrets or admitted.needs_function:
         store(state, admitted, min(level, Level.RUNNING))  # code is no backlog, so more of it would stop all calls
-    receipt = jobs.start(state, request, token, sources or admitted.sources, level, admitted.starter)
+    sources = sources or admitted.sources
+    receipt = jobs.start(state, request, token, sources, level, admitted.starter, admitted.waited_ms)
     if admitted.sources and receipt.is_new:
         check_command_has_results(state, state.calls[receipt.uid])
     if admitted.signal is not None:

@@ -49,6 +49,7 @@ def start(
     sources: Sequence[InputSource] = (),
     level: Level = Level.NEW,
     starter: int = 0,
+    waited_ms: Millis = 0,
 ) -> Receipt:
     """Start a job that belongs to the cluster, or join an existing job. See `join_or_make_way`.
 
@@ -71,7 +72,7 @@ def start(
     if job is None:
         if token.is_idempotency_key:  # its sender may repeat it to a restored cluster, where it gets another uid
             request = replace(request, key=derive_key(state.cluster_row.origin, token.client, token.number))
-        job = create(state, request, sources, level)
+        job = create(state, request, sources, level, waited_ms=waited_ms)
     elif job.request.id != request.id and not is_generated_id(request.id):
         _take_id(state, request, job, level)
 
@@ -181,12 +182,14 @@ def create(
     level: Level = Level.NEW,
     owner: Call | None = None,
     position: int = 0,
+    waited_ms: Millis = 0,
 ) -> Call:
     """Create a call, a workflow, a map or a client's submissions, and return its row. See `start` for the errors.
 
     Args:
         level: How full the project may become. At RUNNING and DONE, the quotas of jobs and tasks do not apply.
         owner: The workflow or the submissions that the call belongs to. A step keeps the version of its workflow.
+        waited_ms: How much of its `expires` the job has spent before it reached the masters.
     """
     if request.id and (request.id in state.index.jobs or request.id in state.taken_ids):
         raise id_is_taken(request.id)
@@ -221,7 +224,7 @@ def create(
         _check_gang(call, options)
     has_times = request.delay_ms or request.start_at_ms or options.deadline_ms or options.expires_ms
     if has_times and calls.has_job_options(call):
-        call = _with_times(state, call, options)
+        call = _with_times(state, call, options, waited_ms)
     if sources:
         inputs.check_steps(state, call, sources)
         call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
@@ -299,11 +302,14 @@ def end_of_delay(job: Call) -> Millis:
     return job.request.start_at_ms
 
 
-def _with_times(state: State, call: Call, options: CallOptions) -> Call:
+def _with_times(state: State, call: Call, options: CallOptions, waited_ms: Millis) -> Call:
     start_at_ms = end_of_delay(call)
     if start_at_ms > state.clock.wall_ms:
         return replace(call, start_at_ms=start_at_ms)
-    return with_deadlines(call, options, state.clock.now_ms)
+    call = with_deadlines(call, options, state.clock.now_ms)
+    if waited_ms and call.expires_at_ms:
+        return replace(call, expires_at_ms=max(1, call.expires_at_ms - waited_ms))
+    return call
 
 
 def with_deadlines(call: Call, options: CallOptions, from_ms: Millis) -> Call:
