@@ -24,14 +24,10 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.outbox.rows import Keys, Row, StoredCall, Table, verified_call
-from tiflow.outbox.writing import eager_tasks, is_eager, now_ms
+from tiflow.outbox.writing import default_keep_ms, eager_tasks, is_eager, now_ms
 from tiflow.python import runner
 from tiflow.rpc import api
 from tiflow.spec import names
-from tiflow.spec.model import DAY_MS
-from tiflow.spec.options import parsed
-
-DEFAULT_KEEP_MS = 7 * DAY_MS  #: the default of the masters' setting `archive.keep`
 
 _Outcomes: TypeAlias = dict[str, Exception | None]  #: by the id of the row; None means that the job exists
 
@@ -123,7 +119,7 @@ class Delivery:
 
     def _check_age(self, row: Row, call: StoredCall) -> None:
         """Refuse a row that has outlived the memory of its job, such as a row that somebody has inserted again."""
-        if now_ms() - row.written_at_ms < _keep_ms(call):
+        if now_ms() - row.written_at_ms < (call.keep_ms or default_keep_ms()):
             return
         with suppress(NotFound):
             self.client.job(names.qualified(row.job_id, names.project_in(row.task, ""))).info()
@@ -136,15 +132,6 @@ class Delivery:
     def _start_eagerly(self, loaded: _Loaded) -> None:
         task: Any = eager_tasks.pop(loaded.row.id, None) or pkgutil.resolve_name(loaded.target)
         self.client._calls.start_prepared(task.options(**loaded.options), *loaded.arguments)
-
-
-def _keep_ms(call: StoredCall) -> int:
-    if call.keep_ms is not None:
-        return call.keep_ms
-    defaults = runner.app_defaults()  # the sweeper knows them, but a web server does not
-    if "keep" in defaults:
-        return min(int(parsed(defaults, "keep")), DEFAULT_KEEP_MS)  # a task can opt out of the defaults
-    return DEFAULT_KEEP_MS
 
 
 def _adapt(job: NewJob, loaded: _Loaded, outcomes: _Outcomes) -> None:

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted, escape
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, escape
 from tiflow.outbox.rows import PAGE_ROWS, Keys, OpenTable, Row, Table
-from tiflow.outbox.writing import now_ms
+from tiflow.outbox.writing import KEEP_MS_MIN, default_keep_ms, now_ms
 from tiflow.python.runner import Function
 from tiflow.sdk.task import task
 from tiflow.spec.failures import describe
@@ -131,6 +131,13 @@ def tasks_to_deploy() -> Iterator[Function]:
         if type(module) is ModuleType:
             for name, outbox in outboxes_in(module).items():
                 paths.setdefault(outbox, f"{module.__name__}:{name}")
+
+    keep_ms = default_keep_ms()
+    if paths and keep_ms < KEEP_MS_MIN:  # a web server does not know the defaults, so it cannot refuse such calls
+        raise InvalidArgument(
+            f"defaults.keep = {keep_ms / 1_000:g}s: the outbox prevents duplicates only while a job is kept; set at "
+            'least "1d", and set a shorter `keep` in the decorators of tasks that do not use the outbox'
+        )
 
     # These options override the app's defaults. The priority keeps the tasks ahead of a backlog of jobs.
     options: dict[str, Any] = dict.fromkeys(("retries", "heartbeat", "deadline", "expires", "on_success"))

@@ -21,6 +21,8 @@ from tiflow.spec.validate import check_job_fields
 
 OPTIONS = ("id", "delay", "expires", "priority", "labels", "headers")
 ARGUMENTS_BYTES_MAX = 1 << 20  #: a page of rows must fit into the memory of a web server
+KEEP_MS_MIN = DAY_MS
+ARCHIVE_KEEP_MS = 7 * DAY_MS  #: the default of the masters' setting `archive.keep`
 
 #: In eager mode, the task of each undelivered row, by the id of the row. A test's task may not be importable.
 eager_tasks: dict[str, Function] = {}
@@ -44,6 +46,14 @@ def option_of(task: Function, name: str) -> Any:
     return parsed({name: plain(value)}, name)
 
 
+def default_keep_ms() -> int:
+    """Return how long a job without its own `keep` is kept. Only the app's own processes know its defaults."""
+    defaults = runner.app_defaults()
+    if "keep" in defaults:
+        return min(int(parsed(defaults, "keep")), ARCHIVE_KEEP_MS)  # a task can opt out of the defaults
+    return ARCHIVE_KEEP_MS
+
+
 def find_obstacle(task: Function) -> str:
     """Return why the outbox cannot start a task, or "" if it can."""
     from tiflow.client.by_name import own_options
@@ -58,7 +68,7 @@ def find_obstacle(task: Function) -> str:
             "this option may join a job with another id; remove it"
         )
     keep_ms = option_of(task, "keep")
-    if keep_ms is not None and keep_ms < DAY_MS:
+    if keep_ms is not None and keep_ms < KEEP_MS_MIN:
         return (
             f"keep = {keep_ms / 1_000:g}s: the outbox prevents duplicates of {name} only while the job is kept; "
             'set at least "1d"'

@@ -137,6 +137,14 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
 
 
 @pytest.mark.tier(3)
+def test_a_deploy_refuses_a_short_default_keep(app, tmp_path):
+    root = write_app(tmp_path, DATABASE.format(path=app.path), settings='defaults = { keep = "1h" }')
+
+    with pytest.raises(tiflow.errors.InvalidArgument, match=r"defaults\.keep = 3600s"):
+        app.client.apps.deploy(root, dry_run=True)
+
+
+@pytest.mark.tier(3)
 def test_an_empty_sweep_leaves_no_job(app):
     sweep = app.client.schedules.trigger("team:shop.tiflow_outbox_sweep")
 
