@@ -17,7 +17,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.outbox.relay import Relay, deliver_eagerly
 from tiflow.outbox.rows import DEFAULT_NAME, PAGE_ROWS, Keys, OpenTable, Row
 from tiflow.outbox.sweeper import BaseOutbox
-from tiflow.outbox.writing import is_eager, new_row
+from tiflow.outbox.writing import find_obstacle, is_eager, new_row
 from tiflow.python.runner import Function
 
 if TYPE_CHECKING:  # this module needs greenlet, which other applications may lack
@@ -120,6 +120,9 @@ class Outbox(BaseOutbox):
             )
         if not isinstance(task, Function):
             raise TypeError(f"the outbox needs a task, got {task!r:.80}; write outbox.start(session, send, order.id)")
+        obstacle = find_obstacle(task)
+        if obstacle:
+            raise InvalidArgument(obstacle)
         row = new_row(uuid.uuid4().hex, task, args, kwargs, self._all_keys)
         insert = self.table.insert()
         try:

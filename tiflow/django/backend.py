@@ -169,7 +169,8 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
         with_options = task.tiflow_task.options(**self._job_options(task), headers=headers)
         result = _new_result(task, uuid.uuid4().hex, args, kwargs, enqueued_at=_enqueued_at(headers))
         announce = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
-        return PreparedCall(result.id, with_options, (tuple(args), dict(kwargs)), announce), result
+        queue_options = tuple(self._queue_options.get(task.queue_name, ()))
+        return PreparedCall(result.id, with_options, (tuple(args), dict(kwargs)), announce, queue_options), result
 
     def _job_options(self, task: Any) -> dict[str, Any]:
         given = dict(self._queue_options.get(task.queue_name, {}))

@@ -43,6 +43,7 @@ class PreparedCall(NamedTuple):
     task: Any  #: a tiflow task or workflow, with the caller's options
     arguments: Arguments
     announce: Callable[[], object] = lambda: None  #: sends Django's signal `task_enqueued`
+    queue_options: tuple[str, ...] = ()  #: the names of the options that come from the backend's `queues`
 
     @property
     def job_id(self) -> str:
@@ -123,7 +124,7 @@ def start_with_transaction(call: PreparedCall, using: str | None) -> None:
 
     name, outbox = call.task.__name__, installed_outbox()
     if outbox is not None:
-        obstacle = outbox.find_obstacle(connection, call.task)
+        obstacle = outbox.find_obstacle(connection, call.task, call.queue_options)
         if not obstacle:
             outbox.write(connection, call.id, call.task, call.arguments, call.announce)
             return

@@ -1,7 +1,7 @@
 """Turns a call into a row. This needs no cluster, and raises mistakes while they still roll the transaction back."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tiflow.base.values import show
@@ -54,8 +54,8 @@ def default_keep_ms() -> int:
     return ARCHIVE_KEEP_MS
 
 
-def find_obstacle(task: Function) -> str:
-    """Return why the outbox cannot start a task, or "" if it can."""
+def find_obstacle(task: Function, queue_options: Collection[str] = ()) -> str:
+    """Return why the outbox cannot start a task, or "" if it can. A Django queue may set options beyond OPTIONS."""
     from tiflow.client.by_name import own_options
 
     name = task.__name__
@@ -74,20 +74,20 @@ def find_obstacle(task: Function) -> str:
             'set at least "1d"'
         )
     for option in own_options(task):
-        if option not in OPTIONS:
+        if option not in OPTIONS and option not in queue_options:
             return f"{option}: a call in the outbox has only {', '.join(OPTIONS)}; set it in the decorator of {name}"
     return ""
 
 
 def new_row(id: str, task: Function, args: Sequence[Any], kwargs: Mapping[str, Any], keys: Keys) -> Row:
-    """Check a call, show it to middleware, and return its row. Raises InvalidArgument and FailedPrecondition."""
+    """Check a call, show it to middleware, and return its row. Raises InvalidArgument and FailedPrecondition.
+
+    The task must have passed `find_obstacle`.
+    """
     from tiflow.client.by_name import deployed_name, own_options
 
     runner.refuse_in_workflow()
     task._check_outermost()
-    obstacle = find_obstacle(task)
-    if obstacle:
-        raise InvalidArgument(obstacle)
     name, target = deployed_name(_app_of(task), task)
     check_arguments(task, args, kwargs)
 

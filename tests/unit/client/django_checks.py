@@ -196,6 +196,17 @@ def check_that_a_result_can_be_read_while_its_call_is_in_the_outbox():
         assert describe.get_result(result.id).return_value[0] == 7
 
 
+def check_that_a_row_holds_the_options_of_its_queue():
+    video = {"selectors": ["gpu"], "limit": tiflow.Limit("video", concurrency=1), "retries": 1, "retry_on": OSError}
+    backend = settings.TASKS["default"] | {"OPTIONS": {"queues": {"video": video}}}
+    with with_outbox("default") as outbox, override_settings(TASKS={"default": backend}):
+        with transaction.atomic():
+            result = describe.using(queue_name="video").enqueue()
+            options, _ = outbox.find(result.id)
+        assert options["selectors"] == ["gpu"]
+        assert describe.get_result(result.id).return_value[1] == "video"
+
+
 def check_that_a_call_which_does_not_fit_the_outbox_warns_and_starts_after_the_commit():
     cases = [
         (note.options(unique="key"), "default", "unique"),

@@ -2,7 +2,7 @@
 
 import os
 import pickle
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -26,13 +26,13 @@ class DjangoOutbox(BaseOutbox):
     def __init__(self) -> None:
         self._relays: dict[str, Relay] = {}
 
-    def find_obstacle(self, connection: Any, task: Function) -> str:
+    def find_obstacle(self, connection: Any, task: Function, queue_options: Collection[str]) -> str:
         """Return why a call cannot be written in the transaction of a connection, or "" if it can."""
         if connection is not None and connection.alias not in _aliases():
             return f"the database {connection.alias!r} has no outbox; add it to TIFLOW_OUTBOX_DATABASES"
         if not os.environ.get(APP_VARIABLE) and not is_eager():
             return f"the outbox starts only deployed functions; set {APP_VARIABLE}"
-        return find_obstacle(task)
+        return find_obstacle(task, queue_options)
 
     def write(
         self, connection: Any, id: str, task: Function, arguments: Arguments, on_written: Callable[[], object]
