@@ -19,7 +19,7 @@ def place_order(request):
     form = OrderForm(request.POST)
     if not form.is_valid():
         return JsonResponse(form.errors, status=400)
-    with transaction.atomic():  # the task starts after this block, so it finds the order
+    with transaction.atomic():  # the order and the call are committed together
         order = Order.objects.create(**form.cleaned_data)
         order.invoice_id = start_on_commit(send_invoice, order.customer, order.id)
         order.save(update_fields=["invoice_id"])

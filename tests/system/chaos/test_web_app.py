@@ -136,6 +136,7 @@ def test_accepted_orders_get_their_invoices_within_the_limits(new_cluster: Calla
         list(customers.map(order, range((len(plan) + 1) * share, size.requests)))
 
         invoices = [answer["invoice"] for answer, _ in accepted]
+        client.function("shop/tiflow_outbox_retry").start().result(timeout="5m")  # so that every job exists
         totals = customers.map(lambda id: client.job(id).result(timeout="5m"), invoices)
         assert list(totals) == [quantity * PRICE_CENTS for _, quantity in accepted]
         answer, quantity = accepted[0]
