@@ -1,4 +1,4 @@
-"""The soak: `python -m tests.system.chaos [--seconds 120] [--seed 7]` (root, iproute2).
+"""The soak: `python -m tests.system.chaos [--seconds 120] [--seed 7] [--masters 1]` (root, iproute2).
 
 Three masters and two executors run on separate hosts (network namespaces), and each master has a small disk of its
 own. All kinds of work run (`workloads`), and loops of `start`, `submit` and `map` keep the leader busy (`busy`).
@@ -7,10 +7,14 @@ a leader that reaches the executors but no other master, packet loss, a slow lin
 full, a power cut of all masters, and harmful tasks: one hangs in the kernel, one forks endlessly, one leaves a hidden
 process, one stops and kills the process that started it. Also: a leader that no executor reaches, a wrong clock, a
 copied executor, a crashed or frozen host, and a MariaDB that is killed or stopped. Every third time, two faults
-overlap. At the end all faults are healed. These are the checks:
+overlap. After every few faults, all masters are killed or frozen, for a shorter or a longer time than the leases.
+At the end all faults are healed. These are the checks:
 
 - every accepted call has run and ended as expected, with the right results, and retries and upgrades have changed the
   version of a job;
+- after an outage, all interrupted jobs end without the help of another fault; attempts whose leases are long enough
+  survive, waiting clients keep waiting, and no call with `at_most_once` begins twice (`outages`);
+- each committed call in the outbox and each Celery message has one job (`integrations`);
 - the log has exactly one finish per task;
 - the harmful tasks have ended, too;
 - no two attempts of a task overlapped, no recorded step ran again, no limit was exceeded, ordered calls kept their
@@ -31,21 +35,24 @@ import tempfile
 import time
 import traceback
 from contextlib import ExitStack
+from itertools import cycle
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
 from tests.support.clocks import WrongClocks
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster
 from tests.support.mysql import new_server
 from tests.support.network import OUTSIDE, Network, enter_own_network
 from tests.support.volumes import MIB, PowerCut
 from tests.system.chaos.history import Histories
 from tests.system.chaos.leaks import Leaks
 from tests.system.chaos.load import Load
-from tests.system.chaos.nemesis import COPY, EXECUTORS, HOSTS, MASTERS, Nemesis, console
+from tests.system.chaos.nemesis import COPY, EXECUTORS, Nemesis, console
 from tests.system.chaos.pace import Pace
-from tests.system.chaos.patience import PATIENCE_S, delete, patiently
+from tests.system.chaos.patience import delete, patiently
+from tests.system.chaos.workloads import SLOTS
 
 CONFIG = {
     "keepalive-ttl": "3s",
@@ -59,20 +66,30 @@ EXECUTOR_CONFIG = {"limits": {"threads": 300}}
 #: If the database fell behind, no job could expire, and the archives would fill the disks.
 DATABASE_CACHE = "--innodb-buffer-pool-size=512M"
 DISK_BYTES = 160 * MIB
-SLOTS = 7  #: of each executor
+CALM_S = 5.0  #: the time without faults before an outage, in which the effects of the earlier faults end
 PROGRESS_S = 60.0
 #: A restart resets the memory and the descriptors of a process, so the last part of the run has no restarts.
 SHARE_WITH_RESTARTS = 0.8
 SHOWN_MAX = 50  #: number of problems that are printed
 
 
+class Options(NamedTuple):
+    seconds: float
+    seed: int
+    metadata: str
+    masters: int
+    faults_per_outage: int
+
+
 class Soak:
-    def __init__(self, cluster: Cluster, nemesis: Nemesis, seed: int) -> None:
+    def __init__(self, cluster: Cluster, nemesis: Nemesis, seed: int, faults_per_outage: int) -> None:
         self._cluster = cluster
+        self._faults_per_outage = faults_per_outage
         self._nemesis = nemesis
         self._seed = seed
         self._load = Load(cluster, seed)
-        self._leaks = Leaks(cluster, MASTERS, EXECUTORS)
+        self._leaks = Leaks(cluster, cluster.masters, EXECUTORS)
+        self._pace = Pace(cluster, self._load.busy_calls)
         self.problems = self._load.problems
 
     def run(self, seconds: float) -> None:
@@ -82,7 +99,9 @@ class Soak:
         self._run_with_faults(seconds)
         console.print(f"{sum(self._nemesis.injected.values())} faults: {dict(self._nemesis.injected)}")
         console.print(f"completed jobs: {self._load.progress()}")
-        self.problems += self._load.check(self._cluster.directory / "record", self._nemesis.freezes)
+        console.print(str(self._pace))
+        record = self._cluster.directory / "record"
+        self.problems += self._load.check(record, self._nemesis.freezes, self._nemesis.outages)
         self.problems += terms_with_two_leaders(self._cluster)
         for job in self._nemesis.harmful:
             patiently(lambda job=job: job.wait(timeout=30))
@@ -92,7 +111,7 @@ class Soak:
         self._load.close()
         console.print("the record is fine; waiting for retention")
         self.problems += self._leaks.check()
-        for name in HOSTS:
+        for name in self._leaks.baseline:
             before, after = self._leaks.baseline[name], self._leaks.last[name]
             changes = [f"{what} {before[what]:,} → {after[what]:,}" for what in before]
             console.print(f"{name}: {', '.join(changes)}")
@@ -116,8 +135,7 @@ class Soak:
             finally:
                 histories.stop()
                 self._nemesis.heal()
-            eventually(lambda: len(self._cluster.status()) == len(MASTERS), within_s=PATIENCE_S)
-            self._cluster.wait_leader(within_s=PATIENCE_S)
+            self._nemesis.wait_until_whole()
             self._load.stop()
             if not self.problems:  # after an early stop, the program would run for the remaining time
                 fakes.wait()
@@ -133,45 +151,56 @@ class Soak:
     def _inject_faults(self, seconds: float, fakes: subprocess.Popen[bytes]) -> None:
         """Stop early after a problem, so that the logs end near its cause."""
         began_s = time.monotonic()
-        pace = Pace(self._cluster, self._load.busy_calls)
+        steps = cycle([self._outage, *[self._nemesis.step] * self._faults_per_outage])
         progress_at_s = PROGRESS_S
         elapsed_s = 0.0
         while elapsed_s < seconds and not self.problems and not fakes.poll():
             if elapsed_s >= seconds * SHARE_WITH_RESTARTS:
                 self._nemesis.stop_restarts()
-            self._nemesis.step()
-            pace.sample()
+            step = next(steps)
+            step()
             elapsed_s = time.monotonic() - began_s
             if elapsed_s >= progress_at_s:
                 progress_at_s += PROGRESS_S
-                used_mib = max(shutil.disk_usage(self._cluster.data_dir(name)).used for name in MASTERS) // MIB
-                console.print(f"---- {elapsed_s:.0f} of {seconds:g} s: {pace}; disk {used_mib} MiB")
+                disks = map(self._cluster.data_dir, self._cluster.masters)
+                used_mib = max(shutil.disk_usage(disk).used for disk in disks) // MIB
+                console.print(f"---- {elapsed_s:.0f} of {seconds:g} s: {self._pace}; disk {used_mib} MiB")
                 console.print(f"---- {self._load.progress()}")
+
+    def _outage(self) -> None:
+        self._nemesis.wait_until_whole()
+        with self._pace.measuring():
+            time.sleep(CALM_S)
+        self._nemesis.outage()
+        with self._pace.measuring():
+            self._load.wait_for_current_jobs()
 
 
 def terms_with_two_leaders(cluster: Cluster) -> list[str]:
     leaders: dict[int, set[str]] = {}
-    for name in MASTERS:
+    for name in cluster.masters:
         for term in re.findall(r"raft_role_changed .*role=leader term=(\d+)", cluster.log(name)):
             leaders.setdefault(int(term), set()).add(name)
     return [f"term {term} had the leaders {names}" for term, names in leaders.items() if len(names) > 1]
 
 
-def run_soak(directory: Path, seconds: float, seed: int, metadata: str, problems: list[str]) -> None:
+def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
     """Set up the hosts and run the soak. `problems` receives the findings, even if an exception follows them."""
-    network = Network([*HOSTS, COPY])
+    masters = [f"m{number + 1}" for number in range(options.masters)]
+    network = Network([*masters, *EXECUTORS, COPY])
     with ExitStack() as stack:
-        power = PowerCut(directory, MASTERS, DISK_BYTES)
+        power = PowerCut(directory, masters, DISK_BYTES)
         stack.callback(power.close)
-        clocks = WrongClocks(directory, *HOSTS)
+        clocks = WrongClocks(directory, *masters, *EXECUTORS)
         database = new_server(f"--bind-address=127.0.0.1,{OUTSIDE}", "--skip-name-resolve", DATABASE_CACHE)
         stack.callback(database.remove)
         database.start()
         url = database.create_database("tiflow").replace("127.0.0.1", OUTSIDE)
         cluster = Cluster(
+            masters=len(masters),
             executors=len(EXECUTORS),
             slots=SLOTS,
-            metadata_url=url if metadata == "database" else "",
+            metadata_url=url if options.metadata == "database" else "",
             patches=clocks.patches,
             data_dir=directory,
             master_config=CONFIG,
@@ -180,9 +209,10 @@ def run_soak(directory: Path, seconds: float, seed: int, metadata: str, problems
             network=network,
         )
         stack.enter_context(cluster)
-        soak = Soak(cluster, Nemesis(cluster, network, power, clocks, database, seed), seed)
+        nemesis = Nemesis(cluster, network, power, clocks, database, options.seed)
+        soak = Soak(cluster, nemesis, options.seed, options.faults_per_outage)
         try:
-            soak.run(seconds)
+            soak.run(options.seconds)
         finally:
             problems += soak.problems
 
@@ -191,14 +221,16 @@ def run_soak(directory: Path, seconds: float, seed: int, metadata: str, problems
 @click.option("--seconds", default=2_700.0, show_default=True, help="How long faults are injected.")
 @click.option("--seed", default=0, help="Seed of the choice of faults; 0: a random one.")
 @click.option("--metadata", type=click.Choice(["masters", "database"]), default="database", show_default=True)
-def main(seconds: float, seed: int, metadata: str) -> None:
+@click.option("--masters", default=3, show_default=True, help="The number of masters.")
+@click.option("--faults-per-outage", default=10, show_default=True, help="Other faults between two outages.")
+def main(seconds: float, seed: int, metadata: str, masters: int, faults_per_outage: int) -> None:
     enter_own_network()
     seed = seed or random.SystemRandom().randrange(1, 1_000_000)
     directory = Path(tempfile.mkdtemp(prefix="tiflow-chaos-"))
     console.print(f"seed {seed}, directory {directory}")
     problems: list[str] = []
     try:
-        run_soak(directory, seconds, seed, metadata, problems)
+        run_soak(directory, Options(seconds, seed, metadata, masters, faults_per_outage), problems)
     except Exception as error:  # noqa: BLE001  it is reported with the other problems
         traceback.print_exc()
         problems.append(f"the soak did not finish: {error!r:.500}")

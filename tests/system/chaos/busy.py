@@ -28,6 +28,7 @@ class BusyWorkload(Workload):
         super().__init__(client, app)
         #: by the number of a call, the fencing token of the attempt whose result was returned; 0 without a result
         self.call_fences = array("q")
+        self.results = 0  #: the number of calls that have returned
         self._lock = threading.Lock()
 
     def new_numbers(self, count: int) -> range:
@@ -39,6 +40,8 @@ class BusyWorkload(Workload):
         square, fence = result
         expect(square, number * number)
         self.call_fences[number] = fence
+        with self._lock:
+            self.results += 1
 
     def progress(self) -> str:
         return f"{len(self.call_fences)} {self.name}"
@@ -143,8 +146,8 @@ class SubmittedCalls(BusyWorkload):
     """Calls of `submit` and `map`, which alternate in one job."""
 
     name = "submitted"
-    pause_s = 2.0
-    ROUNDS, CALLS = 4, 25
+    pause_s = 0.5
+    ROUNDS, CALLS = 4, 150
 
     def run(self, id: str, rng: random.Random) -> None:
         # A client keeps the code of its executors in the cluster until it is closed, which would look like a leak.

@@ -1,4 +1,4 @@
-"""Deploys versions of the app in the directory `app`."""
+"""Deploys versions of the app in the directory `app`, and the app in the directory `shop`."""
 
 import shutil
 import threading
@@ -10,7 +10,7 @@ import tiflow
 from tests.system.chaos.patience import patiently
 from tiflow.errors import FailedPrecondition
 
-NAME = "soak"
+NAME, SHOP = "soak", "shop"
 SOURCE = Path(__file__).with_name("app")
 
 
@@ -18,6 +18,9 @@ class DeployedApp:
     def __init__(self, directory: Path) -> None:
         self._root = directory / "app"
         shutil.copytree(SOURCE, self._root)
+        self.shop_root = directory / SHOP
+        shutil.copytree(SOURCE.with_name(SHOP), self.shop_root)
+        shutil.copy(SOURCE / "soak_record.py", self.shop_root)
         self._version = 0
         self._lock = threading.Lock()
 
@@ -26,6 +29,9 @@ class DeployedApp:
         """Yield the number of the current version. No other version is deployed within the block."""
         with self._lock:
             yield self._version
+
+    def deploy_shop(self, client: tiflow.Client) -> None:
+        patiently(lambda: client.apps.deploy(self.shop_root))
 
     def deploy(self, client: tiflow.Client) -> int:
         """Deploy a new version, and return its number. The numbers rise."""

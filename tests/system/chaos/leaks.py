@@ -17,7 +17,7 @@ from pathlib import Path
 import tiflow
 from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.volumes import MIB
-from tests.system.chaos.deployed_app import NAME
+from tests.system.chaos.deployed_app import NAME, SHOP
 from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, delete, patiently
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.boxes.pool import FREE_MAX
@@ -82,7 +82,7 @@ class Leaks:
 
     def take_baseline(self) -> None:
         """Remove everything, and wait until the blobs are gone and the number of processes has settled."""
-        self._delete_app()
+        self._delete_apps()
         for job in _jobs(self._client):
             cancel_and_delete(self._client, job.id)
 
@@ -98,12 +98,12 @@ class Leaks:
         eventually(is_idle, PATIENCE_S, every_s=1.0)
 
     def check(self) -> list[str]:
-        """Delete the app, and wait until retention has removed the rest. Return what is left."""
-        self._delete_app()
+        """Delete the apps, and wait until retention has removed the rest. Return what is left."""
+        self._delete_apps()
         for job in _jobs(self._client):
             # The check of an interrupted deploy is kept for an hour. So is a job that ended while the leader's clock
-            # was an hour ahead.
-            if "deploy" in job.labels:
+            # was an hour ahead. The jobs of the shop are kept for a day.
+            if "deploy" in job.labels or job.function.startswith(f"{SHOP}/"):
                 cancel_and_delete(self._client, job.id)
             elif (job.ended_at_ms or 0) > time.time() * 1_000:
                 delete(tiflow.Job(self._client, job.id, job.uid))
@@ -114,15 +114,19 @@ class Leaks:
     def measure(self) -> dict[str, Usage]:
         return {name: measure(self._cluster, name) for name in self._names}
 
-    def _delete_app(self) -> None:
+    def _delete_apps(self) -> None:
         # The process in which the last deploy imported the app stays warm for ten minutes, unless a call with a
         # shorter `keep_warm` uses it. So let all other worker processes exit, and then make a call on each executor.
         time.sleep(COOL_S)
-        hold = self._client.function(f"{NAME}/hold").options(placement={"max_per_executor": 1})
+        self._delete_app(NAME)
+        self._delete_app(SHOP)
+
+    def _delete_app(self, name: str) -> None:
+        hold = self._client.function(f"{name}/hold").options(placement={"max_per_executor": 1})
         job = patiently(lambda: hold.start_map([2.0] * len(self._cluster.executors)))
         patiently(lambda: job.wait(timeout=30))
         # The app cannot be deleted until the last runs of the schedule have ended.
-        patiently(lambda: self._client.apps.delete(NAME), FailedPrecondition)
+        patiently(lambda: self._client.apps.delete(name), FailedPrecondition)
 
     def _leftovers(self) -> list[str]:
         problems = []

@@ -7,14 +7,16 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import tiflow
-from tests.support.cluster import Cluster
-from tests.system.chaos import busy, record, workloads
+from tests.support.cluster import Cluster, eventually
+from tests.system.chaos import busy, integrations, outages, record, workloads
 from tests.system.chaos.deployed_app import DeployedApp
 from tests.system.chaos.workloads import Schedule, Workload
 
+RESUME_S = 60.0  #: the time in which a job must end if there are no faults; `eventually` multiplies it
 WORKLOADS = (
     workloads.QuickMaps,
     workloads.LongCalls,
+    workloads.Backlog,
     workloads.CheckpointedCalls,
     workloads.LimitedCalls,
     workloads.Workflows,
@@ -52,13 +54,26 @@ class Load:
             busy.RepeatedStarts(client, app, self._impatient),
             busy.SubmittedCalls(client, app),
         ]
-        self.workloads = [*(kind(client, app) for kind in WORKLOADS), *self._busy]
+        self._leased = [
+            outages.LeasedCalls(client, app, self._impatient),
+            outages.CallsAtMostOnce(client, app, self._impatient),
+        ]
+        self.workloads = [
+            *(kind(client, app) for kind in WORKLOADS),
+            *self._leased,
+            outages.Commands(client, app, self._impatient),
+            integrations.OutboxOrders(client, app, cluster),
+            integrations.CeleryTasks(client, app, cluster),
+            *self._busy,
+        ]
+        self._current: set[str] = set()  #: the id of each lane's job
         self.problems: list[str] = []
 
     def start(self) -> None:
         for workload in self.workloads:
             workload.prepare()
         self._app.deploy(self._client)
+        self._app.deploy_shop(self._client)
         self._schedule.run()
         self._stopping.clear()
         for workload in self.workloads:
@@ -77,18 +92,26 @@ class Load:
         for workload in self.workloads:
             workload.finish()
 
+    def wait_for_current_jobs(self) -> None:
+        """Check that the interrupted jobs resume by themselves. A further fault could free a job that is stuck."""
+        ids = self._current.copy()
+        try:
+            eventually(lambda: self.problems or not ids & self._current, RESUME_S, every_s=0.2)
+        except AssertionError:
+            self.problems.append(f"these jobs did not end after an outage: {sorted(ids & self._current)}")
+
     def close(self) -> None:
         """Close the idle connections, of which each lane may have left one on each master."""
         self._client.close()
         self._impatient.close()
 
     def busy_calls(self) -> int:
-        return sum(len(workload.call_fences) for workload in self._busy)
+        return sum(workload.results for workload in self._busy)
 
     def progress(self) -> str:
         return ", ".join(workload.progress() for workload in self.workloads)
 
-    def check(self, file: Path, freezes: Sequence[record.Freeze]) -> list[str]:
+    def check(self, file: Path, freezes: Sequence[record.Freeze], downtimes: Sequence[record.Outage]) -> list[str]:
         with file.open() as lines:
             every = record.read_attempts(lines)
         with file.open() as lines:
@@ -100,6 +123,10 @@ class Load:
             problems += workload.check(unexcused)
             problems += record.stale_results(every, workload.fences)
             problems += workload.check_runs(every)
+        for workload in self._leased:
+            protected = record.protected(record.of_kind(every, workload.name), downtimes)
+            print(f"{len(protected)} attempts of {workload.name} had to survive an outage", flush=True)
+            problems += record.lost_results(protected, workload.fences)
         for workload in self._busy:
             problems += workload.check_own_record(file, freezes)
         return problems
@@ -107,12 +134,14 @@ class Load:
     def _run_lane(self, workload: Workload, rng: random.Random) -> None:
         while True:
             id = f"{workload.name}-{next(workload.numbers)}"
+            self._current.add(id)
             try:
                 workload.run(id, rng)
             except (Exception, tiflow.Canceled) as error:  # noqa: BLE001  every error is a finding
                 traceback.print_exc()
                 self.problems.append(f"job {id}: {error!r}")
                 return
+            self._current.remove(id)
             workload.completed.append(id)
             if self._stopping.wait(workload.pause_s * rng.uniform(0.5, 1.5)):
                 return

@@ -9,24 +9,26 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import cycle, product
 from typing import Any
 
 from rich.console import Console
 
 from tests.support.calls import start_command
 from tests.support.clocks import WrongClocks
-from tests.support.cluster import Cluster, descendants
+from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.hanging import HangingShare
 from tests.support.mysql import Server
 from tests.support.network import Network, can_lose
 from tests.support.volumes import MIB, PowerCut
-from tests.system.chaos.patience import KEEP_S
-from tests.system.chaos.record import Freeze
+from tests.system.chaos.patience import KEEP_S, PATIENCE_S
+from tests.system.chaos.record import LONG_LEASE_S, Freeze, Outage
 from tiflow.client.job import Job
 
-MASTERS, EXECUTORS = ["m1", "m2", "m3"], ["e1", "e2"]
+EXECUTORS = ["e1", "e2"]
 COPY = "copy"  #: an executor with a copied data directory
-HOSTS = MASTERS + EXECUTORS
+#: The range of the duration of each kind of outage. The cluster's lease is three seconds.
+OUTAGES_S = {"brief": (0.5, 2.0), "medium": (4.0, 9.0), "long": (LONG_LEASE_S + 1, LONG_LEASE_S + 5)}
 
 console = Console(highlight=False, markup=False, soft_wrap=True)
 
@@ -40,6 +42,8 @@ class Nemesis:
         self._clocks = clocks
         self._database = database
         self._cluster = cluster
+        self._masters = cluster.masters
+        self._hosts = cluster.masters + EXECUTORS
         self._network = network
         self._power = power
         self._remaining: list[Callable[[], str]] = []
@@ -48,6 +52,10 @@ class Nemesis:
         self._share: HangingShare | None = None
         self._frozen: list[int] = []  #: the processes of a frozen executor
         self.freezes: list[Freeze] = []
+        self.outages: list[Outage] = []
+        outages = list(product(("killed", "frozen"), OUTAGES_S))
+        self._random.shuffle(outages)
+        self._outage_kinds = cycle(outages)
         self.harmful: list[Job[Any]] = []
         self.injected: Counter[str] = Counter()
         self._faults: list[Callable[[], str]] = [
@@ -56,7 +64,7 @@ class Nemesis:
             self._pause,
             self._isolate,
             self._cut_one_way,
-            self._leader_without_followers,
+            self._outlast_leases,
             self._slow,
             self._disk_low,
             self._disk_full,
@@ -70,6 +78,8 @@ class Nemesis:
             self._copy_executor,
             *([self._lossy] if can_lose() else []),
         ]
+        if len(self._masters) > 1:
+            self._faults.append(self._leader_without_followers)
         #: faults that can be added to any of the others
         self._overlapping = [self._leader_without_executors, self._wrong_clock, self._database_down]
         self._faults += self._overlapping
@@ -81,7 +91,8 @@ class Nemesis:
     def stop_restarts(self) -> None:
         """Inject no more faults that restart a process, and thereby hide its leaks of memory and descriptors."""
         self._faults = [fault for fault in self._faults if fault not in self._restarting]
-        is_first_round = len(self.injected) < len(self._faults) + len(self._restarting)
+        self._outage_kinds = cycle(product(("frozen",), OUTAGES_S))
+        is_first_round = not all(_name(fault) in self.injected for fault in self._faults + self._restarting)
         if not is_first_round:  # even a short run tries each fault once
             self._remaining = [fault for fault in self._remaining if fault not in self._restarting]
 
@@ -92,11 +103,31 @@ class Nemesis:
         if faults[0] not in self._overlapping and self._random.random() < 1 / 3:
             faults.append(self._random.choice(self._overlapping))
         for fault in faults:
-            self.injected[fault.__name__.removeprefix("_")] += 1
+            self.injected[_name(fault)] += 1
             console.print(f"{time.strftime('%H:%M:%S')}  {fault()}")
         time.sleep(self._random.uniform(0.5, 6.0))
         self.heal()
         time.sleep(self._random.uniform(0.5, 3.0))
+
+    def outage(self) -> None:
+        """Take all masters away, and wait until the cluster is whole again."""
+        how, length = next(self._outage_kinds)
+        seconds = self._random.uniform(*OUTAGES_S[length])
+        self.injected[f"{length}_outage_{how}"] += 1
+        console.print(f"{time.strftime('%H:%M:%S')}  all masters are {how} for {seconds:.1f} s")
+        stop = self._cluster.kill if how == "killed" else self._cluster.pause
+        begin_s = time.monotonic()
+        for name in self._masters:
+            stop(name)
+        time.sleep(seconds)
+        self.heal()
+        self.wait_until_whole()
+        self.outages.append(Outage(begin_s, time.monotonic()))
+
+    def wait_until_whole(self) -> None:
+        eventually(lambda: len(self._cluster.status()) == len(self._masters), PATIENCE_S)
+        self._cluster.wait_leader(PATIENCE_S)
+        self._cluster.wait_executors(len(EXECUTORS), PATIENCE_S)
 
     def heal(self) -> None:
         if self._share is not None:
@@ -104,23 +135,23 @@ class Nemesis:
             self._share = None
         self._thaw()
         self._network.heal()
-        self._clocks.set(0, *HOSTS)
+        self._clocks.set(0, *self._hosts)
         (self._database.resume if self._database.running else self._database.start)()
         if COPY in self._cluster.executors and self._cluster.running(COPY):
             self._cluster.kill(COPY)
-        for name in MASTERS:
+        for name in self._masters:
             self._power.ballast(name).remove()
-        for name in HOSTS:
+        for name in self._hosts:
             if self._cluster.running(name):
                 self._cluster.resume(name)
             else:
                 self._cluster.restart(name)
 
     def _leader(self) -> str:
-        return self._cluster.leader() or self._random.choice(MASTERS)
+        return self._cluster.leader() or self._random.choice(self._masters)
 
     def _kill(self) -> str:
-        name = self._random.choice(HOSTS)
+        name = self._random.choice(self._hosts)
         self._cluster.kill(name)
         return f"killed {name}"
 
@@ -130,23 +161,30 @@ class Nemesis:
         return f"killed the leader, {name}"
 
     def _pause(self) -> str:
-        name = self._random.choice([self._leader(), *HOSTS])
+        name = self._random.choice([self._leader(), *self._hosts])
         self._cluster.pause(name)
         return f"paused {name}"
 
     def _isolate(self) -> str:
-        name = self._random.choice([self._leader(), *HOSTS])
-        self._network.isolate(name, HOSTS)
+        name = self._random.choice([self._leader(), *self._hosts])
+        self._network.isolate(name, self._hosts)
         return f"isolated {name}"
 
+    def _outlast_leases(self) -> str:
+        """The other executor takes over even the tasks with long leases, which must have been killed by then."""
+        name = self._random.choice(EXECUTORS)
+        self._network.isolate(name, self._hosts)
+        time.sleep(LONG_LEASE_S + 3)
+        return f"{name} has been isolated for longer than the long leases"
+
     def _cut_one_way(self) -> str:
-        source, target = self._random.sample(HOSTS, 2)
+        source, target = self._random.sample(self._hosts, 2)
         self._network.cut(source, target)
         return f"cut the link from {source} to {target}"
 
     def _leader_without_followers(self) -> str:
         name = self._leader()
-        self._network.isolate(name, MASTERS)
+        self._network.isolate(name, self._masters)
         return f"cut the links between the leader, {name}, and the other masters, but not those to the executors"
 
     def _leader_without_executors(self) -> str:
@@ -155,7 +193,7 @@ class Nemesis:
         return f"cut the links between the leader, {name}, and the executors"
 
     def _wrong_clock(self) -> str:
-        name, ahead_s = self._random.choice([self._leader(), *HOSTS]), self._random.choice([-3_600, 5, 3_600])
+        name, ahead_s = self._random.choice([self._leader(), *self._hosts]), self._random.choice([-3_600, 5, 3_600])
         self._clocks.set(ahead_s, name)
         return f"the clock of {name} is {ahead_s} s ahead"
 
@@ -198,13 +236,13 @@ class Nemesis:
         return f"started a copy of {name}"
 
     def _lossy(self) -> str:
-        name = self._random.choice([self._leader(), *HOSTS])
+        name = self._random.choice([self._leader(), *self._hosts])
         share = self._random.uniform(0.02, 0.3)
         self._network.lose(name, share)
         return f"{share:.0%} of the packets to {name} are lost"
 
     def _slow(self) -> str:
-        name = self._random.choice([self._leader(), *HOSTS])
+        name = self._random.choice([self._leader(), *self._hosts])
         self._network.slow(name)
         return f"{name} has a slow link"
 
@@ -214,15 +252,15 @@ class Nemesis:
         return f"the disk of the leader, {name}, is almost full"
 
     def _disk_full(self) -> str:
-        name = self._random.choice([self._leader(), *MASTERS])
+        name = self._random.choice([self._leader(), *self._masters])
         self._power.ballast(name).leave(0)
         return f"the disk of {name} is full"
 
     def _power_cut(self) -> str:
-        for name in MASTERS:
+        for name in self._masters:
             self._cluster.pause(name)
         self._power.cut()
-        for name in MASTERS:
+        for name in self._masters:
             self._cluster.kill(name)
         self._power.restore()
         return "all masters lost power"
@@ -246,6 +284,10 @@ class Nemesis:
 
     def _harm(self, script: str) -> None:
         self.harmful.append(start_command(self._client, ["sh", "-c", script], timeout=2.0, keep=KEEP_S))
+
+
+def _name(fault: Callable[[], str]) -> str:
+    return fault.__name__.removeprefix("_")
 
 
 def _signal_all(pids: Iterable[int], number: signal.Signals) -> None:

@@ -13,6 +13,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 MOMENT_S = 2.0  #: how long the old attempts of an executor may still run after the executor was frozen
+LONG_LEASE_S = 20.0  #: of the tasks that ask for a lease
+RENEWAL_S = 3.0  #: the part of a lease that may have passed before an outage, or that its renewal may take afterwards
+
+
+class Outage(NamedTuple):
+    """A time without any master. No other fault affects the jobs that were running at its beginning."""
+
+    begin_s: float
+    end_s: float  #: when all executors were connected again
 
 
 class Freeze(NamedTuple):
@@ -119,6 +128,27 @@ def overlaps(attempts: Iterable[Attempt]) -> list[str]:
             elif earlier.fence >= later.fence:
                 problems.append(f"{later} has no higher fencing token than {earlier}")
     return problems
+
+
+def second_attempts(attempts: Iterable[Attempt]) -> list[str]:
+    """A task with `at_most_once` and without retries begins only once."""
+    groups = _grouped(attempts, lambda attempt: attempt.job)
+    return [f"{later} repeats {first}" for first, *others in groups for later in others]
+
+
+def protected(attempts: Iterable[Attempt], outages: Iterable[Outage]) -> list[Attempt]:
+    """Return the attempts that were running at the beginning of an outage that a long lease outlasts."""
+    times_s = [outage.begin_s for outage in outages if outage.end_s - outage.begin_s < LONG_LEASE_S - RENEWAL_S]
+    return [attempt for attempt in attempts if any(attempt.begin_s < at_s < attempt.end_s for at_s in times_s)]
+
+
+def lost_results(attempts: Iterable[Attempt], fences: Mapping[str, int]) -> list[str]:
+    """An attempt that its lease protects runs to its end, and its result counts. See `stale_results` for `fences`."""
+    return [
+        f"{attempt} did not survive an outage that was shorter than its lease"
+        for attempt in attempts
+        if fences.get(attempt.key) != attempt.fence
+    ]
 
 
 def repeated_steps(steps: Iterable[Attempt]) -> list[str]:

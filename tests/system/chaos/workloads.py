@@ -30,6 +30,7 @@ from tiflow.client.job import task_ends
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 
 Job = tiflow.Job[Any]
+SLOTS = 12  #: of each of the two executors
 
 
 class Workload:
@@ -65,6 +66,9 @@ class Workload:
 
     def progress(self) -> str:
         return f"{len(self.completed)} {self.name}"
+
+    def number_in(self, id: str) -> int:
+        return int(id.removeprefix(f"{self.name}-"))
 
     def start(self, id: str, submit: Callable[[], Job]) -> Job:
         """Submit a job until the masters have accepted it."""
@@ -119,6 +123,21 @@ class LongCalls(Workload):
         seconds = rng.uniform(0.1, 10.0)
         job = self.call(id, "hold", seconds)
         expect(self.value(self.result(job)), seconds)
+        delete(job)
+
+
+class Backlog(Workload):
+    """Each of these jobs has more tasks than the cluster has slots, so all other work must compete for its slots."""
+
+    name = "backlog"
+    lanes = 2
+    pause_s = 0.0
+
+    def run(self, id: str, rng: random.Random) -> None:
+        durations_s = [rng.uniform(0.1, 0.5) for _ in range(3 * SLOTS)]
+        hold = self.client.function(f"{NAME}/hold").options(id=id, keep=KEEP_S)
+        job = self.start(id, lambda: hold.start_map(durations_s))
+        expect(list(map(self.value, self.result(job))), durations_s)
         delete(job)
 
 
@@ -503,7 +522,7 @@ class Backfills(Workload):
         return record.double_runs(runs) + [f"the backfill of {day:%F} never ran" for day in missing]
 
     def _days(self, id: str) -> list[datetime]:
-        first = int(id.removeprefix(f"{self.name}-")) * self.DAYS
+        first = self.number_in(id) * self.DAYS
         return [self.FIRST_DAY + timedelta(days=first + offset) for offset in range(self.DAYS)]
 
 

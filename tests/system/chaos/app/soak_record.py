@@ -1,7 +1,8 @@
-"""Writes the independent record, which `tests.system.chaos.record` reads."""
+"""Writes the independent record, which `tests.system.chaos.record` reads. This file also runs as a command."""
 
 import json
 import os
+import sys
 import time
 
 import tiflow
@@ -23,8 +24,13 @@ def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0, suffi
         "fence": attempt.fence,
         "detail": detail,
         "saved": saved,
-        "host": os.readlink("/proc/self/ns/net"),
     }
+    _write_lines(fields, seconds, suffix)
+    return [attempt.key, attempt.fence]
+
+
+def _write_lines(fields: dict[str, object], seconds: float, suffix: str = "") -> None:
+    fields = fields | {"host": os.readlink("/proc/self/ns/net")}
     end_s = time.monotonic() + seconds
     with open(os.environ["SOAK_RECORD"] + suffix, "ab", buffering=0) as file:
         while True:
@@ -32,7 +38,7 @@ def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0, suffi
             # The line break comes first, so that the partial line of a killed task cannot damage this line.
             file.write(b"\n" + json.dumps([now_s, fields]).encode())
             if now_s >= end_s:
-                return [attempt.key, attempt.fence]
+                return
             time.sleep(EVERY_S)
 
 
@@ -41,3 +47,19 @@ def square(workload: str, number: int) -> list[object]:
     seconds = 0.1 if number % 200 == 0 else 0.0
     _, fence = stay_alive("square", seconds, detail=number, suffix=f"-{workload}")
     return [number * number, fence]
+
+
+def _run_as_command(seconds: float) -> None:
+    fields = {
+        "kind": "command",
+        "job": os.environ["TIFLOW_JOB_ID"],
+        "key": os.environ["TIFLOW_JOB_KEY"],
+        "number": int(os.environ["TIFLOW_ATTEMPT"]),
+        "fence": int(os.environ["TIFLOW_FENCE"]),
+        "detail": 0,
+    }
+    _write_lines(fields, seconds)
+
+
+if __name__ == "__main__":
+    _run_as_command(float(sys.argv[1]))

@@ -2,6 +2,8 @@
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import datetime
 from hashlib import sha256
 
@@ -32,6 +34,24 @@ def hold(seconds):
 @tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, limit="soak")
 def limited(number, seconds):
     return number * number, stay_alive("limited", seconds)
+
+
+@task
+def leased(seconds, saves):
+    attempt = stay_alive("leased", seconds)
+    if saves:
+        tiflow.publish("seconds", seconds)
+        with ThreadPoolExecutor(1) as thread:
+            saving = thread.submit(copy_context().run, tiflow.current().save, seconds)
+            while not saving.done():
+                stay_alive("leased", EVERY_S)
+            saving.result()
+    return seconds, attempt
+
+
+@tiflow.task(at_most_once=True, keep_warm=KEEP_WARM)
+def once(seconds):
+    return seconds, stay_alive("once", seconds)
 
 
 @task
