@@ -18,6 +18,7 @@ import contextlib
 import os
 import socket
 from collections.abc import Callable, Collection, Set
+from typing import NamedTuple
 
 import structlog
 from msgspec.structs import replace
@@ -45,6 +46,11 @@ EVICTION_S = 10.0  #: the longest time that an exiting process may keep a task f
 log = structlog.get_logger()
 
 
+class _KillTimer(NamedTuple):
+    due_s: float  #: by the loop's clock. In uvloop, the handle of a timer that is due at once has no method `when`
+    handle: asyncio.Handle
+
+
 class WorkerPool:
     """The worker processes of an executor. `on_ends` is called when a process may have new Ends to read."""
 
@@ -61,7 +67,7 @@ class WorkerPool:
         self._clean: list[WorkerProcess] = []  #: oldest first
         self._idle: list[WorkerProcess] = []  #: least recently used first
         self._ending: dict[str, WorkerProcess] = {}  #: processes that exit or are being killed, by token
-        self._kill_timers: dict[str, asyncio.TimerHandle] = {}  #: for the processes not yet killed, oldest first
+        self._kill_timers: dict[str, _KillTimer] = {}  #: for the processes not yet killed, oldest first
         self.forked = 0
         self._refilling: asyncio.TimerHandle | None = None
         self._guardian.set_up_workers(context.settings)
@@ -146,12 +152,11 @@ class WorkerPool:
 
     def hurry_exits_on(self, devices: Set[str]) -> None:
         """Kill the exiting processes that have one of these GPUs after EVICTION_S at the latest."""
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + EVICTION_S
+        deadline_s = asyncio.get_running_loop().time() + EVICTION_S
         for token, timer in self._kill_timers.items():
-            if timer.when() > deadline_s and not devices.isdisjoint(self._ending[token].gpus.devices):
-                timer.cancel()
-                self._kill_timers[token] = loop.call_at(deadline_s, self._kill, token, "a task needed its GPU")
+            if timer.due_s > deadline_s and not devices.isdisjoint(self._ending[token].gpus.devices):
+                timer.handle.cancel()
+                self._kill_later(token, EVICTION_S, "a task needed its GPU")
 
     def _take_new(self, run: Run) -> WorkerProcess:
         server = self.servers.server_for(run)
@@ -304,10 +309,14 @@ class WorkerPool:
         self._ending[process.token] = process
         with contextlib.suppress(OSError):  # it has died
             process.sock.shutdown(socket.SHUT_WR)
-        timer = asyncio.get_running_loop().call_later(process.grace_s, self._kill, process.token)
-        self._kill_timers[process.token] = timer
+        self._kill_later(process.token, process.grace_s, "raise grace")
         if len(self._kill_timers) > self._slots + EXITING_EXTRA:
             self._kill(next(iter(self._kill_timers)))
+
+    def _kill_later(self, token: str, delay_s: float, advice: str) -> None:
+        loop = asyncio.get_running_loop()
+        handle = loop.call_later(delay_s, self._kill, token, advice)
+        self._kill_timers[token] = _KillTimer(loop.time() + delay_s, handle)
 
     def _kill(self, token: str, advice: str = "raise grace") -> None:
         process = self._ending[token]
@@ -319,7 +328,7 @@ class WorkerPool:
     def _release(self, token: str) -> None:
         timer = self._kill_timers.pop(token, None)
         if timer is not None:
-            timer.cancel()
+            timer.handle.cancel()
             self._guardian.release_child(token)
 
     def assignments(self) -> list[Assignment]:
@@ -353,9 +362,10 @@ class WorkerPool:
         for process in self.processes.values():
             process.close(may_run=True)
         self.servers.forget()
-        for timer in (self._refilling, *self._kill_timers.values()):
-            if timer is not None:
-                timer.cancel()
+        for timer in self._kill_timers.values():
+            timer.handle.cancel()
+        if self._refilling is not None:
+            self._refilling.cancel()
         self._refilling = None
         self.processes.clear()
         self.busy.clear()
