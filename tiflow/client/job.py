@@ -175,9 +175,10 @@ class Job(HasFuture[R_co]):
         def call(request: api.Request[T]) -> T:
             return masters.call(request, wait=Wait(deadline_s))
 
+        longest_s = min(api.WAIT_MS_MAX / 1_000, masters.timeout_s / 2)  # the answer must come within the timeout
         due_s = min(deadline_s, time.monotonic() + interval_s)
         while True:
-            wait_s = min(max(due_s - time.monotonic(), 0), api.WAIT_MS_MAX / 1_000)
+            wait_s = min(max(due_s - time.monotonic(), 0), longest_s)
             ended = call(api.WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
             for job in ended:
                 if job.state == "succeeded" and job.succeeded == job.total:

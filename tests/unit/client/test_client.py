@@ -14,6 +14,7 @@ import weakref
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import numpy as np
@@ -422,6 +423,17 @@ def test_wait_returns_when_the_job_has_ended(client: Client, master: Any, after:
 
     assert (job.state, job.failed) == ("failed", 1)
     assert client.job("a").wait().state == "failed"
+
+
+def test_wait_asks_for_an_answer_within_the_timeout_of_the_client(master: Any, monkeypatch: pytest.MonkeyPatch):
+    master.add_job("a", 1)
+    call = Mock(return_value=[master.change("a", state="succeeded", tasks=TaskCounts(1, succeeded=1))])
+    with Client(master.address, timeout=1) as client:
+        monkeypatch.setattr(client._masters, "call", call)
+        tiflow.Job(client, "a", 7).wait()
+
+    (request,) = call.call_args.args
+    assert request.wait_ms == 500
 
 
 def test_the_error_of_a_wait_that_times_out_contains_the_state_of_the_job(client: Client, master: Any, monkeypatch):
