@@ -21,11 +21,12 @@ At the end all faults are healed. These are the checks:
   order, no start or scheduled time had two runs, and each cleanup, `on_failure` and backfilled day had exactly one,
   according to a record that the tasks write themselves (`record`);
 - the chart's chaos test (`tiflow.chaos`) has passed;
-- no term had two leaders;
+- no term had two leaders, and no master or executor has logged a programming error;
 - the answers to clients that submit, read, pause and cancel jobs are linearizable (`history`);
 - after retention has passed, the cluster holds about as much as after the warm-up (`leaks`).
 """
 
+import logging
 import random
 import re
 import shutil
@@ -103,6 +104,7 @@ class Soak:
         record = self._cluster.directory / "record"
         self.problems += self._load.check(record, self._nemesis.freezes, self._nemesis.outages)
         self.problems += terms_with_two_leaders(self._cluster)
+        self.problems += logged_bugs(self._cluster)
         for job in self._nemesis.harmful:
             patiently(lambda job=job: job.wait(timeout=30))
             delete(job)
@@ -184,6 +186,16 @@ def terms_with_two_leaders(cluster: Cluster) -> list[str]:
     return [f"term {term} had the leaders {names}" for term, names in leaders.items() if len(names) > 1]
 
 
+def logged_bugs(cluster: Cluster) -> list[str]:
+    """Return the exceptions in the logs that no fault explains. The retries of the tasks would hide them."""
+    pattern = r"^ *((?:Assertion|Attribute|Index|Key|Name|Type|UnboundLocal)Error\b.*)"
+    problems = []
+    for name in cluster.masters + cluster.executors:
+        errors = set(re.findall(pattern, cluster.log(name), re.MULTILINE))
+        problems += [f"{name} has logged {error}" for error in errors]
+    return problems
+
+
 def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
     """Set up the hosts and run the soak. `problems` receives the findings, even if an exception follows them."""
     masters = [f"m{number + 1}" for number in range(options.masters)]
@@ -225,6 +237,7 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
 @click.option("--faults-per-outage", default=10, show_default=True, help="Other faults between two outages.")
 def main(seconds: float, seed: int, metadata: str, masters: int, faults_per_outage: int) -> None:
     enter_own_network()
+    logging.getLogger("tiflow.rpc.to_masters").setLevel(logging.ERROR)  # the impatient client warns at most faults
     seed = seed or random.SystemRandom().randrange(1, 1_000_000)
     directory = Path(tempfile.mkdtemp(prefix="tiflow-chaos-"))
     console.print(f"seed {seed}, directory {directory}")

@@ -21,9 +21,11 @@ from tests.support.hanging import HangingShare
 from tests.support.mysql import Server
 from tests.support.network import Network, can_lose
 from tests.support.volumes import MIB, PowerCut
-from tests.system.chaos.patience import KEEP_S, PATIENCE_S
+from tests.system.chaos.patience import KEEP_S, PATIENCE_S, UNANSWERED
 from tests.system.chaos.record import LONG_LEASE_S, Freeze, Outage
 from tiflow.client.job import Job
+from tiflow.rpc import api
+from tiflow.rpc.to_masters import MasterChannel
 
 EXECUTORS = ["e1", "e2"]
 COPY = "copy"  #: an executor with a copied data directory
@@ -125,9 +127,16 @@ class Nemesis:
         self.outages.append(Outage(begin_s, time.monotonic()))
 
     def wait_until_whole(self) -> None:
-        eventually(lambda: len(self._cluster.status()) == len(self._masters), PATIENCE_S)
-        self._cluster.wait_leader(PATIENCE_S)
-        self._cluster.wait_executors(len(EXECUTORS), PATIENCE_S)
+        """Unlike the probes of `Cluster`, these requests give a busy master enough time to answer."""
+
+        def are_executors_connected() -> bool:
+            executors = self._client.admin.executors()
+            return {one.name for one in executors if one.state == "alive" and one.connected} == set(EXECUTORS)
+
+        for address in self._cluster.addresses.values():
+            with MasterChannel([address], PATIENCE_S) as master:
+                master.call(api.RaftStatus())
+        eventually(are_executors_connected, PATIENCE_S, every_s=0.2, retry=UNANSWERED)
 
     def heal(self) -> None:
         if self._share is not None:

@@ -15,7 +15,7 @@ from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN
 from tests.system.chaos import record
 from tests.system.chaos.deployed_app import SOURCE, DeployedApp
-from tests.system.chaos.patience import KEEP_S, PATIENCE_S, delete
+from tests.system.chaos.patience import KEEP_S, PATIENCE_S, delete, patiently
 from tests.system.chaos.record import LONG_LEASE_S, Attempt
 from tests.system.chaos.workloads import Job, Workload, expect
 
@@ -28,6 +28,9 @@ class OutageWorkload(Workload):
     def __init__(self, client: tiflow.Client, app: DeployedApp, impatient: tiflow.Client) -> None:
         super().__init__(client, app)
         self._impatient = impatient
+
+    def prepare(self) -> None:
+        patiently(self._impatient.admin.executors)  # a client that has never connected does not wait
 
     def watched(self, job: Job) -> Job:
         return tiflow.Job(self._impatient, job.id, job.uid)

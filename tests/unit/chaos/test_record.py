@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.system.chaos import leaks, record
-from tests.system.chaos.record import Attempt, Freeze
+from tests.system.chaos.record import Attempt, Freeze, Outage
 
 
 def lines(*times_s: float, number: int = 1, **changes: Any) -> list[str]:
@@ -28,6 +28,21 @@ def test_partial_lines_are_ignored():
 def test_a_lost_job_is_found():
     assert not record.never_run(attempts(lines(1)), ["j"])
     assert record.never_run(attempts(lines(1)), ["j", "lost"])
+
+
+def test_a_second_attempt_is_found():
+    assert not record.second_attempts(attempts(lines(1, 2), lines(3, job="other")))
+    assert record.second_attempts(attempts(lines(1, 2), lines(3, number=2)))
+
+
+def test_an_attempt_must_survive_only_the_outages_that_its_lease_outlasts():
+    interrupted = attempts(lines(1, 5), lines(40, 41, number=2))
+    assert not record.protected(interrupted, [Outage(2, 2 + record.LONG_LEASE_S), Outage(30, 35)])
+
+    protected = record.protected(interrupted, [Outage(2, 10)])
+    assert not record.lost_results(protected, {"k": 1})
+    assert record.lost_results(protected, {"k": 2})
+    assert record.lost_results(protected, {})
 
 
 def test_a_large_record_is_reduced_to_the_lost_calls_and_the_calls_with_several_lines(tmp_path: Path):
