@@ -12,10 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import tiflow
-from tests.support.cluster import SLOWDOWN
 from tests.system.chaos import record
 from tests.system.chaos.deployed_app import NAME, SOURCE, DeployedApp
-from tests.system.chaos.patience import KEEP_S, PATIENCE_S, delete
+from tests.system.chaos.patience import KEEP_S, WAIT_S, delete
 from tests.system.chaos.record import Attempt, Freeze
 from tests.system.chaos.workloads import Job, Workload, expect
 from tiflow.errors import FailedPrecondition, NotFound, OutcomeUnknown, Unavailable
@@ -156,14 +155,13 @@ class SubmittedCalls(BusyWorkload):
 
     def _make_calls(self, client: tiflow.Client) -> None:
         square = tiflow.task(retries=-1, backoff_max="2s", keep_warm="5s")("soak_record:square")
-        timeout_s = PATIENCE_S * SLOWDOWN
         executor = client.executor(env={"PYTHONPATH": str(SOURCE)})
         for _ in range(self.ROUNDS):
             submitted, mapped = self.new_numbers(self.CALLS), self.new_numbers(self.CALLS)
             futures = [executor.submit(square, self.name, number) for number in submitted]
-            results = executor.map(square, [self.name] * self.CALLS, mapped, timeout=timeout_s)
+            results = executor.map(square, [self.name] * self.CALLS, mapped, timeout=WAIT_S)
             for number, future in zip(submitted, futures, strict=True):
-                self.take_result(number, future.result(timeout_s))
+                self.take_result(number, future.result(WAIT_S))
             for number, result in zip(mapped, results, strict=True):
                 self.take_result(number, result)
         executor.shutdown()  # not after an error, because this would wait for a call that hangs

@@ -7,19 +7,15 @@ outlast an outage is a problem.
 import random
 import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import tiflow
 from tests.support.calls import start_command
-from tests.support.cluster import SLOWDOWN
 from tests.system.chaos import record
 from tests.system.chaos.deployed_app import SOURCE, DeployedApp
-from tests.system.chaos.patience import KEEP_S, PATIENCE_S, delete, patiently
+from tests.system.chaos.patience import KEEP_S, WAIT_S, delete, in_background, patiently
 from tests.system.chaos.record import LONG_LEASE_S, Attempt
 from tests.system.chaos.workloads import Job, Workload, expect
-
-WAIT_S = PATIENCE_S * SLOWDOWN
 
 
 class OutageWorkload(Workload):
@@ -49,9 +45,7 @@ class LeasedCalls(OutageWorkload):
         seconds, saves = rng.uniform(3.0, 12.0), rng.random() < 0.5
         job = self.call(id, "leased", seconds, saves, lease=LONG_LEASE_S)
         if saves:
-            thread = ThreadPoolExecutor(1)  # `follow` has no timeout
-            values = thread.submit(set, self.watched(job).follow("seconds"))
-            thread.shutdown(wait=False)
+            values = in_background(lambda: set(self.watched(job).follow("seconds")))
             expect(values.result(WAIT_S), {seconds})
         expect(self.value(self.result(job)), seconds)
         delete(job)

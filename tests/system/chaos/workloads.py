@@ -8,7 +8,6 @@ record. `busy` has the workloads that make most of the calls, and `load` lists a
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
@@ -22,7 +21,7 @@ from tests.support.cluster import eventually
 from tests.support.work import marks
 from tests.system.chaos import record
 from tests.system.chaos.deployed_app import NAME, DeployedApp
-from tests.system.chaos.patience import KEEP_S, PATIENCE_S, UNANSWERED, delete, patiently
+from tests.system.chaos.patience import KEEP_S, PATIENCE_S, UNANSWERED, WAIT_S, delete, in_background, patiently
 from tests.system.chaos.record import Attempt
 from tiflow import fake
 from tiflow.chaos import TickReader
@@ -156,14 +155,9 @@ class CheckpointedCalls(Workload):
             for event, tick in job.follow(fake.TICKS, start=reader.position):
                 reader.take(event, tick)
 
-        with ThreadPoolExecutor(1) as thread:
-            following = thread.submit(patiently, follow)
-            try:
-                expect(self.value(self.result(job)), target)
-            except BaseException:
-                patiently(job.cancel)  # otherwise the reader would never end
-                raise
-            following.result()
+        following = in_background(follow)
+        expect(self.value(self.result(job)), target)
+        following.result(WAIT_S)
         reader.finish(target)
         delete(job)
 
