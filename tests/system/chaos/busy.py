@@ -146,7 +146,7 @@ class SubmittedCalls(BusyWorkload):
 
     name = "submitted"
     pause_s = 0.5
-    ROUNDS, CALLS = 4, 150
+    ROUNDS, CALLS = 3, 400
 
     def run(self, id: str, rng: random.Random) -> None:
         # A client keeps the code of its executors in the cluster until it is closed, which would look like a leak.

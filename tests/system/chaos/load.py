@@ -10,9 +10,9 @@ import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.system.chaos import busy, integrations, outages, record, workloads
 from tests.system.chaos.deployed_app import DeployedApp
+from tests.system.chaos.patience import PATIENCE_S
 from tests.system.chaos.workloads import Schedule, Workload
 
-RESUME_S = 60.0  #: the time in which a job must end if there are no faults; `eventually` multiplies it
 WORKLOADS = (
     workloads.QuickMaps,
     workloads.LongCalls,
@@ -96,7 +96,7 @@ class Load:
         """Check that the interrupted jobs resume by themselves. A further fault could free a job that is stuck."""
         ids = self._current.copy()
         try:
-            eventually(lambda: self.problems or not ids & self._current, RESUME_S, every_s=0.2)
+            eventually(lambda: self.problems or not ids & self._current, PATIENCE_S, every_s=0.2)
         except AssertionError:
             self.problems.append(f"these jobs did not end after an outage: {sorted(ids & self._current)}")
 

@@ -133,7 +133,7 @@ class Backlog(Workload):
     pause_s = 0.0
 
     def run(self, id: str, rng: random.Random) -> None:
-        durations_s = [rng.uniform(0.1, 0.5) for _ in range(3 * SLOTS)]
+        durations_s = [rng.uniform(0.3, 1.2) for _ in range(6 * SLOTS)]
         hold = self.client.function(f"{NAME}/hold").options(id=id, keep=KEEP_S)
         job = self.start(id, lambda: hold.start_map(durations_s))
         expect(list(map(self.value, self.result(job))), durations_s)
