@@ -70,7 +70,7 @@ class Histories:
         number = 0
         while not self._stopping.wait(REMOVE_EVERY_S):
             with suppress(TiflowError):  # the next round tries again
-                while number < min(self._positions.values()):
+                while number < min(self._positions.values()) and not self._stopping.is_set():
                     cancel_and_delete(self._client, f"{PREFIX}{number}")
                     number += 1
 
