@@ -116,6 +116,11 @@ class Transport(memory.Transport):  # type: ignore[misc]
     #: kombu publishes again after these errors, and finally raises its OperationalError
     connection_errors = (Unavailable, OutcomeUnknown, ResourceExhausted)
 
+    def __init__(self, client: Any, **options: Any) -> None:
+        # tiflow's client has already tried all masters, so kombu must not make a web request sleep for seconds.
+        client.transport_options.setdefault("max_retries", 0)
+        super().__init__(client, **options)
+
     def driver_version(self) -> str:
         return tiflow.__version__
 

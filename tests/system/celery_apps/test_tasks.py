@@ -1,7 +1,7 @@
 """A Celery application with Redis as its result backend, on a healthy cluster."""
 
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 
@@ -14,6 +14,7 @@ from kombu.exceptions import ContentDisallowed, OperationalError
 from tests.support.cluster import Cluster, eventually
 from tests.system.celery_apps.deployed import Shop
 from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown
+from tiflow.rpc.outage import Outage
 
 WAIT_S = 60
 SETTINGS = """
@@ -38,6 +39,16 @@ def begin_blocked(shop, gate, **options):
     result = shop.s("blocked", gate).apply_async(**options)
     eventually(lambda: shop.notes(f"{gate}-begun"), WAIT_S)
     return result
+
+
+@contextmanager
+def outage(shop):
+    """Make the sender believe that no master has answered for a while."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("tiflow.celery.broker.CATALOG_AGE_S_MAX", -1)
+        patch.setattr(Outage, "is_over", lambda *_: False)
+        patch.setattr(shop.broker.client._masters, "outage", Outage("no leader"))
+        yield
 
 
 def test_a_task_is_a_function_with_readable_arguments(shop):
@@ -222,6 +233,14 @@ def test_publishing_again_creates_no_second_job(shop, monkeypatch):
     shop.settle()
     assert len(tries) > 1
     assert shop.notes("republished") == [1]
+
+
+def test_a_sender_does_not_wait_during_a_known_outage(shop, monkeypatch):
+    pauses = []
+    monkeypatch.setattr("kombu.utils.functional.sleep", pauses.append)
+    with outage(shop), shop.app.connection() as connection, pytest.raises(OperationalError, match="was not sent"):
+        shop.app.send_task("shop.unknown", connection=connection)  # reading the catalog would lead to NotFound
+    assert sum(pauses) < 2
 
 
 def test_an_id_can_be_reused_on_purpose_and_priority_is_not_inherited(shop):
