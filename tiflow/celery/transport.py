@@ -24,6 +24,8 @@ class Channel(memory.Channel):  # type: ignore[misc]
 
     @property
     def broker(self) -> Broker:
+        if self.closed:  # kombu has given up during an outage, but `celery beat` keeps its producer
+            raise Unavailable("the channel was closed during an outage; open a new connection")
         return broker_for(self.connection.client.hostname)
 
     @property
@@ -114,7 +116,7 @@ class Transport(memory.Transport):  # type: ignore[misc]
     driver_type = driver_name = "tiflow"
     can_parse_url = True
     #: kombu publishes again after these errors, and finally raises its OperationalError
-    connection_errors = (Unavailable, OutcomeUnknown, ResourceExhausted)
+    connection_errors = (*memory.Transport.connection_errors, Unavailable, OutcomeUnknown, ResourceExhausted)
 
     def __init__(self, client: Any, **options: Any) -> None:
         # tiflow's client has already tried all masters, so kombu must not make a web request sleep for seconds.

@@ -7,7 +7,7 @@ from fractions import Fraction
 
 import pytest
 from celery import chord, group
-from celery.beat import ScheduleEntry, Scheduler
+from celery.beat import ScheduleEntry, Scheduler, SchedulingError
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import ContentDisallowed, OperationalError
 
@@ -263,10 +263,14 @@ def test_beat(shop):
     assert shop.app.AsyncResult(celery_id).get(WAIT_S) == "tick"
 
 
-def test_celery_s_own_beat_keeps_sending(shop):
-    entry = ScheduleEntry("own", "shop.add", schedule=60, args=(1, 2), app=shop.app)
+@pytest.mark.parametrize("options", [{}, {"declare": []}])
+def test_celery_s_own_beat_keeps_sending_even_after_an_outage(shop, options):
+    entry = ScheduleEntry("own", "shop.add", schedule=60, args=(1, 2), options=options, app=shop.app)
     scheduler = Scheduler(shop.app)
     with scheduler.connection:
+        assert scheduler.apply_async(entry, scheduler.producer).get(WAIT_S) == 3
+        with outage(shop), pytest.raises(SchedulingError):
+            scheduler.apply_async(entry, scheduler.producer)
         assert scheduler.apply_async(entry, scheduler.producer).get(WAIT_S) == 3
 
 
