@@ -27,7 +27,7 @@ def record_abort(worker: CeleryWorker, event: dict[str, Any]) -> None:
     message = Message.decode(*event["args"], **event["kwargs"])
     if continuation_of(worker, message, job_id):
         return
-    with delivered(worker, message, job_id) as request:
+    with delivered(worker, message, job_id) as (request, _):
         if event["reason"] == "canceled":
             _record_revoked(request, has_begun=event["started_at_ms"] is not None)
             return

@@ -1,13 +1,13 @@
 """Runs a message. Celery's own `Request` decides what is stored, which signals are sent, and what is requeued."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Never
 
 import celery.worker.request  # noqa: F401  otherwise, each forked worker would import its own copy
 import kombu
 from celery import signals
-from celery.exceptions import Ignore, Retry, TaskRevokedError
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker import state
 from kombu.serialization import prepare_accept_content
@@ -17,9 +17,11 @@ from tiflow.celery.messages import Message
 from tiflow.celery.pool import InlinePool
 from tiflow.celery.previews import result_preview
 from tiflow.celery.worker import CeleryWorker
-from tiflow.errors import TaskStopped
+from tiflow.errors import ResourceExhausted, TaskStopped
 from tiflow.python import middleware
 from tiflow.sdk.current import current
+
+_CONTINUED_AS = "tiflow_continued_as"
 
 
 def run(worker: CeleryWorker, data: bytes) -> str:
@@ -35,11 +37,11 @@ def _run(worker: CeleryWorker, message: Message) -> str:
     is_repeat = attempt.attempt > 1
     if is_repeat:
         # A job that has ended in `Task.retry` counts as failed. Retrying all failed jobs must not run a task twice.
-        successor_id = continuation_of(worker, message, attempt.job_id)
+        successor_id = _saved_continuation() or continuation_of(worker, message, attempt.job_id)
         if successor_id:
             _fail_quietly(Retry(f"the task has already continued as job {successor_id}"))
     pool = InlinePool(worker.app.conf.task_soft_time_limit)
-    with delivered(worker, message, attempt.job_id, is_repeat=is_repeat) as request:
+    with delivered(worker, message, attempt.job_id, is_repeat=is_repeat) as (request, origin):
         may_be_revoked = message.may_be_revoked or is_repeat
         if may_be_revoked and worker.broker.has_job(control.revocation_id(worker.broker, message.id)):
             state.revoked.add(request.id)
@@ -53,9 +55,20 @@ def _run(worker: CeleryWorker, message: Message) -> str:
         return result_preview(pool.result_text)
     if isinstance(pool.error, Ignore):  # as after `Task.replace`
         return "ignored"
+    if origin.continued_as and isinstance(pool.error, Retry | Reject | WorkerLostError):
+        with suppress(ResourceExhausted):  # the task's own error matters more
+            attempt.save({_CONTINUED_AS: origin.continued_as})
     if pool.is_traced:
         _fail_quietly(pool.error)
     raise pool.error
+
+
+def _saved_continuation() -> str:
+    """A failed job is kept longer than its successful retry, so the failed job's checkpoint names that retry."""
+    checkpoint = current().checkpoint
+    if not isinstance(checkpoint, dict):
+        return ""
+    return str(checkpoint.get(_CONTINUED_AS, ""))
 
 
 def continuation_of(worker: CeleryWorker, message: Message, job_id: str) -> str:
@@ -73,7 +86,9 @@ def _fail_quietly(error: BaseException) -> Never:
 
 
 @contextmanager
-def delivered(worker: CeleryWorker, message: Message, job_id: str, *, is_repeat: bool = False) -> Iterator[Any]:
+def delivered(
+    worker: CeleryWorker, message: Message, job_id: str, *, is_repeat: bool = False
+) -> Iterator[tuple[Any, sending.Origin]]:
     """Provide Celery's `Request` for the message of a job. Meanwhile, messages are sent on behalf of that job."""
 
     def reject(logger: object, errors: object, requeue: bool = False) -> None:
@@ -99,8 +114,9 @@ def delivered(worker: CeleryWorker, message: Message, job_id: str, *, is_repeat:
         task.backend.mark_as_failure(message.id, error, store_result=not task.ignore_result)
         raise
     _, _, canvas = received.payload
+    origin = sending.Origin(job_id, message.id, any((canvas or {}).values()))
     try:
-        with sending.sending_for(sending.Origin(job_id, message.id, any((canvas or {}).values()))):
-            yield request
+        with sending.sending_for(origin):
+            yield request, origin
     finally:
         state.revoked.discard(request.id)  # the cluster remembers it, so that all processes decide alike

@@ -29,6 +29,7 @@ class Origin:
     job_id: str
     celery_id: str = ""
     has_canvas: bool = False  #: whether its message contains successors
+    continued_as: str = ""  #: the id of the last job that this attempt has started with its own Celery id
     sent: Counter[str] = field(default_factory=Counter)
 
 
@@ -71,6 +72,9 @@ def start(broker: Broker, message: Message, job_id: str) -> None:
         _start(broker, broker.catalog(), message, job_id)
     except NotFound:  # a deploy may just have added the task, or removed its limit
         _start(broker, broker.catalog(refresh=True), message, job_id)
+    origin = _origin
+    if origin is not None and origin.celery_id == message.id:
+        origin.continued_as = job_id
 
 
 def _start(broker: Broker, catalog: Catalog, message: Message, job_id: str) -> None:

@@ -119,6 +119,11 @@ def test_a_retry_is_no_success_and_is_not_run_again(shop):
     assert f"already continued as job {jobs[1].id}" in shop.jobs(result)[0].error
     assert shop.notes("flaky") == [0, 1, 2]
 
+    shop.client.job(jobs[2].id).delete()  # a success expires 23 days before a failure
+    shop.client.job(jobs[1].id).retry()
+    shop.settle()
+    assert shop.notes("flaky") == [0, 1, 2]
+
 
 def test_expires(shop):
     result = shop.s("add", 1, 2).apply_async(countdown=0.2, expires=0.1)
