@@ -35,6 +35,9 @@ _UNKNOWN = _Text("…")
 
 
 def arguments_preview(headers: Mapping[str, Any], parameters: Sequence[str]) -> Described:
+    if headers.get("task", "").startswith("celery."):
+        # Built-in tasks carry the arguments of other tasks, without the names by which secrets are recognized.
+        headers = {}
     args, kwargs = _parse(headers.get("argsrepr")), _parse(headers.get("kwargsrepr"))
     named: dict[str, object] = {"args": _UNKNOWN}
     if isinstance(args, list):

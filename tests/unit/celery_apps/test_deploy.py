@@ -145,3 +145,8 @@ def test_a_preview_survives_wherever_celery_cuts_its_text_off():
         preview = join_arguments((), arguments_preview(headers, []))
         assert preview.startswith("to=7, ")
         assert "hun" not in preview
+
+
+def test_chunks_do_not_reveal_the_arguments_of_their_task():
+    headers = {"task": "celery.starmap", "argsrepr": "()", "kwargsrepr": "{'it': [('ada', 'hunter2')]}"}
+    assert "hunter2" not in repr(arguments_preview(headers, ("task", "it")))
