@@ -1,5 +1,6 @@
 """What a deploy says about a Celery application: what cannot work at all, and what works differently."""
 
+import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -59,6 +60,11 @@ def refusals(app: Any, settings: CelerySettings) -> Iterator[str]:
 def warnings(app: Any, settings: CelerySettings, catalog: Catalog) -> Iterator[str]:
     if settings.beat:
         yield "beat = true: stop `celery beat`, or each periodic task is sent twice"
+        if "django_celery_beat" in sys.modules:  # its scheduler is often chosen on the command line
+            yield (
+                "beat = true does not send the periodic tasks in the database of django-celery-beat; if you have "
+                "any, remove beat = true, and keep running `celery beat`"
+            )
     elif app.conf.beat_schedule:
         yield "beat_schedule is not deployed; keep running `celery beat`, or set beat = true in [tool.tiflow]"
     limited = [name for name, entry in catalog.tasks.items() if entry.limit]

@@ -1,6 +1,8 @@
 """The settings of a Celery application, what a deploy says about it, and what senders derive from its catalog."""
 
+import sys
 import tomllib
+from types import ModuleType
 
 import pytest
 from celery import Celery, bootsteps
@@ -79,6 +81,13 @@ def test_refusals(conf, named):
 def test_warnings(conf, named):
     (warning,) = warnings_of(new_app(**conf))
     assert named in warning
+
+
+def test_beat_warns_about_the_entries_of_django_celery_beat(monkeypatch):
+    monkeypatch.setitem(sys.modules, "django_celery_beat", ModuleType("django_celery_beat"))
+    app, settings = new_app(), CelerySettings("shop", beat=True)
+    warnings = checks.warnings(app, settings, build_catalog("shop", app, settings))
+    assert "database of django-celery-beat" in " ".join(warnings)
 
 
 def test_a_bootstep_is_named():
