@@ -7,9 +7,10 @@ from typing import Any, Never
 import celery.worker.request  # noqa: F401  otherwise, each forked worker would import its own copy
 import kombu
 from celery import signals
+from celery.app import trace
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError, WorkerLostError
 from celery.utils.imports import symbol_by_name
-from celery.worker import state
+from celery.worker import state, strategy
 from kombu.serialization import prepare_accept_content
 
 from tiflow.celery import control, sending
@@ -42,6 +43,7 @@ def _run(worker: CeleryWorker, message: Message) -> str:
             _fail_quietly(Retry(f"the task has already continued as job {successor_id}"))
     pool = InlinePool(worker.app.conf.task_soft_time_limit)
     with delivered(worker, message, attempt.job_id, is_repeat=is_repeat) as (request, origin):
+        _log_received(request)
         may_be_revoked = message.may_be_revoked or is_repeat
         if may_be_revoked and worker.broker.has_job(control.revocation_id(worker.broker, message.id)):
             state.revoked.add(request.id)
@@ -78,6 +80,18 @@ def continuation_of(worker: CeleryWorker, message: Message, job_id: str) -> str:
         if worker.broker.has_job(successor_id):
             return successor_id
     return ""
+
+
+def _log_received(request: Any) -> None:
+    """Write the record of Celery's consumer, from which custom log handlers read a task's arguments."""
+    data = {
+        "id": request.id,
+        "name": request.name,
+        "args": request.argsrepr,
+        "kwargs": request.kwargsrepr,
+        "eta": request.eta,
+    }
+    strategy.logger.info(trace.LOG_RECEIVED, data, extra={"data": data})
 
 
 def _fail_quietly(error: BaseException) -> Never:

@@ -49,12 +49,15 @@ def sending_for(origin: Origin) -> Iterator[None]:
 def publish(broker: Broker, message: Message) -> None:
     """Send a message that Celery has built. Raises NotFound for an unknown task, and the errors of `start`."""
     origin = _origin
-    if _JOB_HEADER not in message.headers:
-        message.headers[_JOB_HEADER] = _new_job_id(message, origin)
+    job_ids = message.headers.setdefault(_JOB_HEADER, {})
+    # An application may reuse the headers for another task, id or queue, which makes it another message.
+    key = repr((message.task, message.id, message.retries, message.queue))
+    if key not in job_ids:
+        job_ids[key] = _new_job_id(message, origin)
     headers = dict(message.headers)
-    job_id = headers.pop(_JOB_HEADER)
+    del headers[_JOB_HEADER]
     may_be_revoked = origin is not None and (origin.has_canvas or origin.celery_id == message.id)
-    start(broker, replace(message, headers=headers, may_be_revoked=may_be_revoked), job_id)
+    start(broker, replace(message, headers=headers, may_be_revoked=may_be_revoked), job_ids[key])
 
 
 def _new_job_id(message: Message, origin: Origin | None) -> str:

@@ -18,6 +18,7 @@ from tiflow.rpc.outage import Outage
 
 WAIT_S = 60
 SETTINGS = """
+env.CELERY_LOG_LEVEL = "INFO"
 beat = true
 priorities = "rabbitmq"
 defaults = { retries = 3, backoff = 0 }
@@ -246,6 +247,25 @@ def test_a_sender_does_not_wait_during_a_known_outage(shop, monkeypatch):
     with outage(shop), shop.app.connection() as connection, pytest.raises(OperationalError, match="was not sent"):
         shop.app.send_task("shop.unknown", connection=connection)  # reading the catalog would lead to NotFound
     assert sum(pauses) < 2
+
+
+def test_reused_headers_with_another_queue_or_id_are_another_message(shop):
+    message = shop.app.amqp.as_task_v2("original", "shop.record", (1, "copied"))
+    with shop.app.producer_or_acquire() as producer:
+        for celery_id, queue in [("original", "celery"), ("original", "serial"), ("copy", "celery")] * 2:
+            message.headers["id"] = celery_id
+            producer.publish(message.body, routing_key=queue, headers=message.headers)
+    shop.settle()
+    assert shop.notes("copied") == [1, 1, 1]
+
+
+def test_the_log_has_the_records_of_a_celery_worker(shop):
+    result = shop.s("add", 1, 2).delay()
+    shop.settle()
+    (job,) = shop.jobs(result)
+    log = b"".join(chunk.data for chunk in shop.client.job(job.id).logs()).decode()
+    assert f"Task shop.add[{result.id}] received" in log
+    assert f"Task shop.add[{result.id}] succeeded" in log
 
 
 def test_an_id_can_be_reused_on_purpose_and_priority_is_not_inherited(shop):
