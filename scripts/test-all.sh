@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long chaos mysql outbox k8s docker pythons newest)
+release_parts=(long chaos celery mysql outbox k8s docker pythons newest)
 # These parts mostly compute, so they run beside the others, in the time that those spend waiting.
 background_parts=(seeds release)
 
@@ -50,6 +50,11 @@ part_mysql() { # the metadata database with MySQL 9 instead of MariaDB
 part_outbox() { # orders through the outbox on PostgreSQL and MySQL 9, with crashes and an outage
     scripts/mysql-server.sh
     TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/outbox/with_database_servers.py "$@"
+}
+
+part_celery() { # the oldest and the newest supported Celery, with our tests and Celery's own integration tests
+    scripts/test-setup.sh 2
+    scripts/celery-versions.sh "$@"
 }
 
 part_pythons() { # `make engine` and `make demo` with each Python from 3.11 to the newest

@@ -1,0 +1,75 @@
+"""The tests of Celery's suite that do not pass, and why. A listed test that passes fails the run."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import celery
+import pytest
+from celery.exceptions import TimeoutError as CeleryTimeoutError
+
+from tiflow.errors import NotFound
+
+_NO_STAMPS = (NotImplementedError, "tiflow revokes tasks only by their ids")
+
+#: The tests that fail because tiflow differs from Celery, with the error and the reason.
+DIFFERENT: dict[str, tuple[type[Exception], str]] = {
+    "test_revoked_by_headers_complex_canvas": _NO_STAMPS,
+    "test_revoke_by_stamped_headers_no_match": _NO_STAMPS,
+    # With Redis as the broker, this test gives up before it sends anything.
+    "test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
+        CeleryTimeoutError,
+        "the test publishes one message twice and waits for two runs, but tiflow runs the message once",
+    ),
+}
+if celery.VERSION < (5, 7):
+    DIFFERENT["test_chain_of_chain_with_a_single_task"] = (NotFound, "sending an unknown task is an error on tiflow")
+
+#: The suite normally runs its worker in a thread. These tests fail if Celery's own worker is a separate process,
+#: which the run with that worker verifies.
+SAME_PROCESS = {
+    "the test reads or clears the worker's variables": (
+        "test_send_task_without_ignore_result_uses_task_ignore_result",
+        "test_send_task_without_ignore_result_stores_result",
+        "test_retry_preserves_ignore_result_false",
+        "test_retry_preserves_ignore_result_true",
+        "test_revoked_by_headers_simple_canvas",
+    ),
+    "the test captures the worker's log records": ("test_task_success", "test_task_failed"),
+    "the test connects to the worker's signal task_received": (
+        "test_replaced_task_nesting_level_0",
+        "test_replaced_task_nesting_level_1",
+        "test_replaced_task_nesting_chain",
+        "test_each_instance_receives",
+        "test_disconnect_leaves_other_instance_connected",
+        "test_other_instance_receives_after_garbage_collection",
+        "test_stamping_workflow",
+        "test_task_received_has_access_to_stamps",
+        "test_linking_stamped_sig",
+        "test_err_linking_stamped_sig",
+    ),
+}
+
+#: These tests need 400 results within ten seconds, so on a busy machine they fail with either worker.
+BROKEN = ("test_multiprocess_producer", "test_multithread_producer")
+
+
+class Expectations:
+    """A pytest plugin that marks the listed tests."""
+
+    def __init__(self, *, on_tiflow: bool) -> None:
+        self._marks = dict.fromkeys(BROKEN, pytest.mark.skip(reason="Celery 5.7 skips this test as broken"))
+        for reason, names in SAME_PROCESS.items():
+            self._marks |= dict.fromkeys(names, pytest.mark.xfail(reason=reason, strict=True, run=not on_tiflow))
+        if on_tiflow:
+            for name, (error, reason) in DIFFERENT.items():
+                self._marks[name] = pytest.mark.xfail(reason=reason, strict=True, raises=error)
+
+    def pytest_itemcollected(self, item: pytest.Function) -> None:
+        if item.originalname in self._marks:
+            item.add_marker(self._marks[item.originalname])
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_call(self, item: pytest.Function) -> None:
+        """Let the first failed subtest end a listed test, because a strict `xfail` would apply to each subtest."""
+        if item.originalname in self._marks:
+            item.funcargs["subtests"] = SimpleNamespace(test=lambda *args, **kwargs: nullcontext())
