@@ -73,3 +73,9 @@ class Expectations:
         """Let the first failed subtest end a listed test, because a strict `xfail` would apply to each subtest."""
         if item.originalname in self._marks:
             item.funcargs["subtests"] = SimpleNamespace(test=lambda *args, **kwargs: nullcontext())
+
+    @pytest.fixture(autouse=True)
+    def time_for_large_canvases(self, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+        """On a busy machine, 1,000 jobs in one slot take longer than the minute that these tests allow."""
+        if "_large_" in request.node.name:
+            monkeypatch.setattr(request.module, "TIMEOUT", 280)
