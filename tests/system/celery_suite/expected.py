@@ -42,7 +42,6 @@ SAME_PROCESS = {
         "test_each_instance_receives",
         "test_disconnect_leaves_other_instance_connected",
         "test_other_instance_receives_after_garbage_collection",
-        "test_stamping_workflow",
         "test_task_received_has_access_to_stamps",
         "test_linking_stamped_sig",
         "test_err_linking_stamped_sig",

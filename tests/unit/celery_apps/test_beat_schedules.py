@@ -6,9 +6,9 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from celery import Celery
+from celery import VERSION, Celery
 from celery.schedules import crontab, maybe_schedule, schedule, solar
-from hypothesis import example, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from tiflow.celery.beat_schedules import cron_of
@@ -66,6 +66,8 @@ def crontabs(**days: Any) -> st.SearchStrategy[Any]:
 @example(entry=crontab(0, "*/2"), zone=BERLIN, after=SPRING)
 @settings(max_examples=150, deadline=None)
 def test_a_crontab_fires_when_celery_would(entry: Any, zone: str | None, after: datetime):
+    # Celery 5.5 is off by an hour when the clocks change: it fires crontab(30, 2) at 1:30 on the next day.
+    assume(zone != BERLIN or VERSION >= (5, 6))
     app = app_with(timezone=zone)
     assert our_times(entry, app, after) == celery_times(entry, app, after)
 
