@@ -141,6 +141,8 @@ def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
         yield Attack("", own_request(kind, scene))
     for kind in FOR_ANY_PROJECT:
         yield Attack("", own_request(kind, scene), HIDDEN)
+    yield Attack("project", api.GetOverview("red"))
+    yield Attack("project", api.GetStatus("red"))
     yield Attack("uids", api.WaitJobs((scene.uid,)), HIDDEN)
     yield Attack("uids", api.GetResults((scene.uid,)), "^reply {}$")
     yield Attack("job", api.WatchEvents(tail=100, job=scene.id), HIDDEN)

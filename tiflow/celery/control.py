@@ -16,7 +16,7 @@ from tiflow.spec.selectors import matches
 
 REVOKE = "tiflow_celery_revoke"  #: the function whose jobs record the revoked ids
 _RUNNING = ("running", "pausing", "canceling")
-_UNFINISHED = ("waiting", "paused", *_RUNNING)
+_UNFINISHED = ("waiting", "retrying", "paused", *_RUNNING)
 _METHODS = ("ping", "revoke", "registered", "active_queues", "active", "query_task")
 
 

@@ -281,6 +281,19 @@ class Client(Connection):
         request = api.ChangeJobs("retry", cutoff=cutoff, dry_run=dry_run, same_version=same_version)
         return bulk.change_jobs(self, request, filters, progress)
 
+    def run_jobs_now(
+        self, *, dry_run: bool = False, cutoff: int = 0, progress: bool = False, **filters: Unpack[Filters]
+    ) -> BulkResult:
+        """End the backoffs of all jobs that match the filters. Delays end only with ``state="waiting"``.
+
+        See `Job.run_now` for the effect, and `cancel_jobs` for the arguments and the errors.
+
+        Example::
+
+            client.run_jobs_now(function="shop/mail", error="connection refused")
+        """
+        return bulk.change_jobs(self, api.ChangeJobs("run_now", cutoff=cutoff, dry_run=dry_run), filters, progress)
+
     def delete_jobs(
         self, *, dry_run: bool = False, cutoff: int = 0, progress: bool = False, **filters: Unpack[Filters]
     ) -> BulkResult:

@@ -485,6 +485,17 @@ class Job(HasFuture[R_co]):
         """Resume the paused job, and record the `reason` in its history."""
         return self._client._masters.call(api.ResumeJob(self.id, reason, self.uid))
 
+    def run_now(self) -> JobInfo:
+        """End the job's delay, or the backoffs of the job and of its steps or items, and return the job's state.
+
+        The next attempt counts against `retries` as usual, and still waits for a slot and for its limits. Sleeps and
+        child workflows are not affected.
+
+        Raises:
+            FailedPrecondition: The job is paused, or waits neither for a backoff nor for a delay.
+        """
+        return self._client._masters.call(api.RunNowJob(self.id, ids.new_uid(self._client._rng), self.uid))
+
     def retry(
         self,
         *,

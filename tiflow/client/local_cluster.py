@@ -22,7 +22,9 @@ QUIET_S = 1.0  #: time after which a wait prints what it is waiting for
 REMIND_S = 60.0
 STUCK_S = 5.0  #: the jobs are abandoned if no job can continue for this long
 NAMED_MAX = 5  #: maximum number of jobs listed in a message
-_UNFINISHED = JobFilter(state=("waiting", "running", "pausing", "paused", "canceling"), notifications=True)
+_UNFINISHED = JobFilter(
+    state=("waiting", "running", "retrying", "pausing", "paused", "canceling"), notifications=True
+)
 _FAILED = JobFilter(state=("failed",), notifications=True)
 _NAME_ONE = "specify a cluster with TIFLOW_MASTER_ADDRS or a context"
 

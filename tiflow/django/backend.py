@@ -214,7 +214,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             placed = {step.attempt: step for step in job.history().tasks if step.kind == "placed"}
             result.worker_ids.extend(step.executor for step in placed.values())
             _set(result, last_attempted_at=_time(max((step.at_ms for step in placed.values()), default=None)))
-        if info.state == "running" and not info.running:  # the job is waiting for a retry
+        if info.state in ("running", "retrying") and not info.running:  # the job is waiting for a retry
             _set(result, status=TaskResultStatus.READY)
         if info.ended:
             (value,) = job.results(return_exceptions=True)

@@ -356,6 +356,16 @@ class ResumeJob(Request[JobInfo], frozen=True):
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
+class RunNowJob(Request[JobInfo], frozen=True):
+    """End the delay of a job, or the backoffs of its calls."""
+
+    right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = "a repeat can end the next backoff too, so first check `tiflow job history {id}`"
+    id: Text
+    token: Text
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+
+
 class RetryJob(Request[JobInfo], frozen=True):
     """Run the tasks of an ended job again, except those that succeeded."""
 
@@ -1050,6 +1060,7 @@ class RaftSnapshot(Request[int], frozen=True):
 class GetOverview(Request[Overview], frozen=True):
     right = Right(VIEWER, is_filtered=True)
     reads = True
+    project: Text = ""  #: only the jobs, schedules and data of this project; "": all that the caller can see
 
 
 class Acknowledge(Request[tuple[Problem, ...]], frozen=True):
@@ -1084,6 +1095,7 @@ class GetStatus(Request[ClusterOverview], frozen=True):
     right = Right(VIEWER, is_filtered=True)
     reads = True
     anywhere = True
+    project: Text = ""  #: see `GetOverview`
 
 
 class WatchEvents(Request[EventBatch], frozen=True):

@@ -112,6 +112,7 @@ RIGHTS: Final = {
     "POST /api/v1/jobs/{id}/cancel": Right(SUBMITTER, (TASK,)),
     "POST /api/v1/jobs/{id}/pause": _SUBMIT,
     "POST /api/v1/jobs/{id}/resume": _SUBMIT,
+    "POST /api/v1/jobs/{id}/run-now": _SUBMIT,
     "POST /api/v1/jobs/{id}/retry": _SUBMIT,
     "POST /api/v1/jobs/{id}/upgrade": _SUBMIT,
     "POST /api/v1/jobs/{id}/clone": _SUBMIT,

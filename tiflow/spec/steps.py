@@ -70,7 +70,7 @@ GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
 Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
-StepState: TypeAlias = Literal["", "waiting", "running", "succeeded", "failed", "canceled", "skipped"]
+StepState: TypeAlias = Literal["", "waiting", "running", "retrying", "succeeded", "failed", "canceled", "skipped"]
 Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 
 
@@ -439,3 +439,5 @@ class StepPage(Record, frozen=True):
     input: RunInput | None = None  #: only on request
     now_ms: Millis = 0  #: the wall clock of the master, or the end of the job
     show_values: bool = True  #: the option of the workflow, which applies to its signals and to its own result
+    #: by number, the last error and the end of the backoff of each step that is retrying
+    retries: dict[int, tuple[str, Millis | None]] = {}

@@ -30,6 +30,7 @@ _PROBLEMS = {
     "blocked": ("cannot start", "schedule get", "schedule list"),
     "stopped": ("is paused", "job get", "job list --state paused"),
     "failed": ("failed", "job get", "job list --state failed"),
+    "retrying": ("is retrying", "job get", "job list --state retrying"),
     "undelivered": ("needs attention", "job get", "job list --type notification"),
     "failing": ("is failing", "job get", "job list --state running"),
     "waiting": ("waits", "job get", "job list"),
@@ -145,7 +146,11 @@ def _problem(problem: Problem, option: str) -> Alert:
             jobs = f"at least {jobs}"
         if similar.function or similar.schedule:
             jobs += f" of {similar.function or similar.schedule}"
-        text = f"{jobs} failed: {problem.reason}"
+        if similar.project != DEFAULT_PROJECT:
+            jobs += f" in project {similar.project}"
+        if problem.state == "retrying":
+            verb = "are retrying"
+        text = f"{jobs} {verb}: {problem.reason}"
         command = f"job list --signature {similar.signature} --project {similar.project}"
         command = command.removesuffix(f" --project {DEFAULT_PROJECT}")
     return Alert(WARNING, problem.state, text, f"tiflow {command}{option}", problem.at_ms)

@@ -7,14 +7,15 @@ from msgspec import Struct
 from tiflow.errors import InvalidArgument
 from tiflow.views.job_filter import State
 
-BulkAction: TypeAlias = Literal["cancel", "pause", "resume", "retry", "delete"]
+BulkAction: TypeAlias = Literal["cancel", "pause", "resume", "retry", "run_now", "delete"]
 
 #: the states of the jobs that each action can change
 STATES_BY_ACTION: dict[BulkAction, tuple[State, ...]] = {
-    "cancel": ("waiting", "running", "pausing", "paused"),
-    "pause": ("waiting", "running"),
+    "cancel": ("waiting", "running", "retrying", "pausing", "paused"),
+    "pause": ("waiting", "running", "retrying"),
     "resume": ("pausing", "paused"),
     "retry": ("failed", "canceled"),
+    "run_now": ("waiting", "running", "retrying"),
     "delete": ("succeeded", "failed", "canceled"),
 }
 
@@ -64,4 +65,6 @@ def selected_states(action: BulkAction, named: tuple[State, ...], *, force: bool
             raise InvalidArgument(f"state = {state}: cannot {action} such jobs; use {', '.join(possible)}")
     if action == "retry" and not named:
         return ("failed",)  # somebody has canceled the other jobs on purpose
+    if action == "run_now" and not named:
+        return ("running", "retrying")  # the end of an outage must not send next week's reminders
     return named or possible

@@ -9,7 +9,9 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.names import bare, project_in
 
-State: TypeAlias = Literal["waiting", "running", "pausing", "paused", "canceling", "canceled", "succeeded", "failed"]
+State: TypeAlias = Literal[
+    "waiting", "running", "retrying", "pausing", "paused", "canceling", "canceled", "succeeded", "failed"
+]
 STATES: tuple[State, ...] = get_args(State)
 
 _Text: TypeAlias = Annotated[str, Meta(max_length=4_096)]

@@ -9,6 +9,7 @@ from tiflow.views.records import Acknowledged, Explanation, HoldInfo, MasterInfo
 
 class SimilarFailures(Struct, frozen=True):
     """The jobs that ran the same function or command, and failed with the same error in the last 24 hours.
+    Jobs that wait for a retry form groups of their own.
 
     Errors are the same if they differ only in numbers and paths. The runs of each schedule are counted separately.
     """
@@ -20,7 +21,7 @@ class SimilarFailures(Struct, frozen=True):
     error: str  #: a text that the errors of all these jobs contain
     since_ms: Millis  #: time at which the first of the jobs was submitted
     count: int = 1  #: number of jobs
-    is_lower_bound: bool = False  #: whether there may be more jobs than `count`; `Overview.warning` says why
+    is_lower_bound: bool = False  #: whether there may be more jobs than `count`
 
 
 class Problem(Struct, frozen=True):
@@ -28,11 +29,13 @@ class Problem(Struct, frozen=True):
 
     kind: str  #: one of "job", "executor", "schedule", "project" or "data"
     name: str  #: id of the job, or name of the executor, the schedule or the project
-    #: One of failed, failing, waiting, unhealthy, gone, stopped, blocked, full, degraded, lost or undelivered. A job
+    #: One of failed, retrying, failing, waiting, unhealthy, gone, stopped, blocked, full, degraded, lost or
+    #: undelivered. A job
     #: is stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked if it could not
     #: start a run. Data is degraded if it has too few copies, and lost if no copy is left. A job or a schedule is
     #: undelivered if its notification failed, even while the delivery is still being retried. A project is full if
-    #: its begun work alone has nearly used up its memory quota.
+    #: its begun work alone has nearly used up its memory quota. The state is retrying if a call of a job has failed
+    #: and waits for its next attempt.
     state: str
     reason: str  #: description of the problem
     #: when a failed job ended or an executor went away; for other jobs, the time of the submission or of the newest
@@ -44,7 +47,7 @@ class Problem(Struct, frozen=True):
     revision: int = 0
     notification: str = ""  #: if `state` is "undelivered", the id of the job whose log records the delivery
     acknowledged: Acknowledged | None = None  #: who acknowledged the problem, and when; None while it needs attention
-    #: if `state` is "failed", the group of jobs with this problem. The other fields describe its newest job
+    #: if `state` is "failed" or "retrying", the group of jobs with this problem. The other fields describe its newest job
     similar: SimilarFailures | None = None
 
 

@@ -143,12 +143,40 @@ class ValuePreview(Struct, frozen=True):
     at_ms: Millis  #: when the value became durable
 
 
+class RetryInfo(Struct, frozen=True):
+    """A call that has failed and waits for its next attempt. Of several steps or items, this is the next one."""
+
+    error: str  #: error of the last attempt
+    attempt: int  #: number of that attempt
+    failed_at_ms: Millis  #: time at which that attempt ended
+    next_at_ms: Millis | None  #: end of the backoff; None if the backoff is over, and the call waits in a queue
+    attempts_left: int | None  #: remaining attempts, including the next one; None if there is no limit
+    task: int = 0  #: the number of the step, or the index of the item; otherwise 0
+    step: str = ""  #: name of the step; "" if the call is not a step
+    count: int = 1  #: number of the job's calls that are retrying
+
+
+class StepCounts(Struct, frozen=True):
+    """The number of steps that a workflow has begun so far, by their state."""
+
+    ended: int = 0  #: steps that have ended in any way
+    running: int = 0  #: calls that have a slot, and child workflows
+    retrying: int = 0  #: calls that have failed and wait for their next attempt
+    waiting: int = 0  #: all other steps, including sleeps and waits for signals
+
+    @property
+    def total(self) -> int:
+        """The number of steps so far. The workflow may begin more."""
+        return self.ended + self.running + self.retrying + self.waiting
+
+
 class JobInfo(Struct, frozen=True):
     """The state and the progress of a job."""
 
     id: str = ""  #: id that the user chose, or a generated one
     uid: int = 0  #: unique number of the submission; a later job with the same id gets a different uid
-    #: one of "waiting", "running", "pausing", "paused", "canceling", "canceled", "succeeded" or "failed"
+    #: one of "waiting", "running", "retrying", "pausing", "paused", "canceling", "canceled", "succeeded" or "failed".
+    #: A job is retrying if a call waits for its next attempt after a failure, and no other call of the job runs
     state: str = ""
     #: one of "command", "python", "calls", "workflow" or "notification"
     type: str = ""
@@ -209,6 +237,8 @@ class JobInfo(Struct, frozen=True):
     failed_input_exit_code: int = 0  #: the `TaskFailed.exit_code` of `failed_input`
     #: only in the reply to a start: False if the request has joined an existing job instead of creating this one
     is_new: bool | None = None
+    retrying: RetryInfo | None = None  #: the call that waits for its next attempt; only from `Job.info` and lists
+    step_counts: StepCounts | None = None  #: the progress of an unfinished workflow; only from `Job.info` and lists
 
     @property
     def call(self) -> str:
@@ -221,6 +251,11 @@ class JobInfo(Struct, frozen=True):
         else:
             name = self.function.rpartition(":")[2]
         return f"{name}({self.arguments})"
+
+    @property
+    def is_single_call(self) -> bool:
+        """Whether the job is one call of a task or one command, and neither a map nor a workflow."""
+        return not (self.is_map or self.is_workflow)
 
     @property
     def is_workflow(self) -> bool:
@@ -420,7 +455,7 @@ class JobEvent(Struct, frozen=True):
     revision: int  #: a number by which the events and the task steps of a job can be sorted
     at_ms: Millis  #: time of the event
     #: one of "submitted", "warning", "started", "building", "paused", "resumed", "canceling", "failing", "restored",
-    #: "retried", "updated", "ended" or "follow-up"
+    #: "retried", "run-now", "updated", "ended" or "follow-up"
     kind: str
     message: str  #: details of the event
     by: str = ""  #: caller of the request that caused the event; "" if it was tiflow itself

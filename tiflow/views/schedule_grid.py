@@ -6,14 +6,14 @@ from tiflow.spec.model import Millis
 from tiflow.spec.steps import CALL, JOB, SIGNAL, SLEEP, START, StepSpec
 
 ROWS_MAX = 50
-WORST_FIRST = ("failed", "running", "waiting", "canceled", "skipped", "succeeded")
+WORST_FIRST = ("failed", "retrying", "running", "waiting", "canceled", "skipped", "succeeded")
 
 
 class GridCell(Struct, frozen=True):
     """A cell of a `ScheduleGrid`. It covers the steps of a run that share a name, or all tasks of another job."""
 
-    #: the worst state of these steps or tasks. From worst to best, the states are "failed", "running", "waiting",
-    #: "canceled", "skipped" and "succeeded"
+    #: the worst state of these steps or tasks. From worst to best, the states are "failed", "retrying", "running",
+    #: "waiting", "canceled", "skipped" and "succeeded"
     state: str
     counts: dict[str, int]  #: number of these steps or tasks in each state, worst state first
     step: int = 0  #: number of the first step that is in this state; 0 for tasks

@@ -21,11 +21,12 @@ class StepInfo(Struct, frozen=True):
     #: (`continue_as_new`) or "end" (the outcome of the function itself)
     kind: str
     name: str  #: name of the task, the job, the signal or the published value; "" for other steps
-    state: str  #: one of "waiting", "running", "succeeded", "failed", "canceled", or "skipped" if an input has failed
+    #: one of "waiting", "running", "retrying", "succeeded", "failed", "canceled", or "skipped" if an input has failed
+    state: str
     line: str  #: source location at which the workflow began the step, as `FILE:LINE`
     began_at_ms: Millis  #: time at which the step was recorded
     ended_at_ms: Millis | None = None  #: time at which the step ended; None until then
-    due_at_ms: Millis | None = None  #: end of the sleep or timeout, while the job waits for it
+    due_at_ms: Millis | None = None  #: end of the sleep, the timeout or the backoff, while the job waits for it
     attempt: int = 0  #: the latest or next attempt of a call; 0 for other steps
     #: index of the task that holds the output of a call: the number of the step, or 0 if the call ran in the
     #: workflow's own process. None for other steps
@@ -37,7 +38,7 @@ class StepInfo(Struct, frozen=True):
     #: the step's value as a short text with secrets masked; "" for signals if the caller is only a viewer
     result: str = ""
     size_bytes: int = 0  #: size of the recorded value or exception
-    error: str = ""  #: why the step failed or was skipped; "" otherwise
+    error: str = ""  #: why the step failed, is retrying or was skipped; "" otherwise
     traceback: str = ""  #: shortened traceback of the exception with which the step failed
     #: numbers of the steps whose futures this step takes as arguments. If there are more than 1,000, only the first
     #: 999 and the last one are listed
@@ -91,6 +92,11 @@ def _step_info(step: RecordedStep, page: StepPage) -> StepInfo:
         started_at_ms, ran_ms = step.began_at_ms, max(0, until_ms - step.began_at_ms)
     elif step.running_since_ms:
         ran_ms += max(0, until_ms - step.running_since_ms)
+    error, due_at_ms = page.retries.get(spec.number, ("", None))
+    if state in ("failed", "skipped"):
+        error = outcome.error
+    elif state == "waiting":
+        due_at_ms = step.due_at_ms
     return StepInfo(
         number=spec.number,
         kind=spec.kind,
@@ -99,14 +105,14 @@ def _step_info(step: RecordedStep, page: StepPage) -> StepInfo:
         line=spec.line,
         began_at_ms=step.began_at_ms,
         ended_at_ms=step.ended_at_ms or None,
-        due_at_ms=step.due_at_ms if state == "waiting" else None,
+        due_at_ms=due_at_ms,
         attempt=attempt,
         task=task,
         child=step.child_id,
         arguments=spec.arguments or "",
         result=step_result(step, show_values=page.show_values),
         size_bytes=outcome.data.size_bytes if isinstance(outcome.data, Blob) else len(outcome.data),
-        error=outcome.error if state in ("failed", "skipped") else "",
+        error=error,
         traceback=texts.traceback_text(as_result(outcome)) if state == "failed" else "",
         needs=_needs(step),
         started_at_ms=started_at_ms or None,

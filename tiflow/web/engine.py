@@ -4,6 +4,7 @@ The engine's FakeJob is an ordinary map of `tiflow.fake.count_ticks`, and is rec
 """
 
 import tomllib
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, ValidationError, convert, json
@@ -24,8 +25,7 @@ FAKE_FUNCTION = "tiflow.fake:count_ticks"
 CONFIG_LABEL = "config"  #: holds the config of a FakeJob, because the description of a job leaves out its items
 #: The engine's clients expect these words for the states of a FakeJob.
 _THEIR_STATES: dict[str, str] = {state: state.title() for state in STATES}
-_THEIR_STATES |= {"waiting": "Created", "succeeded": "Finished"}
-OUR_STATES = {theirs: ours for ours, theirs in _THEIR_STATES.items()}
+_THEIR_STATES |= {"waiting": "Created", "retrying": "Running", "succeeded": "Finished"}
 TOML_STEPS_MAX = 1_000_000
 #: The engine's clients send these fields, often with made-up values, so the fields do not select a project.
 TENANT_FIELDS = ("tenant_id", "project_id", "tenantId", "projectId")
@@ -110,6 +110,12 @@ def job_view(info: JobInfo) -> JobResponse:
             if one.op in ("eq", "neq", "regex")
         )
     return JobResponse(**asdict(info) | more)
+
+
+def our_states(names: Iterable[str]) -> Iterator[str]:
+    """Translate the engine's names of states, and keep all other names."""
+    for name in names:
+        yield from [ours for ours, theirs in _THEIR_STATES.items() if theirs == name] or [name]
 
 
 def our_filter(wanted: JobFilter) -> JobFilter:

@@ -103,6 +103,7 @@ ROUTES = (
            ignored=("id", *engine.TENANT_FIELDS)),  # the engine's clients repeat the id in the body
     direct("POST", "jobs/{id}/pause", "Pause a job, so that it starts no new tasks", api.PauseJob),
     direct("POST", "jobs/{id}/resume", "Resume a paused job", api.ResumeJob),
+    direct("POST", "jobs/{id}/run-now", "End the backoff or the delay of a job", api.RunNowJob),
     direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
     direct("POST", "jobs/{id}/upgrade", "Move a waiting workflow to the current version", api.UpgradeJob, (409, 429)),
     direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
@@ -188,7 +189,8 @@ ROUTES = (
 "GET", "whoami", "Get the name, role and projects of the caller", cluster.get_caller, cluster.CallerInfo),
     RestRoute("GET", "raft", "Get the masters' health, even without a leader", cluster.get_raft, cluster.Raft),
     direct("POST", "raft/snapshot", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
-    RestRoute("GET", "overview", "Summarize the cluster and its problems", overview.get_overview, overview.Summary),
+    RestRoute("GET", "overview", "Summarize the cluster and its problems", overview.get_overview, overview.Summary,
+              overview.Scope),
     direct("POST", "overview/acknowledge", "Acknowledge the failure of a job or a schedule", api.Acknowledge,
            (404, 409), key="problems"),
     direct("POST", "overview/acknowledge-all", "Acknowledge all failures", api.AcknowledgeAll),

@@ -132,7 +132,8 @@ def change_jobs(ask: Ask) -> None:
     bulk = api.ChangeJobs("cancel", JobFilter(state=("waiting",)), dry_run=True)
     assert ask(replace(bulk, cutoff=ask(bulk).cutoff)).jobs
     ask(api.CheckJob(JobSpec("new", NOWHERE)))
-    ask(api.SubmitJob(JobSpec("new", NOWHERE), *token()))
+    ask(api.SubmitJob(JobSpec("new", NOWHERE, delay_ms=3_600_000), *token()))
+    ask(api.RunNowJob("new", token()[0]))
     for kind in (api.PauseJob, api.ResumeJob, api.CancelJob, api.DeleteJob):
         ask(kind("new"))
     for request in (api.CloneJob("waiting", "new", *token()), api.CancelJob("new"), api.DeleteJob("new")):

@@ -68,6 +68,7 @@ WRITES = {
     "ResumeJob",
     "ResumeSchedule",
     "RetryJob",
+    "RunNowJob",
     "UpgradeJob",
     "SendSignal",
     "SetProject",

@@ -6,10 +6,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+import click
+
 from tiflow.base.terminal import size
 from tiflow.cli.admin.raft import print_masters
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import PROJECT
 from tiflow.cli.common.options import given
 from tiflow.cli.common.outage import known_at_ms
 from tiflow.cli.common.output import (
@@ -39,15 +42,16 @@ ALERTS_MAX = 6  #: so that the output fits 24 lines
 WATCHED_ALERTS_MAX = 2  #: leaves room for the table of jobs
 JOINED_MAX = 5
 WATCHED_JOBS_MAX = 10
-JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", "canceled", "succeeded")
+JOB_STATES = ("running", "retrying", "waiting", "pausing", "paused", "canceling", "failed", "canceled", "succeeded")
 
 
 @command(reads=True)
-def status() -> int:
+@click.option("--project", type=PROJECT, metavar="NAME", help="Only the jobs and schedules of this project.")
+def status(project: str | None) -> int:
     """Show the state of the cluster, what needs attention, and your role.
 
-    Each alert suggests the command to run next. The failures of the last 24 hours are counted by function and error.
-    Use `tiflow acknowledge` to dismiss them.
+    Each alert suggests the command to run next. The failures of the last 24 hours are counted by function and error,
+    and so are the jobs that are retrying. Use `tiflow acknowledge` to dismiss failures.
 
     --watch also lists the unfinished jobs. `-o wide` adds all alerts, your context, and details on the masters, the
     archive, the metadata database and backups. `-o name` prints only the topics of the alerts.
@@ -61,7 +65,7 @@ def status() -> int:
       tiflow status --watch
       tiflow status -o wide
     """
-    overview = connect().admin.overview()
+    overview = connect().admin.overview(project=project or "")
     if not print_data(overview, dict.fromkeys(alert.topic for alert in overview.alerts)):
         print_health(overview.health)
         print_alerts(overview.alerts, is_complete=is_wide())
@@ -75,7 +79,7 @@ def status() -> int:
             _show_acknowledged(overview)
             _show_storage(overview)
         if given().watch and not overview.stale:
-            _show_active_jobs()
+            _show_active_jobs(project or "")
     return 1 if overview.health.level == "critical" else 0
 
 
@@ -245,9 +249,9 @@ def _automatic_upgrade(overview: "ClusterOverview") -> str:
     return f"run `tiflow cluster finalize-upgrade`, or wait {span(upgrade.finalize_in_ms / 1_000)}"
 
 
-def _show_active_jobs() -> None:
+def _show_active_jobs(project: str) -> None:
     active = [state for state in JOB_STATES if state not in ENDED]
-    jobs = connect().jobs(state=active, limit=WATCHED_JOBS_MAX)
+    jobs = connect().jobs(state=active, project=project, limit=WATCHED_JOBS_MAX)
     if jobs:
         echo()
         print_jobs(jobs)

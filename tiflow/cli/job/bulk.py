@@ -46,7 +46,8 @@ def change_all(
             return found
         examples = client.jobs(limit=min(total, SHOWN_MAX), before_uid=found.jobs[-1].uid + 1, **wanted)
         have_ended = request.action in ("retry", "delete")
-        confirm(action, examples, Extent(total, found.tasks, found.running, found.begun, have_ended))
+        extent = Extent(total, found.tasks, found.running, found.begun, have_ended)
+        confirm(action, list(filter(action.applies, examples)), extent)
         request = replace(request, cutoff=found.cutoff)
 
     answers = []

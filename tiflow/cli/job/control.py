@@ -23,7 +23,7 @@ from tiflow.cli.job.text import input_verdict, verdict
 from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
 from tiflow.rpc.api import ChangeJobs
-from tiflow.views.bulk import STATES_BY_ACTION
+from tiflow.views.bulk import STATES_BY_ACTION, selected_states
 from tiflow.views.records import JobInfo
 
 CANCEL = Action("cancel", STATES_BY_ACTION["cancel"])
@@ -31,6 +31,7 @@ FORCED_CANCEL = Action("cancel", (*CANCEL.states, "canceling"))
 PAUSE = Action("pause", STATES_BY_ACTION["pause"])
 RESUME = Action("resume", STATES_BY_ACTION["resume"])
 RETRY = Action("retry", STATES_BY_ACTION["retry"], default_states=("failed",))
+RUN_NOW = Action("run", STATES_BY_ACTION["run_now"], selected_states("run_now", (), force=False))
 DELETE = Action("delete", STATES_BY_ACTION["delete"])
 
 cutoff_option = click.option(
@@ -131,9 +132,12 @@ def resume(reason: str, **options: Any) -> int:
 @click.option("--task", "tasks", multiple=True, type=TASK, metavar="INDEX", help="Only this task; may be repeated.")
 @click.option("--same-version", is_flag=True, help="Continue workflows with the version that they ran before.")
 @click.option("--from", "from_step", metavar="STEP", help="Rerun workflows from this step: a number, a name, or 2.3.")
+@click.option("--now", is_flag=True, help="End the backoff or the delay of unfinished jobs instead.")
 @click.option("--wait", "waits", is_flag=True, help="Wait until the jobs have ended, like `tiflow job wait`.")
-def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, waits: bool, **options: Any) -> int:
-    """Retry the failed tasks of jobs that have ended.
+def retry(
+    tasks: tuple[int, ...], same_version: bool, from_step: str | None, now: bool, waits: bool, **options: Any
+) -> int:
+    """Retry the failed tasks of jobs that have ended, or run waiting jobs now.
 
     Tasks that failed or were canceled run again. Tasks that succeeded keep their results. Functions of an app run
     with the app's current version; other jobs keep their code. --all includes canceled or succeeded jobs only if you
@@ -146,6 +150,9 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     keys, so the command shows its plan and asks first. Nothing is rolled back: if a later step has undone an earlier
     step, repeat from the earlier step. 2.3 is step 3 of the failed child workflow of step 2.
 
+    --now runs jobs, steps and items that wait for their next attempt, and delayed jobs. --all includes delayed jobs
+    only with --state waiting.
+
     \b
     Examples:
       tiflow job retry nightly
@@ -153,9 +160,14 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
       tiflow job retry --all --function shop/send_invoice --since 2h
       tiflow job retry --all --error "connection refused" --yes --json
       tiflow job retry order-42 --from charge --same-version
+      tiflow job retry --now --all --function shop/mail
     """
+    if now and (tasks or same_version or from_step is not None):
+        raise click.UsageError("--now: conflicts with --task, --same-version and --from")
+    if now:
+        return _run_now(waits, options)
     if is_bulk(options) and not tasks and from_step is None:
-        return _retry_all(same_version, waits, options)
+        return _retry_all(RETRY, ChangeJobs("retry", same_version=same_version), waits, options)
     retry_job = partial(Job.retry, tasks=tasks, same_version=same_version, from_step=from_step)
 
     def check(job: JobInfo) -> None:
@@ -166,8 +178,7 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     action = RETRY._replace(check=check)
     if from_step is not None:
         action = action._replace(states=(*action.states, "succeeded"))
-    selection, retried, client = select(action, **options), [], connect()
-    selection = selection.with_runs_in_order()
+    selection = select(action, **options).with_runs_in_order()
     progress = selection.shows_progress
     digests: dict[str, str] = {}
     if from_step is not None and selection.uids and not options["yes"]:
@@ -178,6 +189,30 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
         _note_repair(info, "continues", with_plan=from_step is not None and not digests)
         if info.failed_input:  # it has ended again at once
             note(input_verdict(info))
+        return info
+
+    return _retry_each(selection, change, waits)
+
+
+def _run_now(waits: bool, options: dict[str, Any]) -> int:
+    def has_wait(job: JobInfo) -> bool:
+        return job.retrying is not None or (job.start_at_ms or 0) > time.time() * 1_000
+
+    def check(job: JobInfo) -> None:
+        if not has_wait(job):
+            raise FailedPrecondition(f"job {job.id} waits neither for a backoff nor for a delay")
+
+    action = RUN_NOW._replace(applies=has_wait, check=check)
+    if is_bulk(options):
+        return _retry_all(action, ChangeJobs("run_now"), waits, options)
+    return _retry_each(select(action, **options), Job.run_now, waits)
+
+
+def _retry_each(selection: JobSelection, retry_job: Callable[[Job[Any]], JobInfo], waits: bool) -> int:
+    retried, client = [], connect()
+
+    def change(job: Job[Any]) -> JobInfo:
+        info = retry_job(job)
         retried.append(client.job(info.id, uid=info.uid))
         return info
 
@@ -189,8 +224,8 @@ def retry(tasks: tuple[int, ...], same_version: bool, from_step: str | None, wai
     return code or wait_code
 
 
-def _retry_all(same_version: bool, waits: bool, options: dict[str, Any]) -> int:
-    result = change_all(RETRY, ChangeJobs("retry", same_version=same_version), **options)
+def _retry_all(action: Action, request: ChangeJobs, waits: bool, options: dict[str, Any]) -> int:
+    result = change_all(action, request, **options)
     if not waits:
         return print_result(result)
     code = print_errors(result)
@@ -263,7 +298,9 @@ def upgrade(**options: Any) -> int:
             return f"job {job.id} already has the current version, {job.repair.version}"
         return f"{verb} job {job.id} to version {job.repair.version}"
 
-    action = Action("upgrade", ("waiting", "running", "pausing", "paused"), applies=is_run_of_app, has_dry_run=True)
+    action = Action(
+        "upgrade", ("waiting", "running", "retrying", "pausing", "paused"), applies=is_run_of_app, has_dry_run=True
+    )
     selection = select(action, **options)
     return selection.apply(partial(Job.upgrade, dry_run=dry_run, progress=selection.shows_progress), outcome, verb)
 

@@ -24,6 +24,7 @@ from tiflow.cli.common.output import (
 )
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
+from tiflow.cli.job.single_call import show_attempts
 from tiflow.cli.job.text import acknowledged_by, input_verdict, long_cell, took
 from tiflow.spec.published import CHECKPOINTS_SHOWN_MAX
 from tiflow.spec.steps import StepState
@@ -50,6 +51,8 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None, steps_stat
 
     For a running job, this shows the current CPU and memory usage of its tasks; `tiflow job tasks` shows the usage of
     each task. ENDED-CPU and ENDED-MEMORY are the total CPU time and the peak memory of the attempts that have ended.
+
+    For a single call, this shows its input, its result or error, its attempts, and the end of its log.
 
     Failed tasks are grouped by their errors. If no executor can run a task, a table shows how many executors each
     condition excludes. The output also includes the steps of a workflow, the newest published values, and the
@@ -85,7 +88,9 @@ def _describe(id: str) -> JobDescription:
 
 
 def _show_job(info: JobDetails) -> None:
-    repeats_task = any(info.error.strip() == one.example.strip() for one in info.errors.errors)
+    repeats_task = not info.is_single_call and any(
+        info.error.strip() == one.example.strip() for one in info.errors.errors
+    )
     fields = [
         ("id", info.id),
         ("state", info.state),
@@ -109,8 +114,9 @@ def _show_job(info: JobDetails) -> None:
         *_usage_fields(info),
         ("result", info.result),
         ("error", "" if repeats_task and not info.failed_input else info.error.strip()),
+        *_retry_fields(info),
         ("warning", "\n".join(info.warnings)),
-        ("waiting", "\n".join(info.waiting)),
+        ("waiting", "\n".join(_reasons(info))),
         ("acknowledged", acknowledged_by(info.acknowledged)),
     ]
     if info.follow_up:
@@ -118,6 +124,9 @@ def _show_job(info: JobDetails) -> None:
     if given().is_stale and not info.ended:
         fields.append(("waiting", "unknown without a leader"))
     print_fields((name, value) for name, value in fields if value != "-")
+    if info.is_single_call:
+        _show_call(info)
+        return
     echo()
     if info.steps is not None:
         _show_steps(info.id, info.steps)
@@ -131,6 +140,47 @@ def _show_job(info: JobDetails) -> None:
     if info.traceback:
         echo(f"\n{info.traceback.rstrip()}" if info.is_workflow else info.traceback.rstrip())
     print_errors(info, err=False)
+
+
+def _show_call(info: JobDetails) -> None:
+    """Print what follows the fields of a single call."""
+    _show_published(info)
+    _show_checkpoints(info)
+    _show_conditions(info)
+    if info.failed_input:
+        echo(f"\n{input_verdict(info)}")
+    if info.started_at_ms:
+        show_attempts(info)
+
+
+def _retry_fields(info: JobInfo) -> list[tuple[str, str]]:
+    retry = info.retrying
+    if retry is None:
+        return []
+    subject = f"attempt {retry.attempt}"
+    if retry.step:
+        subject += f" of step {retry.task} ({retry.step})"
+    elif info.is_map:
+        subject += f" of task {retry.task}"
+    text = f"{subject} failed"
+    if retry.attempts_left is not None:
+        text += f", {plural(retry.attempts_left, 'attempt')} left"
+    if retry.count > 1:
+        text += f"; {retry.count:,} calls are retrying"
+    due = "queued"
+    if info.state in ("pausing", "paused"):
+        due = "not before the job is resumed"
+    elif retry.next_at_ms:
+        due = f"{when(retry.next_at_ms)}; to run it now: tiflow job retry --now {info.id}"
+    return [("retrying", text), ("last error", retry.error.strip()), ("next attempt", due)]
+
+
+def _reasons(info: JobInfo) -> list[str]:
+    """Return why a job waits, except for the backoff that `_retry_fields` shows."""
+    found = [one for one in info.explanations if one.cause != "backoff" or info.retrying is None]
+    if info.is_single_call:
+        return [*info.preparing, *(one.reason for one in found)]
+    return [*info.preparing, *(one.summary for one in found)]
 
 
 def _usage_fields(info: JobInfo) -> list[tuple[str, str]]:
@@ -275,6 +325,8 @@ def _are_times_shown(step: StepInfo) -> bool:
 
 
 def _step_result(step: StepInfo) -> str:
+    if step.state == "retrying" and step.due_at_ms:
+        return f"next attempt {when(step.due_at_ms)}: {step.error}"
     if step.due_at_ms:
         return f"ends {when(step.due_at_ms)}"
     return step.error or step.result

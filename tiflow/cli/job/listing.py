@@ -51,7 +51,7 @@ def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: A
 
     CALL is the function with its arguments, or the command.
 
-    PROGRESS counts the tasks that succeeded, or shows the progress that a running call reports.
+    PROGRESS counts the tasks that succeeded or the steps that ended, or shows what a running call reports.
 
     --sort puts the latest time or the highest number first. It sorts only the newest 1,000 matching jobs, and warns
     if there are more. Use --limit 0 to sort all jobs.
@@ -103,18 +103,24 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
         "LABELS": lambda job: ",".join(map("=".join, job.labels.items())) or "-",
         "WAITS FOR": _waits_for,
         "CALL": lambda job: long_cell(job.call),
-        "ERROR": lambda job: long_cell(job.error),
+        "ERROR": lambda job: long_cell(_error(job)),
     }
     wide = {"UID", "TYPE", "STARTED", "ENDED", "LABELS"} | (set() if with_project else {"PROJECT"})
-    if not any(job.error for job in jobs):
+    if not any(map(_error, jobs)):
         wide.add("ERROR")
     print_table(list(columns), ([cell(job) for cell in columns.values()] for job in jobs), wide)
+
+
+def _error(job: JobInfo) -> str:
+    return job.error if job.retrying is None else job.retrying.error
 
 
 def _progress(job: JobInfo) -> str:
     if job.progress is not None:
         return short_progress(job.progress)
-    if job.is_workflow or not job.total:  # steps come and go, so their number is not meaningful
+    if job.step_counts is not None and job.step_counts.total:  # more steps may follow, so there is no percentage
+        return f"   - {job.step_counts.ended}/{job.step_counts.total}"
+    if job.is_workflow or not job.total:
         return "   -"
     return f"{percent(job):>4} {job.succeeded}/{job.total}"
 

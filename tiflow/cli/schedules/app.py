@@ -27,7 +27,7 @@ from tiflow.views.apps import (
     ParameterInfo,
 )
 
-NUMBERS = ("RATE", "SUCCEEDED", "FAILED", "QUEUED", "WAIT P50/P95", "RUN P50/P95", "CHANGE")
+NUMBERS = ("SUCCEEDED", "FAILED", "QUEUED", "WAIT P50/P95", "RUN P50/P95", "CHANGE")
 FILES_SHOWN = 20  #: changed files that are printed without `-o wide`
 
 names_argument = click.argument("names", nargs=-1, required=True, type=APP, metavar="NAME...")
@@ -232,15 +232,7 @@ def _numbers(function: FunctionInfo) -> tuple[object, ...]:
     change = "-"
     if function.trend and function.trend.before_ms:
         change = f"{function.trend.after_ms / function.trend.before_ms - 1:+.0%}"
-    return (_rate(stats.per_s), stats.succeeded, stats.failed, function.queued, waits, runs, change)
-
-
-def _rate(per_s: float) -> str:
-    """Use the shortest unit of time that has a call, so that a rare function does not look idle."""
-    for unit, seconds in (("s", 1), ("min", 60), ("h", 3_600)):
-        if per_s * seconds >= 1:
-            return f"{per_s * seconds:.1f}/{unit}"
-    return f"{per_s * 86_400:.2g}/d"
+    return (stats.succeeded, stats.failed, function.queued, waits, runs, change)
 
 
 def _note_slowdowns(app_name: str, functions: Iterable[FunctionInfo]) -> None:

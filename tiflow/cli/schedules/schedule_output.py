@@ -14,6 +14,7 @@ _SIGNS = {
     "succeeded": "+",
     "failed": "X",
     "running": ">",
+    "retrying": "r",
     "waiting": "w",
     "canceled": "c",
     "skipped": "s",

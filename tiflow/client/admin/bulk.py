@@ -15,7 +15,7 @@ from tiflow.views.bulk import BulkResult, BulkSlice, selected_states
 def change_jobs(client: Connection, request: api.ChangeJobs, filters: Filters, progress: bool) -> BulkResult:
     """Run an action with the filters that a user has passed to a method of the client."""
     if not filters:
-        raise InvalidArgument(f'{request.action}_jobs: needs a filter; pass project="*" if you mean all jobs')
+        raise InvalidArgument(f'the action {request.action} needs a filter; pass project="*" if you mean all jobs')
     for name in filters:
         if name not in Filters.__annotations__:
             raise InvalidArgument(f"{name}: is not a filter; use {', '.join(Filters.__annotations__)}")

@@ -123,7 +123,7 @@ class Admin:
         """Return the state of each master."""
         return race(self._masters, api.RaftStatus(all=True), lambda found: leader_of(found) is not None)
 
-    def overview(self) -> ClusterOverview:
+    def overview(self, *, project: str = "") -> ClusterOverview:
         """Return the state of the masters, the problems that need attention, and whether work is progressing.
 
         If there is no leader, a master answers from its own copy of the state, and the result is marked `stale`.
@@ -132,7 +132,7 @@ class Admin:
         Raises:
             Unavailable: No master answers within 2.5 s.
         """
-        return race(self._masters, api.GetStatus(), lambda found: not found.stale, OVERVIEW_S_MAX)
+        return race(self._masters, api.GetStatus(project), lambda found: not found.stale, OVERVIEW_S_MAX)
 
     def acknowledge(self, name: str) -> tuple[Problem, ...]:
         """Dismiss the failures of a job or schedule from the overview for all users, and return those failures.

@@ -17,12 +17,14 @@ from tiflow.python.discovery import Description
 from tiflow.python.encoding import ARGUMENTS
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
+from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import DESCRIBE_APP, AppVersion
-from tiflow.spec.model import JobSpec, Millis, Python
+from tiflow.spec.model import DAY_MS, JobSpec, Millis, Python
 from tiflow.spec.selectors import can_match, matches
+from tiflow.views.job_filter import JobFilter
 
-_KEEP_MS = 3_600_000  #: long enough to read the logs of a check that has failed
+_KEEP_MS = DAY_MS  #: the overview shows a failed check for this long, and links to its log
 
 
 def describe(
@@ -54,6 +56,19 @@ def describe(
             error.add_note(description.traceback.rstrip())
         raise error
     return description
+
+
+def forget_refused(client: Connection, name: str) -> None:
+    """Delete the failed checks of an app that is now deployed, so that they no longer need attention.
+
+    `name` is the name as the masters have returned it, so it has a project exactly if the ids of its jobs do.
+    The masters cannot do this, because they never learn of a deploy that goes back to the current version.
+    """
+    wanted = JobFilter(state=("failed",), function=DESCRIBE_APP, label=(f"deploy={names.bare(name)}",))
+    with suppress(TiflowError):  # the deploy has succeeded in any case
+        for job in client._masters.call(api.ListJobs(filter=wanted)).jobs:
+            if names.project_in(job.id, "") == names.project_in(name, ""):
+                client._masters.call(api.DeleteJob(job.id, job.uid))
 
 
 def _check_executors(client: Connection, app: str, version: AppVersion) -> None:

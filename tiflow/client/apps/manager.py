@@ -77,6 +77,8 @@ class Apps:
             version = code.ship_code(app, sources, upload)
             upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
+                if not dry_run:
+                    check.forget_refused(client, known.name)
                 return Deployment(known.name, version.id, version.id)
             commit, checksums = origin.read_commit(app.root, sources), origin.checksums(sources)
             old_names = {one.target: one.name for one in known.functions} if known else {}
@@ -87,6 +89,8 @@ class Apps:
             replaces = known.revision if known else 0
             token = ids.new_uid(client._rng)
             done = client._masters.call(api.DeployApp(name, version, token, replaces, dry_run, commit, checksums))
+        if not dry_run:
+            check.forget_refused(client, done.app)
         return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
 
     def get(

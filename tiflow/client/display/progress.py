@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterable, Iterator
 
 from tiflow.client.display.progress_bar import ProgressBar
+from tiflow.errors import escape
 from tiflow.views.records import JobInfo
 
 LINE_EVERY_S = 3.0
@@ -26,7 +27,7 @@ def follow(updates: Iterable[JobInfo]) -> JobInfo:
             pause_s = min(LINE_EVERY_S_MAX, max(LINE_EVERY_S, (now_s - began_s) / 10))
             is_due = now_s - due_from_s >= pause_s
             # Most reasons for waiting last only a moment, so they are shown only when a line is due.
-            is_idle = is_due and (info.is_workflow or not info.running)
+            is_idle = is_due and not _is_busy(info)
             seen_s = {message: at_s for message, at_s in seen_s.items() if now_s - at_s < FORGET_S + pause_s}
             for message in _messages(info, is_idle):
                 if message not in seen_s:
@@ -43,7 +44,7 @@ def follow(updates: Iterable[JobInfo]) -> JobInfo:
 def counts(info: JobInfo) -> str:
     """Format the tasks by state, for example `120 succeeded, 3 failed, 8 running`. Zeros are left out."""
     if info.is_workflow:  # the function of a workflow is a task, even while it sleeps
-        return f"{info.running} running" if info.running else "no step is running"
+        return _step_counts(info)
     named = {
         "succeeded": info.succeeded,
         "failed": info.failed,
@@ -53,6 +54,21 @@ def counts(info: JobInfo) -> str:
         "waiting": info.total - _ended(info) - info.running,
     }
     return ", ".join(f"{number:,} {name}" for name, number in named.items() if number) or "no tasks yet"
+
+
+def _step_counts(info: JobInfo) -> str:
+    steps = info.step_counts
+    if info.ended:
+        return "all steps have ended"
+    if steps is None or not steps.total:
+        return "no steps yet"
+    named = {"running": steps.running, "retrying": steps.retrying, "waiting": steps.waiting}
+    unfinished = [f"{number:,} {name}" for name, number in named.items() if number]
+    return ", ".join([f"{steps.ended:,} of {steps.total:,} steps ended", *unfinished])
+
+
+def _is_busy(info: JobInfo) -> bool:
+    return info.running > 0 or (info.step_counts is not None and info.step_counts.running > 0)
 
 
 def how_far(info: JobInfo) -> str:
@@ -67,8 +83,10 @@ def _measure(info: JobInfo) -> tuple[float, float | None, str]:
     text = f"{info.state}: {info.progress or counts(info)}"
     if info.progress:
         return info.progress.done, info.progress.total, text
-    if info.explanations and not info.running:
+    if info.explanations and not _is_busy(info):
         text += f"; waits for {info.explanations[0].waits_for}"
+    if info.step_counts is not None and info.step_counts.total:
+        return info.step_counts.ended, info.step_counts.total, text
     if info.is_workflow:
         return 0, None, text
     return _ended(info), info.total, text
@@ -76,6 +94,8 @@ def _measure(info: JobInfo) -> tuple[float, float | None, str]:
 
 def _messages(info: JobInfo, is_idle: bool) -> Iterator[str]:
     yield from info.preparing
+    if info.retrying is not None and info.state == "retrying" and not info.is_map:
+        yield f"retrying: {escape(info.retrying.error.strip())}"
     if is_idle and info.waiting and not info.preparing:
         yield f"waiting: {info.waiting[0]}"
 

@@ -95,6 +95,7 @@ class Services:
             api.CancelJob: self.jobs.cancel_job,
             api.PauseJob: self.jobs.pause_job,
             api.ResumeJob: self.jobs.resume_job,
+            api.RunNowJob: self.jobs.run_now,
             api.RetryJob: self.repairs.retry_job,
             api.UpgradeJob: self.repairs.upgrade_job,
             api.DeleteJob: self.jobs.delete_job,

@@ -14,7 +14,7 @@ from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import archived_info, job_function, job_info, job_state, job_type, listed_info
-from tiflow.master.views.problems import similar_to
+from tiflow.master.views.problems import RETRYING_STATES, has_signature
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.master.work import payloads
 from tiflow.meta.queries import MirrorReader
@@ -97,8 +97,10 @@ class JobMatcher:
         return matches and self._has_wanted_error(job)
 
     def _has_wanted_error(self, job: JobInfo) -> bool:
-        if self._signature and (job.state != "failed" or similar_to(job).signature != self._signature):
+        if self._signature and not has_signature(job, self._signature):
             return False
+        if job.retrying is not None and self._error in job.retrying.error.lower():
+            return True
         return self._error in job.error.lower()
 
 
@@ -109,7 +111,7 @@ class _JobSearch:
         if wanted.error:
             self._states.discard("succeeded")  # the other states have far fewer jobs to search
         if wanted.signature:
-            self._states &= {"failed"}
+            self._states &= {"failed", *RETRYING_STATES}
         self.ended_states = tuple(name for name in self._states if name in ENDED)
 
     async def in_state(self, before_uid: int) -> JobPage:

@@ -41,6 +41,7 @@ from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs, retries, workflows
 from tiflow.sched.actions.inputs import InputSource, failed_inputs
 from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.repairs import run_now
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Receipt
@@ -288,6 +289,17 @@ class JobService:
 
     async def resume_job(self, request: api.ResumeJob, caller: Caller) -> JobInfo:
         return await self._control(request, caller, jobs.set_paused, is_paused=False)
+
+    async def run_now(self, request: api.RunNowJob, caller: Caller) -> JobInfo:
+        Length(1, TOKEN_CHARS_MAX).check("token", request.token)
+        context, job_id, uid = self._context, request.id, request.uid
+        try:
+            await self._proposer.propose(run_now.run_now, job_id, uid, token=request.token, by=caller.name)
+        except NotFound:  # the job may be archived
+            _, job = await context.find(await context.read(), job_id, uid)
+            if not run_now.has_run_now(job, request.token):
+                raise run_now.nothing_to_end(job) from None
+        return job_info(*await context.find(context.state, job_id, uid))
 
     async def _control(
         self,

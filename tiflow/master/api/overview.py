@@ -15,6 +15,7 @@ from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.job_list import job_counts, list_jobs
 from tiflow.master.api.jobs import JobService
+from tiflow.master.api.retrying_jobs import RetryingJobs
 from tiflow.master.blobs.census import RISKS, Risk
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
@@ -41,6 +42,7 @@ from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import api
 from tiflow.sched.actions.admin.cluster import acknowledge
+from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.access import AccessToken
 from tiflow.sched.state.cluster import Ending, Subject
 from tiflow.sched.state.schedules import Schedule
@@ -53,7 +55,8 @@ from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, MetadataInfo
 
-STATES = (*RISKS, "gone", "unhealthy", "full", "blocked", "stopped", "failed", "undelivered", "failing", "waiting")
+_JOB_STATES = ("stopped", "failed", "retrying", "undelivered", "failing", "waiting")
+STATES = (*RISKS, "gone", "unhealthy", "full", "blocked", *_JOB_STATES)
 EACH_MAX = 5  #: maximum number of problems shown per state
 JOBS_MAX = 100  #: maximum number of jobs examined per state
 PAUSED_MAX = 20_000  #: paused jobs that are searched for those that a restore has paused
@@ -74,6 +77,7 @@ class OverviewService:
         self._context = context
         self._jobs = jobs
         self._failed = context.job_index.failed
+        self._retrying = RetryingJobs()
         self._activity = activity
         self._storage = storage
         self._open_join = open_join
@@ -86,6 +90,10 @@ class OverviewService:
         )
         sessions = leader.sessions if leader else {}
         principal = caller.principal
+        if request.project:
+            principal.check_sees(request.project, f"project = {request.project[:128]}")
+            find_project(state, request.project)
+            principal = replace(principal, projects=(request.project,))
         problems, warning = await self._problems(state, now_ms, principal)
         unseen = [one for one in problems if one.acknowledged is None]
         unseen += (one for one in full_projects(state) if principal.sees(one.name))
@@ -116,7 +124,7 @@ class OverviewService:
             versions=Counter(state.executors[uid].version for uid in state.index.executors.values()),
             hold=leader.leases.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
             open_join=self._open_join.info(),
-            expiring_tokens=expiring_tokens(state.tokens.values(), principal, now_ms),
+            expiring_tokens=expiring_tokens(state.tokens.values(), caller.principal, now_ms),
             acknowledged=tuple(seen[:EACH_MAX]),
             paused=cluster.is_paused,
             unhealthy_executors=count_unhealthy(state, sessions) if leader else 0,
@@ -171,6 +179,7 @@ class OverviewService:
             *(_data_problem(one) for one in risks if principal.sees(one.project)),
             *_stopped_jobs(state, self._context.job_index, principal),
             *failed,
+            *await self._retrying.problems(state, principal),
             *await self._active_jobs(state, now_ms, principal),
             *await _executors(state, leader, now_ms),
             *await _schedules(state, principal, now_ms),
@@ -216,7 +225,9 @@ class OverviewService:
     async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
         index, projects = self._context.job_index, principal.projects
         oldest = {
-            uid for name in ("waiting", "running") for uid in index.oldest(projects, name, JOBS_MAX, is_awake=True)
+            uid
+            for name in ("waiting", "running", "retrying")
+            for uid in index.oldest(projects, name, JOBS_MAX, is_awake=True)
         }
         oldest.update(islice(_queued_jobs(state, principal), JOBS_MAX))
         short = self._without_room(state, principal)
@@ -231,6 +242,8 @@ class OverviewService:
             reason = reasons.get(job.uid)
             if not (reason and reason.explanation) or reason.explanation.awaits_step:
                 continue
+            if reason.explanation.cause == "backoff" and job.uid in state.index.retrying_items:
+                continue  # it is listed as retrying
             since_ms = _progress_ms(state, job)
             if now_ms - since_ms > LONG_WAIT_MS or reason.is_urgent:
                 problem = Problem("job", job.id, "waiting", reason.text, since_ms, reason.explanation)

@@ -29,6 +29,7 @@ from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.repairs import upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry, id_is_still_taken
+from tiflow.sched.actions.repairs.run_now import can_run_now
 from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller
@@ -103,6 +104,11 @@ class RepairService:
     async def retry_found(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:
         """Like `retry_job`. `state` is where the job was found."""
         job_id = job.request.id
+        if job.retry_token != request.token and can_run_now(state, job):
+            raise FailedPrecondition(
+                f"job {job_id} has not ended, and waits for a backoff or a delay; to end that wait, use "
+                "`tiflow job retry --now` or `Job.run_now`"
+            )
         if job.kind is not Kind.WORKFLOW:
             if request.same_version or request.from_step is not None:
                 raise InvalidArgument(f"job {job_id} is not a workflow; retry it without --same-version and --from")

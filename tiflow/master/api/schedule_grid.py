@@ -200,7 +200,7 @@ async def _read_column(state: State, job: Call) -> GridColumn:
         cells = await offload(partial(_step_cells, capture(state, job)))
     else:
         error = error or first_error(state, job)
-        cells = {"tasks": _cell({name: getattr(info.tasks, name) for name in WORST_FIRST})}
+        cells = {"tasks": _cell({name: getattr(info.tasks, name) for name in WORST_FIRST if name != "retrying"})}
     # read one extra row to find out whether any are left out
     kept = _worst_rows(list(cells), _failed_rows(cells), ROWS_MAX + 1)
     return GridColumn(

@@ -28,12 +28,13 @@ class StatusService:
         self._masters = masters
 
     async def get_status(self, request: api.GetStatus, caller: Caller) -> ClusterOverview:
+        question = api.GetOverview(request.project)
         # run both concurrently, because each may have to wait for an unresponsive master
-        masters, of_leader = await asyncio.gather(self._masters.ask_masters(), self._ask_leader(caller))
+        masters, of_leader = await asyncio.gather(self._masters.ask_masters(), self._ask_leader(question, caller))
         reads_stale.set(True)
         overview = of_leader
         if overview is None:
-            overview = await self._overview.get_overview(api.GetOverview(), caller)
+            overview = await self._overview.get_overview(question, caller)
             overview = with_names(overview, caller.current_project)  # the leader has done this for its own answer
         is_stale = of_leader is None and not self._raft.is_leader
         status = ClusterOverview(
@@ -46,12 +47,12 @@ class StatusService:
         )
         return judge(status)
 
-    async def _ask_leader(self, caller: Caller) -> Overview | None:
+    async def _ask_leader(self, question: api.GetOverview, caller: Caller) -> Overview | None:
         """Return None if this master is the leader, or the leader does not answer."""
         leader = self._raft.leader
         if leader is not None and not self._raft.is_leader:
             with suppress(grpc.RpcError):
                 return await self._channels.ask(
-                    leader.address, api.GetOverview(), timeout_s=LEADER_S_MAX, metadata=on_behalf(self._name, caller)
+                    leader.address, question, timeout_s=LEADER_S_MAX, metadata=on_behalf(self._name, caller)
                 )
         return None

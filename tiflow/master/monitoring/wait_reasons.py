@@ -57,7 +57,7 @@ class WaitReasons:
     async def of(self, leader: Leader, jobs: Sequence[JobInfo]) -> dict[int, WaitReason]:
         """Return reasons by uid, for jobs without running tasks, and for jobs whose tasks wait for room."""
         stalled = leader.waits.stalled_jobs()
-        active = (job for job in jobs if job.state in ("waiting", "running"))
+        active = (job for job in jobs if job.state in ("waiting", "running", "retrying"))
         waiting = [job for job in active if not job.running or job.uid in stalled]
         while self._known:
             oldest = next(iter(self._known))

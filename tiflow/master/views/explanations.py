@@ -232,7 +232,7 @@ def _held_by_backoff(state: State, call: Call, clock: Clock) -> _Held:
     if newest.code is Code.GIVEN_BACK:  # a workflow that has met a quota
         return _Held("room", newest.message or _memory_is_full(state, call.request.project).text, "room")
     left = span(max(0, call.retry_at_ms - clock.now_ms) / 1_000)
-    return _Held("backoff", f"they failed before; the next retry is due in {left}", "the next retry")
+    return _Held("backoff", f"attempt {newest.number} failed; the next retry is due in {left}", "the next retry")
 
 
 def _memory_is_full(state: State, name: str) -> _Held:

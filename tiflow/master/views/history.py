@@ -41,6 +41,7 @@ _KINDS_OF_NOTES = {
     Event.CANCELED: "canceling",
     Event.REPLACED: "canceling",
     Event.RETRIED: "retried",
+    Event.RUN_NOW: "run-now",
     Event.UPGRADED: "updated",
     Event.RESTORED: "restored",
     Event.FOLLOWED_UP: "follow-up",
@@ -133,6 +134,8 @@ def note_text(note: Note) -> tuple[str, str]:
     match note.event:
         case Event.RETRIED if note.text:
             message = f"from step {note.text}"
+        case Event.RUN_NOW:
+            message = "its backoff or delay was ended early"
         case Event.UPGRADED:
             message = f"to version {note.text}"
         case Event.REPLACED:

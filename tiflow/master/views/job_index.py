@@ -67,8 +67,8 @@ class JobIndex:
         #: By project, state, and whether the jobs sleep. "pausing" counts as "paused", because it depends on other
         #: rows. No set is empty.
         self._uids: dict[tuple[str, str, bool], SortedSet[int]] = {}
-        #: The suspended workflows that are indexed as "running". They become "waiting" when their last call ends.
-        self._with_calls: set[int] = set()
+        #: The jobs that are indexed as "running" or "retrying". Their steps and items can change that state.
+        self._active_states: dict[int, str] = {}
         self._notifications: set[int] = set()
         self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
         self._delayed_items = Counter[str]()  #: by project
@@ -82,7 +82,7 @@ class JobIndex:
         owners = []
         for uid, old, new in changes:
             row = old if new is None else new
-            if row.owner in self._with_calls:
+            if row.owner in self._active_states:
                 owners.append(row.owner)
             if row.request.id:
                 changed.setdefault(uid, old)
@@ -120,12 +120,11 @@ class JobIndex:
         name = job_state(state, job)
         if name == "pausing":
             name = "paused"
-        if job.phase is Phase.SUSPENDED and name in ("running", "waiting"):
+        if job.kind is not Kind.SUBMISSIONS and name in ("waiting", "running", "retrying"):
             if sign < 0:
-                name = "running" if job.uid in self._with_calls else "waiting"
-                self._with_calls.discard(job.uid)
-            elif name == "running":
-                self._with_calls.add(job.uid)
+                name = self._active_states.pop(job.uid, "waiting")
+            elif name != "waiting":
+                self._active_states[job.uid] = name
         key = (request.project, name, job.phase is Phase.DELAYED or job.phase is Phase.SUSPENDED)
         uids = self._uids.get(key)
         if uids is None:

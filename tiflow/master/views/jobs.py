@@ -19,11 +19,11 @@ from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
 from tiflow.sched.state.parts import Map
-from tiflow.sched.state.state import State
-from tiflow.spec.model import NOTIFICATION, WEBHOOK, Command, TaskSpec
+from tiflow.sched.state.state import Clock, State
+from tiflow.spec.model import NOTIFICATION, UNLIMITED_RETRIES, WEBHOOK, Command, Millis, TaskSpec
 from tiflow.spec.names import shown
 from tiflow.views.alerts import STEPS_ARE_LOST
-from tiflow.views.records import JobInfo, TaskCounts
+from tiflow.views.records import JobInfo, RetryInfo, StepCounts, TaskCounts
 
 ENDED_STATES = {
     Phase.SUCCEEDED: "succeeded",
@@ -114,10 +114,12 @@ def job_info(state: State, job: Call) -> JobInfo:
 
 
 def listed_info(state: State, job: Call, info: JobInfo) -> JobInfo:
-    """Add the arguments and the error of the first failed task to the result of `job_info`.
+    """Add the arguments, the error of the first failed task, the retries and the steps to the result of `job_info`.
 
     Views lack the arguments by default, because viewers must not see them.
     """
+    if job.outcome is None:
+        info = replace(info, retrying=_retry_info(state, job), step_counts=_step_counts(state, job))
     error = "" if job.phase is Phase.SUCCEEDED else full_error(state, job)
     return replace(info, arguments=payloads.preview_of(state, job), error=error)
 
@@ -145,9 +147,18 @@ def job_state(state: State, job: Call) -> str:
         return "paused"
     if job.phase is Phase.SUSPENDED and not (state.index.owned_calls[job.uid] or state.index.open_children[job.uid]):
         return "waiting"  # for a signal, a timer or another job, while none of its own steps is at work
+    if job.uid in state.index.retrying_items and _is_idle(state, job):
+        return "retrying"
     if job.has_started:
         return "running"
     return "waiting"
+
+
+def _is_idle(state: State, job: Call) -> bool:
+    """Whether nothing of a job runs. The submissions of a client run for as long as the client is connected."""
+    if job.lease is not None or job.kind is Kind.SUBMISSIONS:
+        return False
+    return job.uid not in state.index.owned_running and job.uid not in state.index.open_children
 
 
 def job_type(job: Call, task: TaskSpec) -> str:
@@ -185,6 +196,23 @@ def task_counts(state: State, job: Call) -> TaskCounts:
 def running_items(state: State, owner: int) -> int:
     """Return how many calls and items of an owner have a slot."""
     return state.index.owned_running.get(owner, 0) - state.index.owned_prefetched.get(owner, 0)
+
+
+def _step_counts(state: State, job: Call) -> StepCounts | None:
+    if job.kind is not Kind.WORKFLOW:
+        return None
+    index, uid = state.index, job.uid
+    unfinished = index.open_steps.count_between((uid, 0), (uid + 1, 0))
+    ended = index.steps.count_between((uid, 0), (uid + 1, 0)) - unfinished
+    running = running_items(state, uid) + index.open_children[uid] - index.running_children[uid]
+    retrying = index.retrying_items[uid]
+    if job.is_retrying:  # the function itself is not a step
+        retrying -= 1
+    waiting = max(0, unfinished - running - retrying)
+    local = state.workflows[uid].local_step
+    if local is not None and job.lease is not None and job.lease.fence == local.fence:
+        running += 1
+    return StepCounts(ended, running, retrying, waiting)
 
 
 def _counts_of_call(job: Call) -> TaskCounts:
@@ -326,6 +354,49 @@ def last_failure(state: State, job: Call) -> str:
         if attempt.code in TASK_FAILURES and attempt.code is not Code.LOST:
             return f"attempt {attempt.number} failed: {code_text(attempt)}"
     return ""
+
+
+# ---- calls that wait for their next attempt
+
+
+def next_retry(state: State, job: Call) -> Call | None:
+    """Return the job itself, or its step or items, whichever is retried next."""
+    for _, _, uid in state.index.retrying.with_prefix((job.uid,), 1):
+        return state.calls[uid]
+    return None
+
+
+def _retry_info(state: State, job: Call) -> RetryInfo | None:
+    """Return `JobInfo.retrying`."""
+    call = next_retry(state, job)
+    if call is None or job.stop is not None:
+        return None
+    retries, attempts_left = options_of(state, call).retries, None
+    if retries != UNLIMITED_RETRIES:
+        attempts_left = max(1, retries + 1 - call.failures)  # a deploy may have lowered `retries`
+    task, step = 0, ""
+    if call.uid != job.uid:
+        task = call.position
+    if job.kind is Kind.WORKFLOW and (job.uid, task) in state.steps:
+        step = state.steps[job.uid, task].spec.name
+    last = call.attempts[-1]
+    return RetryInfo(
+        error=code_text(last),
+        attempt=last.number,
+        failed_at_ms=last.ended_at_ms,
+        next_at_ms=end_of_backoff(call, state.clock),
+        attempts_left=attempts_left,
+        task=task,
+        step=step,
+        count=state.index.retrying_items[job.uid],
+    )
+
+
+def end_of_backoff(call: Call, clock: Clock) -> Millis | None:
+    """Return `Call.retry_at_ms` as a time on the wall clock; None if the backoff is over."""
+    if not call.retry_at_ms:
+        return None
+    return clock.wall_ms + call.retry_at_ms - clock.now_ms
 
 
 # ---- details

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -21,6 +20,7 @@ from tiflow.views.records import Acknowledged, JobInfo
 
 ALL_PROJECTS: Subject = ("project", "", "")
 ALL_EXECUTORS: Subject = ("executor", "", "")
+RETRYING_STATES = ("running", "retrying")  #: of the jobs whose retries are problems
 ERROR_PART_CHARS = 100
 _PUNCTUATION = " \n:,=()[]'\""  #: what surrounds the words that vary
 
@@ -42,10 +42,29 @@ def failure_of(job: JobInfo) -> Problem | None:
     return None
 
 
+def retry_of(job: JobInfo) -> Problem | None:
+    """Return the problem of a job whose call waits for its next attempt. See also `failing_delivery`."""
+    retry = job.retrying
+    if retry is None or job.state not in RETRYING_STATES or job.type == NOTIFICATION:
+        return None
+    reason = retry.error
+    if retry.step:
+        reason = f"step {retry.step}: {reason}"
+    return Problem("job", job.id, "retrying", reason, retry.failed_at_ms, similar=similar_to(job))
+
+
+def has_signature(job: JobInfo, signature: str) -> bool:
+    has_group = job.state == "failed" or retry_of(job) is not None
+    return has_group and similar_to(job).signature == signature
+
+
 def similar_to(job: JobInfo) -> SimilarFailures:
-    """Return the group of a failed job, as if the job were its only member."""
-    pattern, schedule = pattern_of(job.error), names.bare(schedule_of(job.id) or "")
+    """Return the group of a failed or retrying job, as if the job were its only member."""
+    message = job.error if job.retrying is None else job.retrying.error
+    pattern, schedule = pattern_of(message), names.bare(schedule_of(job.id) or "")
     common = repr((job.project, job.function or job.command, schedule, pattern))
+    if job.retrying is not None:
+        common += f" retrying {job.retrying.step}"
     signature = sha256(common.encode()).hexdigest()[:16]
     error = max(pattern.split("…"), key=len)[:ERROR_PART_CHARS].strip(_PUNCTUATION)
     return SimilarFailures(signature, job.project, job.function, schedule, error, job.submitted_at_ms)
@@ -54,7 +73,7 @@ def similar_to(job: JobInfo) -> SimilarFailures:
 def merge_similar(problems: Iterable[Problem], *, is_complete: bool) -> list[Problem]:
     """Return the newest problem of each subject. The most frequent come first, and among those the newest."""
     by_subject: dict[Subject, list[Problem]] = {}
-    for problem in sorted(problems, key=attrgetter("revision"), reverse=True):
+    for problem in sorted(problems, key=lambda one: (one.revision, one.at_ms or 0), reverse=True):
         by_subject.setdefault(subject_of(problem), []).append(problem)
     merged = []
     for found in sorted(by_subject.values(), key=len, reverse=True):

@@ -15,11 +15,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
+from tiflow.master.views.jobs import end_of_backoff
+from tiflow.master.work.outcomes import code_text
 from tiflow.master.work.step_requests import size_of
 from tiflow.master.work.steps import record_of, rows_of, unreceived_signals
 from tiflow.sched.state import parts
 from tiflow.sched.state.calls import Call, Phase
-from tiflow.sched.state.state import State
+from tiflow.sched.state.state import Clock, State
 from tiflow.spec.model import TEXT_CHARS_MAX
 from tiflow.spec.steps import (
     AWAIT,
@@ -53,6 +55,7 @@ class Captured(Struct, frozen=True):
     signals: Counter[str]  #: those that the function has not received, by name
     arrivals: dict[str, int] = {}  #: by token, `RecordedStep.arrival` of the signals that steps have received
     local_step: parts.LocalStep | None = None
+    clock: Clock = Clock()
 
 
 def capture(state: State, job: Call) -> Captured:
@@ -60,7 +63,8 @@ def capture(state: State, job: Call) -> Captured:
     calls = {row.call: state.calls[row.call] for row in open_steps if row.call in state.calls}
     arrivals = {token: arrival for _, arrival, token in state.index.received.with_prefix((job.uid,))}
     local_step = state.workflows[job.uid].local_step if job.uid in state.workflows else None
-    return Captured(job, rows_of(state, job.uid), calls, unreceived_signals(state, job), arrivals, local_step)
+    signals = unreceived_signals(state, job)
+    return Captured(job, rows_of(state, job.uid), calls, signals, arrivals, local_step, state.clock)
 
 
 def all_steps(captured: Captured) -> tuple[list[RecordedStep], dict[int, tuple[str, int]]]:
@@ -76,6 +80,8 @@ def all_steps(captured: Captured) -> tuple[list[RecordedStep], dict[int, tuple[s
             pending[row.number] = "running", step.attempt
         elif job.stop is not None or job.outcome is not None:
             pending[row.number] = "canceled", step.attempt
+        elif call is not None and call.is_retrying and not row.job_id:
+            pending[row.number] = "retrying", step.attempt
         else:
             pending[row.number] = "running" if row.job_id and row.call else "waiting", step.attempt
     local = captured.local_step
@@ -122,13 +128,18 @@ def step_page(
         steps = [as_at_end(job, step) for step in steps if _is_work(step, unused)]
         pending |= {one.spec.number: ("canceled", 1) for one in steps if one is not by_number[one.spec.number]}
     states = {step.spec.number: state_of(step, pending) for step in steps}
+    retries = {
+        call.position: (code_text(call.attempts[-1]), end_of_backoff(call, captured.clock))
+        for call in captured.calls.values()
+        if call.owner == job.uid and call.is_retrying and states.get(call.position) == "retrying"
+    }
     if wanted.series:
         example = by_number.get(wanted.series)
         steps = [step for step in steps if example and _series(step) == _series(example)]
     if wanted.row:
         steps = [step for step in steps if row_of(step.spec) == wanted.row]
     if wanted.text:
-        steps = [step for step in steps if wanted.text.casefold() in _searched(step, sees_input)]
+        steps = [step for step in steps if wanted.text.casefold() in _searched(step, retries, sees_input)]
     counts = Counter(states[step.spec.number] for step in steps if _is_work(step, unused))
     if wanted.state:
         steps = [step for step in steps if states[step.spec.number] == wanted.state]
@@ -146,6 +157,7 @@ def step_page(
         counts=dict(counts),
         folds={number: _fold(members, states) for number, members in shown.items() if len(members) > 1},
         links=_links(shown, entries) if wanted.fold else {},
+        retries={number: retries[number] for number in shown if number in retries},
     )
 
 
@@ -180,8 +192,10 @@ def _series(step: RecordedStep) -> tuple[str, str, str]:
     return step.spec.kind, step.spec.name, step.spec.line
 
 
-def _searched(step: RecordedStep, sees_input: bool) -> str:
+def _searched(step: RecordedStep, retries: Mapping[int, tuple[str, int | None]], sees_input: bool) -> str:
     error = step.outcome.error if step.outcome else ""
+    if step.spec.number in retries:
+        error, _ = retries[step.spec.number]
     arguments = step.spec.arguments if sees_input else ""
     return f"{step.spec.name} {arguments or ''} {step.child_id} {error}".casefold()
 
@@ -220,7 +234,7 @@ def _with_origin(step: RecordedStep, steps: Mapping[int, RecordedStep], state: s
 def _fold(members: Sequence[RecordedStep], states: Mapping[int, str]) -> Fold:
     counts = Counter(states[step.spec.number] for step in members)
     ended_at_ms = None
-    if not (counts["waiting"] or counts["running"]):
+    if not (counts["waiting"] or counts["running"] or counts["retrying"]):
         ended_at_ms = max(step.ended_at_ms for step in members) or None
     return Fold(dict(counts), ended_at_ms)
 

@@ -11,7 +11,6 @@ from tiflow.sched.actions import (
     executors,
     faults,
     gangs,
-    jobs,
     limits,
     maps,
     settling,
@@ -19,8 +18,8 @@ from tiflow.sched.actions import (
     workflows,
 )
 from tiflow.sched.actions.busy import holding, spare_turns
-from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.recovery import leases, outages
+from tiflow.sched.actions.repairs import run_now
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.state.index import ChoreKey, Timer
 from tiflow.sched.state.parts import Work
@@ -61,19 +60,10 @@ def do_chore(state: State, key: ChoreKey) -> None:
             holding.mark_awaited(state, chore.uid)
         case Work.REWIND_SCHEDULES:
             firing.rewind_slice(state)
+        case Work.END_BACKOFFS:
+            run_now.end_backoffs_slice(state, chore)
         case Work.COUNT_OUTAGE:
             outages.count_outage_slice(state, chore)
-
-
-def _end_delay(state: State, uid: int) -> None:
-    call = state.calls[uid]
-    late_ms = state.clock.wall_ms - call.start_at_ms  # the deadlines count from the end of the delay
-    call = jobs.with_deadlines(call, options_of(state, call), state.clock.now_ms - late_ms)
-    calls.wait(state, replace(call, start_at_ms=0))
-
-
-def _end_backoff(state: State, uid: int) -> None:
-    calls.wait(state, replace(state.calls[uid], retry_at_ms=0))
 
 
 def _end_avoidance(state: State, uid: int) -> None:
@@ -82,8 +72,8 @@ def _end_avoidance(state: State, uid: int) -> None:
 
 #: Each handler receives the key of a row, and must change or delete the row so that its timer is no longer due.
 TIMER_HANDLERS: dict[Timer, Callable[[State, Any], object]] = {
-    Timer.DELAY: _end_delay,
-    Timer.RETRY: _end_backoff,
+    Timer.DELAY: run_now.end_delay,
+    Timer.RETRY: run_now.end_backoff,
     Timer.AVOIDANCE: _end_avoidance,
     Timer.DEADLINE: calls.stop_if_overdue,
     Timer.EXPIRY: calls.stop_if_overdue,

@@ -104,6 +104,9 @@ class Code(IntEnum):
 
 
 _NEW_CODES = Since(2, (Code.NOT_REPEATED,))
+ATTEMPT_FAILURES = frozenset(
+    {Code.RAISED, Code.CRASHED, Code.TIMED_OUT, Code.NOT_STARTED, Code.EXECUTOR_FAULT, Code.LOST}
+)
 CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})
 
 
@@ -288,13 +291,14 @@ class Event(IntEnum):
     REPLACED = 8  #: the text is the id of the job with the same `unique` key that has canceled this job
     SIGNALS_PASSED_ON = 12  #: the text is the id of the run that has got the signals which this run left
     NEXT_RUN_REFUSED = 13  #: the text says why no run could be started for these signals
+    RUN_NOW = 14  #: the text is the token of the request
     BUILDING = 20  #: the text is the name of the executor that builds the job's environment
 
 
 class Note(Record, frozen=True):
     """An event in the history of a job that its other fields do not show."""
 
-    event: Event
+    event: Annotated[Event, Since(2, (Event.RUN_NOW,))]
     at_ms: Millis  #: wall clock
     by: str = ""
     text: str = ""
@@ -400,6 +404,13 @@ class Call(Record, frozen=True):
     def is_prefetched(self) -> bool:
         """Whether some items of the call have a lease, but still wait for the slot."""
         return self.lease is not None and self.lease.prefetched != 0
+
+    @property
+    def is_retrying(self) -> bool:
+        """Whether the last attempt has failed, and the next attempt waits for the backoff or in a queue."""
+        if not (self.failures and self.attempts) or self.phase not in (Phase.BACKING_OFF, Phase.QUEUED):
+            return False
+        return self.attempts[-1].code in ATTEMPT_FAILURES
 
     @property
     def has_started(self) -> bool:

@@ -289,6 +289,7 @@ class Work(IntEnum):
     PASS_ON_SIGNALS = 12  #: move the signals of `start` from a run that is closing to the next run
     COUNT_OUTAGE = 13  #: shorten deadlines, because an outage was longer than log time has counted
     MARK_AWAITED = 14  #: record that begun work waits for a call; see `actions.busy.holding`
+    END_BACKOFFS = 15  #: let the steps or items of a job retry now; see `actions.repairs.run_now`
 
 
 class Chore(Record, frozen=True):
@@ -299,7 +300,7 @@ class Chore(Record, frozen=True):
     """
 
     uid: int  #: the call; 0 for an executor, or for the whole cluster
-    work: Annotated[Work, Since(2, (Work.COUNT_OUTAGE, Work.MARK_AWAITED))]
+    work: Annotated[Work, Since(2, (Work.COUNT_OUTAGE, Work.MARK_AWAITED, Work.END_BACKOFFS))]
     position: int = WHOLE  #: for RELEASE, the item or the step
     executor: str = ""
     cursor: tuple[int, ...] = ()  #: where the next slice begins

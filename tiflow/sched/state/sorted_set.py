@@ -88,6 +88,12 @@ class SortedSet(Generic[Value]):
             number += 1
         return found
 
+    def count_between(self, start: Value, stop: Value) -> int:
+        """Return the number of values in [start, stop)."""
+        first = bisect_left(self._chunks, start, key=_last_value)
+        last = bisect_left(self._chunks, stop, key=_last_value)
+        return sum(bisect_left(chunk, stop) - bisect_left(chunk, start) for chunk in self._chunks[first : last + 1])
+
     def with_prefix(self, prefix: tuple[Any, ...], most: int = 1 << 62, start: tuple[Any, ...] = ()) -> list[Value]:
         """Return up to `most` tuples that begin with `prefix`, and whose other columns are not less than `start`."""
         chunks = self._chunks

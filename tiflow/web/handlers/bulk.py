@@ -26,7 +26,7 @@ class Bulk(Parameters, frozen=True):
     """An action for the jobs with these `ids`. To spare newer jobs with the same ids, also pass `uids`, in the same
     order. To select jobs by a filter, use `jobs/matching`."""
 
-    action: Literal["cancel", "pause", "resume", "retry", "upgrade", "delete"]
+    action: Literal["cancel", "pause", "resume", "retry", "run_now", "upgrade", "delete"]
     ids: Annotated[tuple[api.Text, ...], Meta(min_length=1, max_length=JOBS_MAX)]
     uids: Annotated[tuple[api.Count, ...], Meta(max_length=JOBS_MAX)] = ()
     reason: api.Text = ""
@@ -46,8 +46,8 @@ class BulkResponse(Struct, frozen=True):
 async def change_jobs(call: RouteRequest) -> BulkResponse:
     bulk: Bulk = call.body
     until_s = asyncio.get_running_loop().time() + BULK_S_MAX
-    if bulk.action in ("retry", "upgrade") and bulk.reason:
-        raise InvalidArgument("reason: is not recorded for a retry or an upgrade; remove it")
+    if bulk.action in ("retry", "run_now", "upgrade") and bulk.reason:
+        raise InvalidArgument(f"reason: is not recorded for the action {bulk.action}; remove it")
     if bulk.uids and len(bulk.uids) != len(bulk.ids):
         raise InvalidArgument(f"uids: has {len(bulk.uids)} values for {len(bulk.ids)} ids; pass one for each id")
     jobs = list(dict.fromkeys(zip(bulk.ids, bulk.uids or repeat(0), strict=False)))
@@ -67,6 +67,8 @@ async def change_jobs(call: RouteRequest) -> BulkResponse:
                 request = api.DeleteJob(id, uid)
             elif bulk.action == "retry":
                 request = api.RetryJob(id, call.token(), uid=uid)
+            elif bulk.action == "run_now":
+                request = api.RunNowJob(id, call.token(), uid)
             elif bulk.action == "cancel":
                 request = api.CancelJob(id, bulk.reason, uid, bulk.force, bulk.running)
             elif bulk.action == "upgrade":

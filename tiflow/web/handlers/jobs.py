@@ -30,7 +30,7 @@ from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import STATES, JobFilter, parse_states
 from tiflow.views.records import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
-from tiflow.web.engine import OUR_STATES, EngineJob, JobResponse, job_view, our_filter, spec_of
+from tiflow.web.engine import EngineJob, JobResponse, job_view, our_filter, our_states, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Empty, Paging, Parameters, RouteRequest, convert
 
 WAIT_MS_MAX = 30_000
@@ -109,7 +109,7 @@ class Events(Struct, frozen=True):
 
 async def list_jobs(call: RouteRequest) -> Jobs:
     wanted = JobFilter(**{name: getattr(call.query, name) for name in JobFilter.__struct_fields__})
-    wanted = replace(wanted, state=parse_states((OUR_STATES.get(name, name) for name in wanted.state), "state"))
+    wanted = replace(wanted, state=parse_states(our_states(wanted.state), "state"))
     page = await find_jobs(call, wanted, call.position(api.Count, 0), call.query.size)
     is_counted = wanted.has_only_states and not call.by.principal.projects
     total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if is_counted else None

@@ -28,6 +28,10 @@ class Summary(ClusterOverview, frozen=True, kw_only=True):
     newest_jobs: list[JobResponse]
 
 
+class Scope(Parameters, frozen=True):
+    project: Annotated[str, Meta(max_length=128, description="only the work of this project")] = ""
+
+
 class Search(Parameters, frozen=True):
     q: Annotated[str, Meta(max_length=300, description="a part of a name, or a task as `JOB/INDEX`")] = ""
 
@@ -46,8 +50,10 @@ class Hits(Struct, frozen=True):
 
 
 async def get_overview(call: RouteRequest) -> Summary:
-    page = await call.ask(api.ListJobs(JOBS_MAX))
-    status = await call.ask(api.GetStatus())  # last, because it lets the rest of the request read stale data
+    project = call.query.project
+    wanted = JobFilter(project=(project,) if project else ())
+    page = await call.ask(api.ListJobs(JOBS_MAX, filter=wanted))
+    status = await call.ask(api.GetStatus(project))  # last, because it lets the rest of the request read stale data
     fields = asdict(status) | {"masters": tuple(map(master_view, status.masters)), "caller": await get_caller(call)}
     return Summary(**fields, newest_jobs=[job_view(job) for job in page.jobs])
 

@@ -30,7 +30,7 @@ const ICONS = {
 const STATES = {
   ok: "succeeded alive healthy active follower leader",
   bad: "failed lost unreachable down gone result-lost blocked full stopped undelivered",
-  warn: "unhealthy failing stuck degraded unknown retry candidate",
+  warn: "unhealthy failing stuck degraded unknown retry retrying candidate",
   run: "running placed",
   pause: "paused pausing draining drained",
   off: "canceled canceling skipped released preempted",
@@ -66,6 +66,7 @@ export const Meter = ({ parts, total, title, children }) =>
   html`<span class="meter"><${Bar} parts=${parts} total=${total} /><span title=${title}>${children}</span></span>`;
 
 export const isWorkflow = (job) => job.type === "workflow";
+export const isSingleCall = (job) => !job.is_map && !isWorkflow(job);
 
 /** Return the main reason why the tasks of a job wait, without their number. */
 export const shortReason = (job) => job.explanations?.[0]?.reason ?? job.waiting?.[0] ?? "";

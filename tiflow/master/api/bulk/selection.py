@@ -3,12 +3,15 @@
 from tiflow.master.api.job_list import JobMatcher
 from tiflow.master.views.jobs import job_state
 from tiflow.rpc import api
+from tiflow.sched.actions.repairs.run_now import can_run_now
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import first_fence
 from tiflow.spec.model import Millis
 from tiflow.views.bulk import selected_states
 from tiflow.views.records import JobInfo
+
+_ACTIVE = ("running", "retrying")
 
 
 class Selection:
@@ -24,11 +27,12 @@ class Selection:
     def __init__(self, request: api.ChangeJobs) -> None:
         self.filter = request.filter
         self.cutoff = request.cutoff
+        self._action = request.action
         self._matcher = JobMatcher(request.filter)
         self._named = selected_states(request.action, request.filter.state, force=request.force)
         self.states = set(self._named)
-        if "waiting" in self._named:
-            self.states.add("running")
+        if not self.states.isdisjoint(("waiting", *_ACTIVE)):
+            self.states.update(_ACTIVE)
 
     def includes(self, state: State, job: Call) -> bool:
         return self._matcher.matches(state, job) and self.has_state(state, job)
@@ -38,15 +42,30 @@ class Selection:
 
     def has_state(self, state: State, job: Call) -> bool:
         """Check the part of `includes` that can change between the search and the log entry."""
+        if self._action == "run_now" and not can_run_now(state, job):
+            return False
+        return self._state_at_cutoff(state, job) in self._named and not self._is_late(job.ended_at_ms)
+
+    def _state_at_cutoff(self, state: State, job: Call) -> str:
+        """A job must neither escape nor join the action because one of its own attempts begins or fails."""
         name = job_state(state, job)
-        if name == "running" and self._is_late(job.started_at_ms):
-            name = "waiting"  # as at the cut-off, so that a job neither escapes nor joins the action by beginning
-        return name in self._named and not self._is_late(job.ended_at_ms)
+        if name not in _ACTIVE:
+            return name
+        if self._is_late(job.started_at_ms):
+            return "waiting"
+        if job.kind is not Kind.CALL or not job.failures:
+            return name
+        grants_ms = [attempt.granted_at_ms for attempt in job.attempts if self._is_late(attempt.ended_at_ms)]
+        if job.lease is not None:
+            grants_ms.append(job.lease.granted_at_ms)
+        if not grants_ms:
+            return name
+        return "retrying" if self._is_late(grants_ms[0]) else "running"
 
     def includes_waiting(self, state: State, job: Call) -> bool:
         """Whether a cancellation takes a job in its first pass, which frees no slots for other selected jobs."""
         has_no_lease = job.kind is Kind.CALL and job.lease is None
-        if not has_no_lease and job_state(state, job) not in ("waiting", "paused"):
+        if not has_no_lease and job_state(state, job) not in ("waiting", "retrying", "paused"):
             return False
         parent = state.calls.get(job.owner)
         while parent is not None:

@@ -18,6 +18,7 @@ from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs
+from tiflow.sched.actions.repairs import run_now
 from tiflow.sched.leader import REQUEST_WRITES_MAX
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
@@ -104,6 +105,8 @@ def _action_of(request: api.ChangeJobs, by: str) -> Callable[..., None]:
     """Return the action for a job in the state. A retry takes several steps instead."""
     if request.action == "delete":
         return archiving.delete_job
+    if request.action == "run_now":
+        return partial(run_now.run_now, token=f"cutoff-{request.cutoff}", by=by)
     if request.action == "cancel":
         return partial(jobs.cancellation(force=request.force, running=request.running), by=by, reason=request.reason)
     return partial(jobs.set_paused, is_paused=request.action == "pause", by=by, reason=request.reason)
@@ -173,7 +176,7 @@ class _Slice:
 
     def _audit(self, job: Match, outcome: str) -> None:
         """Write the same record as the request for a single job, so that one search finds both."""
-        caller, method = self._caller, f"{self._request.action.capitalize()}Job"
+        caller, method = self._caller, self._request.action.title().replace("_", "") + "Job"
         self._context.audit.record(caller.principal, caller.peer, method, outcome, job.id, names.project_in(job.id))
 
     def _change_job(self, job: Match) -> Awaitable[bool | JobInfo]:

@@ -12,4 +12,6 @@ A workflow may have 50,000 steps and as many children, so the actions change onl
 and a chore then deletes the steps in slices (`workflows.rewinding`). The replay begins these steps again. The
 children of a retry continue only when the replay reaches them (`workflows.children`), and each child of an upgrade
 has its own action.
+
+`run_now` is a simpler repair for any kind of job, which ends a backoff or a delay early (decision 114).
 """

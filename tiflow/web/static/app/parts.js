@@ -1,19 +1,12 @@
 // What the pages of an app and of a function have in common.
 import { html } from "../vendor/preact.js";
 import { Chips } from "../controls.js";
-import { capital, duration, number } from "../format.js";
+import { capital, duration } from "../format.js";
 import { href } from "../route.js";
 import { Name, Section, Table, Time } from "../ui.js";
 
 /** The numbers also change while nothing happens, because their window moves on. */
 export const LIVE = { everyMs: 3000 };
-
-const UNITS = Object.entries({ second: 1, minute: 60, hour: 3600, day: 86400 });
-/** Return the shortest unit of time that has a call, and its seconds. */
-export const unitOf = (perS) => UNITS.find(([, seconds]) => perS * seconds >= 1) ?? UNITS[3];
-
-/** A rare function must not look idle, so small rates keep two digits. */
-export const rate = (calls) => (calls < 1 ? `${Number(calls.toPrecision(2))}` : number(calls));
 
 export const measured = (stats, key) => (stats[key] === null ? "–" : duration(stats[key]));
 

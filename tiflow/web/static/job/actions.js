@@ -2,7 +2,7 @@
 import { html, signal } from "../vendor/preact.js";
 import { get, isFinal, pathOf, reload, send, sendOnly } from "../api.js";
 import { Action, TYPED_FROM, confirm, inform } from "../confirm.js";
-import { capital, number, plural, sum } from "../format.js";
+import { capital, now, number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
 import { Meter, dialog, isWorkflow, toast } from "../ui.js";
 
@@ -15,12 +15,23 @@ export const RETRY = {
   verb: "Retry",
   done: "Retried",
   states: ["failed", "canceled"],
+  usual: ["failed"],
   effect: "Tasks and steps that succeeded do not run again. Functions of an app run with its current version.",
+};
+const RUN_NOW = {
+  verb: "Run",
+  when: " now",
+  action: "run_now",
+  done: "Queued",
+  states: ["waiting", "running", "retrying"],
+  usual: ["running", "retrying"],
+  applies: (job) => Boolean(job.retrying?.next_at_ms) || job.start_at_ms > now.peek(),
+  effect: "Backoffs and delays end at once. An attempt that fails still uses up a retry.",
 };
 const CANCEL = {
   verb: "Cancel",
   done: "Canceled",
-  states: ["waiting", "running", "paused", "pausing"],
+  states: ["waiting", "running", "retrying", "paused", "pausing"],
   effect: "Running tasks will be stopped, and waiting tasks will not start. Workflows that have begun end too.",
 };
 const DELETE = {
@@ -30,11 +41,17 @@ const DELETE = {
   effect: "Results, logs and history are removed. This cannot be undone.",
 };
 const ORDERS = [
-  { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No new tasks will start." },
+  RUN_NOW,
+  { verb: "Pause", done: "Paused", states: ["waiting", "running", "retrying"], effect: "No new tasks will start." },
   { verb: "Resume", done: "Resumed", states: ["paused", "pausing"], effect: "Waiting tasks may start again." },
   CANCEL,
   DELETE,
 ];
+
+const actionOf = (order) => order.action ?? order.verb.toLowerCase();
+/** For example "Cancel all" or "Run 3 jobs now". */
+const phrase = ({ verb, when = "" }, object = "") => `${verb} ${object}`.trim() + when;
+const isAffected = (order, job, states = order.states) => states.includes(job.state) && (order.applies?.(job) ?? true);
 
 /** Read jobs again, because a dialog may have been open for hours. Return those that still fit its question. */
 async function unchanged(jobs, states) {
@@ -71,7 +88,7 @@ function showRefusals({ done }, count, refusals) {
  */
 export async function changeJobs(order, jobs, reason = "") {
   const [ids, uids] = [jobs.map((job) => job.id), jobs.map((job) => job.uid ?? 0)];
-  const { errors } = await send("POST", "jobs/bulk", { action: order.verb.toLowerCase(), ids, uids, reason });
+  const { errors } = await send("POST", "jobs/bulk", { action: actionOf(order), ids, uids, reason });
   const refusals = Object.entries(errors).map(([id, { message }]) => ({ id, message }));
   if (jobs.length === 1 && refusals.length) throw new Error(refusals[0].message);
   const count = jobs.length - refusals.length;
@@ -81,15 +98,16 @@ export async function changeJobs(order, jobs, reason = "") {
 
 const nameOf = (jobs) => (jobs.length > 1 ? plural(jobs.length, "job") : jobs[0].id);
 
-function ask({ verb, effect }, { jobs, running }, details, run, form = undefined) {
+function ask(order, { jobs, running }, details, run, form = undefined) {
+  const { verb, effect } = order;
   confirm({
-    title: `${verb} ${nameOf(jobs)}?`,
+    title: `${phrase(order, nameOf(jobs))}?`,
     text: `${details} ${effect}`,
-    verb: `${verb} ${jobs.length > 1 ? "jobs" : "job"}`,
+    verb: phrase(order, jobs.length > 1 ? "jobs" : "job"),
     isDangerous: verb === "Cancel" || verb === "Delete",
     stops: () => (verb === "Cancel" ? running : 0),
     fields:
-      verb === "Delete" || verb === "Retry" ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
+      [DELETE, RETRY, RUN_NOW].includes(order) ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
     form,
     run,
   });
@@ -173,8 +191,8 @@ function Changing({ progress, total }) {
 
 /** The change uses the cut-off of the count, so it leaves out the jobs that arrive while the dialog is open. */
 async function askForMatching(order, filter) {
-  const body = { action: order.verb.toLowerCase(), filter };
-  const title = `${order.verb} all matching jobs`;
+  const body = { action: actionOf(order), filter };
+  const title = phrase(order, "all matching jobs");
   const counted = noSlices();
   const counting = inform(title, html`<${Counting} progress=${counted} />`);
   const found = await sendSlices("?dry_run=true", body, counted).catch((error) => error);
@@ -201,15 +219,19 @@ async function askForMatching(order, filter) {
   ask(order, found, details, run, () => html`<${Changing} progress=${progress} total=${total} />`);
 }
 
-/** Buttons for all jobs that match a filter. As in `tiflow job retry --all`, canceled jobs must be asked for. */
+/** For a group of retrying jobs on the overview. */
+export const runSimilarNow = ({ project, signature }) =>
+  askForMatching(RUN_NOW, { project: [project], signature, state: RUN_NOW.usual });
+
+/** Buttons for all jobs that match a filter. As on the command line, canceled and delayed jobs must be asked for. */
 export const OrdersForAll = ({ filter, jobs }) =>
-  [RETRY, CANCEL, DELETE].map((one) => {
+  [RUN_NOW, RETRY, CANCEL, DELETE].map((one) => {
     if (one === DELETE && !filter.state) return null; // two clicks must not erase the whole history
-    const usual = one === RETRY ? ["failed"] : one.states;
+    const usual = one.usual ?? one.states;
     const state = filter.state?.filter((name) => one.states.includes(name)) ?? usual;
     const onClick = () => askForMatching(one, { ...filter, state });
-    const applies = jobs.some((job) => state.includes(job.state));
-    return applies && html`<${Action} needs="submitter" text="${one.verb} all" onClick=${onClick} />`;
+    const applies = jobs.some((job) => isAffected(one, job, state));
+    return applies && html`<${Action} needs="submitter" text=${phrase(one, "all")} onClick=${onClick} />`;
   });
 
 /** The token of a page is valid only with the filter `until` that it was made with. */
@@ -218,9 +240,9 @@ export const noSelection = (query) => ({ selected: "", ...(query.until && { unti
 /** A button for each order that applies to some of the jobs. */
 export const Orders = ({ jobs, isList = false }) =>
   (isList ? [RETRY, ...ORDERS] : ORDERS).map((one) => {
-    const affected = jobs.filter((job) => one.states.includes(job.state));
+    const affected = jobs.filter((job) => isAffected(one, job));
     const onClick = () => askForSelected(one, affected, isList);
-    return affected.length > 0 && html`<${Action} needs="submitter" text=${one.verb} onClick=${onClick} />`;
+    return affected.length > 0 && html`<${Action} needs="submitter" text=${phrase(one)} onClick=${onClick} />`;
   });
 
 export const retryOf = (job, body, key) => send("POST", pathOf("jobs", job.id, "retry"), body, key);
@@ -252,16 +274,17 @@ function retry(job, from_step) {
     confirm({
       title: `Retry ${job.id}?`,
       text,
-      verb: isWorkflow(job) ? "Retry job" : "Retry tasks",
+      verb: job.is_map ? "Retry tasks" : "Retry job",
       async run(_, key) {
         await unchanged([job], [job.state]);
         await retryOf(job, body, key);
-        return isWorkflow(job) ? `Retrying ${job.id}` : `Retrying ${plural(count, "task")} of ${job.id}`;
+        return job.is_map ? `Retrying ${plural(count, "task")} of ${job.id}` : `Retrying ${job.id}`;
       },
     });
   const { failed, canceled, skipped } = job.tasks;
   const count = failed + canceled + skipped;
   if (isWorkflow(job)) return planRetry(job, { from_step }, askToRetry);
+  if (!job.is_map) return askToRetry("The call runs again with the same input.", {});
   const kinds = Object.entries({ failed, canceled, skipped }).filter(([, tasks]) => tasks);
   const tasks = kinds.map(([state, some]) => plural(some, `${state} task`)).join(" and ");
   askToRetry(`This reruns ${tasks}. Tasks that succeeded do not run again.`, {});

@@ -4,6 +4,7 @@ import { pathOf, untilEnd, useData } from "../api.js";
 import { capital, number, plural } from "../format.js";
 import { href, taskHref } from "../route.js";
 import { Empty, Icon, Note, loaded } from "../ui.js";
+import { Retrying } from "./sections.js";
 
 const EXECUTORS_MAX = 4;
 
@@ -25,6 +26,7 @@ function Where({ executors, count }) {
 }
 
 function NoErrors({ job }) {
+  if (job.retrying) return html`<div class="card padded parts"><${Retrying} job=${job} /></div>`;
   if (job.error) {
     return html`<${Empty} title="No task failed, but the job has an error">${capital(job.error.message)}<//>`;
   }

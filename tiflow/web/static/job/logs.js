@@ -6,7 +6,7 @@ import { bytes, capital, duration, plural, sum } from "../format.js";
 import { isVisible } from "../browser.js";
 import { countIn, here, withQuery, withSession } from "../route.js";
 import { Output, Terminal, linesOf } from "../terminal.js";
-import { Command, Empty, Loading, Note, State, Table, Time, isWorkflow, loaded } from "../ui.js";
+import { Command, Empty, Loading, Note, State, Table, Time, isSingleCall, isWorkflow, loaded } from "../ui.js";
 import { NoTasks, executorLink } from "./tasks.js";
 
 const TAIL_BYTES = 256 << 10;
@@ -185,12 +185,12 @@ function Attempts({ attempts, chosen }) {
   return html`<${Table} label="Attempts" columns=${columns} rows=${attempts} id=${(one) => one.attempt} />`;
 }
 
-function Task({ job, index, query }) {
+export function Task({ job, index, query }) {
   const answer = useData(pathOf("jobs", job.id, `tasks/${index}`), untilEnd(job));
   return loaded(answer, ({ task, attempts, missing }) => {
     const attempt = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1) ?? task;
     if (!attempts.length && !["succeeded", "failed"].includes(task.state)) {
-      return html`<${Empty} title="Task ${index} has not run">
+      return html`<${Empty} title="${isSingleCall(job) ? "The call" : `Task ${index}`} has not run">
         It is ${task.state}. ${capital(task.reason)}
       <//>`;
     }
@@ -201,7 +201,7 @@ function Task({ job, index, query }) {
     });
     const shown = attempts.filter((one, at) => one === attempt || at >= attempts.length - ATTEMPTS_MAX);
     const whyMissing = Object.values(missing).slice(0, 3);
-    return html`${task.item && html`<p class="muted">Item <code>${task.item}</code></p>`}
+    return html`${task.item && !isSingleCall(job) && html`<p class="muted">Item <code>${task.item}</code></p>`}
       ${shown.length > 0 && html`<${Attempts} attempts=${shown} chosen=${{ index, attempt: attempt.attempt }} />`}
       <${Note}>${whyMissing.length > 0 && `Measurements are missing: ${whyMissing.join("; ")}.`}<//>
       <div class="toolbar">

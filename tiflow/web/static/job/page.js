@@ -2,9 +2,9 @@
 import { html, useEffect, useState } from "../vendor/preact.js";
 import { pathOf, untilEnd, useData } from "../api.js";
 import { Pager } from "../controls.js";
-import { absolute, capital, number } from "../format.js";
+import { absolute, bytes, capital, number } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Command, Copy, Empty, Heading, Loading, Project, Table, Took, isWorkflow, loaded, useStyle } from "../ui.js";
+import { Command, Copy, Empty, Heading, Loading, Project, Table, Took, isSingleCall, isWorkflow, loaded, useStyle } from "../ui.js";
 import { JobActions } from "./actions.js";
 import { Errors } from "./errors.js";
 import { Logs } from "./logs.js";
@@ -72,7 +72,7 @@ function Graph(props) {
   return html`<${module.default} ...${props} />`;
 }
 
-const hasTasks = (job) => !isWorkflow(job);
+const hasTasks = (job) => job.is_map;
 
 /** `command` is the subcommand of `tiflow job` that shows the same. `count` is a key of `job.tasks`. */
 const TABS = [
@@ -81,7 +81,7 @@ const TABS = [
   { tab: "tasks", view: Tasks, command: "tasks", count: "total", only: hasTasks },
   { tab: "errors", view: Errors, command: "get", count: "failed", only: hasTasks },
   { tab: "timeline", view: Timeline, command: "history --chart", only: hasTasks },
-  { tab: "logs", view: Logs },
+  { tab: "logs", view: Logs, only: (job) => !isSingleCall(job) },
   { tab: "events", view: Events, command: "history" },
   { tab: "spec", view: Spec },
 ];
@@ -111,13 +111,15 @@ function Byline({ job, spec }) {
   const app = job.function.includes("/") && job.function.split("/")[0];
   const code = html`<code title=${work}>${app ? html`<a href=${href("functions", work)}>${work}</a>` : work}</code>`;
   const version = app ? html`<a href=${href("apps", app, { version: job.version })}>${job.version}</a>` : job.version;
+  const usage = isSingleCall(job) && job.usage;
   const labels = Object.entries(job.labels).map((pair) => pair.join("="));
   const secrets = [...new Set(Object.values(spec?.tasks?.secrets ?? {}))].join(", ");
   return html`<p class="byline">
     ${work ? code : html`<span>${job.type}</span>`}
     <${Project} name=${job.project} />
     <span>submitted ${absolute(job.submitted_at_ms)}${by && html` by ${submitter}`}</span>
-    ${isWorkflow(job) && html`<span>took <${Took} job=${job} /></span>`}
+    ${!hasTasks(job) && job.started_at_ms && html`<span>took <${Took} job=${job} /></span>`}
+    ${usage && html`<span>uses ${number(usage.cpu_cores)} cores and ${bytes(usage.memory_bytes)}</span>`}
     ${job.scheduled_at && html`<span>scheduled for ${job.scheduled_at.replace("T", " ")}</span>`}
     ${job.version && html`<span>version <code>${version}</code></span>`}
     ${job.parent && html`<span>a step of <a href=${href("jobs", job.parent)}>${job.parent}</a></span>`}

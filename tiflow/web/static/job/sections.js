@@ -3,7 +3,7 @@ import { html } from "../vendor/preact.js";
 import { capital, number, plural } from "../format.js";
 import { href, taskHref } from "../route.js";
 import { Section, State, Table, isWorkflow } from "../ui.js";
-import { Failure, Part, StepName, Text, useSteps } from "./steps.js";
+import { Failure, NextAttempt, Part, StepName, Text, useSteps } from "./steps.js";
 
 const FAILED_MAX = 3;
 
@@ -28,14 +28,36 @@ export function FailedInput({ job }) {
   return html`<p>Did not run, because its input <a href=${href("jobs", id)}>${id}</a> had not succeeded.</p>`;
 }
 
+function RetriedCall({ job }) {
+  const { step, task } = job.retrying;
+  if (step) return html` of <a href=${href("jobs", job.id, { step: task })}>step ${task} (${step})</a>`;
+  return job.is_map && html` of <a href=${taskHref(job.id, task)}>task ${task}</a>`;
+}
+
+/** The call of the job that is retried next. */
+export function Retrying({ job }) {
+  const { error, attempt, attempts_left, next_at_ms, count } = job.retrying;
+  const left = attempts_left !== null && `, ${plural(attempts_left, "attempt")} left`;
+  const isPaused = ["pausing", "paused"].includes(job.state);
+  const next = isPaused ? "The job is paused." : html`<${NextAttempt} ms=${next_at_ms} />`;
+  return html`<${Failure} title="Last error" message=${error}>
+    <p>Attempt ${attempt}<${RetriedCall} job=${job} /> failed${left}. ${next}</p>
+    ${count > 1 && html`<p class="muted">${number(count)} calls of this job are retrying.</p>`}
+  <//>`;
+}
+
+/** Whether the job waits for something that `Retrying` does not show. */
+export const needsExplanation = (job) => !job.retrying || job.explanations?.[0]?.cause !== "backoff";
+
 function Outcome({ job }) {
+  if (job.retrying) return html`<${Retrying} job=${job} />`;
   if (job.error) return html`<${JobFailure} job=${job} />`;
   return job.result && html`<${Part} title="Result"><${Text} of=${job.result} /><//>`;
 }
 
 /** What the function of the job has got, and what it has returned or raised. */
 export const Call = ({ job }) =>
-  (job.arguments || job.result || job.error) &&
+  (job.arguments || job.result || job.error || job.retrying) &&
   html`<div class="card padded parts">
     ${job.arguments && html`<${Part} title="Input"><${Text} of=${job.arguments} /><//>`}
     <${Outcome} job=${job} />

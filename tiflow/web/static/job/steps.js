@@ -2,7 +2,7 @@
 import { html, useEffect, useRef } from "../vendor/preact.js";
 import { pathOf, urlOf, untilEnd, useData } from "../api.js";
 import { Chips, Field, Pager } from "../controls.js";
-import { absolute, capital, duration, now, number, quoted, sum } from "../format.js";
+import { absolute, capital, duration, now, number, quoted, sum, timeOfDay } from "../format.js";
 import { here, href, withQuery, withSession } from "../route.js";
 import { Command, Empty, Icon, State, Time, loaded, toneOf, useWidth } from "../ui.js";
 import { RetryFrom } from "./actions.js";
@@ -17,7 +17,7 @@ const TICK_PIXELS = 80;
 const RUNNING = "The workflow is running. A plain call appears as a step within a second.";
 const CLOSED = { step: "", attempt: "" };
 const ATTEMPTS_MAX = 10;
-const WORST_FIRST = ["failed", "running", "waiting", "canceled", "skipped", "succeeded"];
+const WORST_FIRST = ["failed", "retrying", "running", "waiting", "canceled", "skipped", "succeeded"];
 const VERBS = {
   signal: "wait for",
   reply: "reply to",
@@ -67,15 +67,22 @@ export const StepName = ({ step }) =>
 export const Part = ({ title, children }) => html`<div class="part"><h2>${title}</h2>${children}</div>`;
 export const Text = ({ of }) => html`<pre tabindex="0">${of}</pre>`;
 
-export const Failure = ({ message, traceback, children }) =>
-  html`<${Part} title="Error">
+export const Failure = ({ title = "Error", message, traceback, children }) =>
+  html`<${Part} title=${title}>
     <p class="error lines">${message}</p>
     ${children}
     ${traceback && html`<pre class="traceback" tabindex="0"><span>${traceback}</span></pre>`}
   <//>`;
 
+export const NextAttempt = ({ ms }) =>
+  ms ? html`Next attempt <${Time} ms=${ms} />, at ${timeOfDay(ms)}.` : "The next attempt is queued.";
+
 function Outcome({ job, step }) {
   if (step.state === "failed") return html`<${Failure} message=${step.error} traceback=${step.traceback} />`;
+  if (step.state === "retrying")
+    return html`<${Failure} title="Last error" message=${step.error}>
+      <p><${NextAttempt} ms=${step.due_at_ms} /></p>
+    <//>`;
   if (step.state === "skipped")
     return html`<${Part} title="Skipped"><p>${capital(step.error)}, and this step needs its result.</p><//>`;
   if (step.due_at_ms) return html`<${Part} title="Ends"><p><${Time} ms=${step.due_at_ms} /></p><//>`;
@@ -206,7 +213,7 @@ function barsOf(job, step, attempts) {
   if (!step.started_at_ms) return [];
   const bars = attempts.map(attemptBar);
   const restMs = Math.max(0, step.ran_ms - sum(bars, (bar) => bar.end - bar.start));
-  if (state === "running" || (state !== "waiting" && !bars.length))
+  if (state === "running" || (!["waiting", "retrying"].includes(state) && !bars.length))
     return [...bars, { ...whole, start: whole.end - restMs }];
   if (!hasMoved(step)) return bars;
   return [
@@ -217,7 +224,7 @@ function barsOf(job, step, attempts) {
 
 function Summary({ job, step, bars }) {
   if (step.fold?.counts.failed) return html`<span class="error">${number(step.fold.counts.failed)} failed</span>`;
-  if (["skipped", "canceled", "waiting"].includes(stateOf(step))) return stateOf(step);
+  if (["skipped", "canceled", "waiting", "retrying"].includes(stateOf(step))) return stateOf(step);
   if (momentOf(step) && !step.fold) return momentOf(step);
   const time = duration(step.fold || isWait(step) ? endOf(job, step) - step.began_at_ms : step.ran_ms);
   return bars.length > 1 ? `${bars.length} tries, ${time}` : time;

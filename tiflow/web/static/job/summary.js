@@ -2,16 +2,17 @@
 import { html } from "../vendor/preact.js";
 import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
 import { href } from "../route.js";
-import { Icon, Note, Section, Stat, State, Took, isWorkflow } from "../ui.js";
+import { Icon, Note, Section, Stat, State, Took, isSingleCall, isWorkflow } from "../ui.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
+import { Task } from "./logs.js";
 import { Checkpoints, Published } from "./published.js";
-import { Call, Explanation, FailedInput, FollowUp } from "./sections.js";
+import { Call, Explanation, FailedInput, FollowUp, Retrying, needsExplanation } from "./sections.js";
 import { JobStatus } from "./status.js";
 import { Steps } from "./steps.js";
 import { TimeSpent } from "./timeline.js";
 
-function Stats({ job, counts, isCall }) {
+function Stats({ job, counts }) {
   const memory = counts.memory_bytes;
   const failed = html`<span class=${counts.failed ? "error" : ""}>${number(counts.failed)}</span>`;
   const ofTasks = html`<${Stat} label="Succeeded" value=${number(counts.succeeded)}>
@@ -22,7 +23,7 @@ function Stats({ job, counts, isCall }) {
   const inUse = ({ cpu_cores, memory_bytes }) =>
     html`<${Stat} label="In use now" value="${number(cpu_cores)} cores">${bytes(memory_bytes)} of memory<//>`;
   return html`<dl class="card stats compact">
-    ${!isCall && ofTasks}
+    ${ofTasks}
     <${Stat} label="Took" value=${html`<${Took} job=${job} />`}>
       ${job.ended_at_ms ? `until ${timeOfDay(job.ended_at_ms)}` : "so far"}
     <//>
@@ -42,7 +43,7 @@ function TaskSection({ job, query }) {
 
 /** The numbers of tasks say nothing about a workflow, and to wait for a step is no problem. */
 function WorkflowSummary({ job, query }) {
-  const [reason] = job.waiting ?? [];
+  const reason = needsExplanation(job) && job.waiting?.[0];
   const awaitsStep = job.explanations?.[0]?.cause === "step";
   const warning = (text) => html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(text)}</p></div>`;
   return html`
@@ -50,7 +51,7 @@ function WorkflowSummary({ job, query }) {
     ${job.warnings?.map(warning)}
     <${FailedInput} job=${job} />
     <${JobStatus} job=${job} />
-    ${awaitsStep && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
+    ${awaitsStep && !job.step_counts?.running && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
     ${reason && !awaitsStep && html`<${Section} title="Why tasks are waiting"><${Explanation} job=${job} /><//>`}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     <${Published} job=${job} />
@@ -58,30 +59,48 @@ function WorkflowSummary({ job, query }) {
     <${Steps} job=${job} query=${query} />`;
 }
 
-export const Summary = (props) => html`<${isWorkflow(props.job) ? WorkflowSummary : TaskSummary} ...${props} />`;
+export function Summary(props) {
+  if (isSingleCall(props.job)) return html`<${CallSummary} ...${props} />`;
+  return html`<${isWorkflow(props.job) ? WorkflowSummary : TaskSummary} ...${props} />`;
+}
+
+function Waiting({ job, title }) {
+  const isWaiting = job.tasks.waiting > 0 || job.explanations?.[0]?.cause === "lease";
+  if (!isWaiting || !needsExplanation(job)) return null;
+  const why = job.waiting
+    ? html`<${Explanation} job=${job} />`
+    : html`<${Note}>The reason is unavailable while there is no leader.<//>`;
+  return html`<${Section} title=${title}>${why}<//>`;
+}
+
+/** Everything about a single call: its input, its outcome, its attempts and its log. */
+const CallSummary = ({ job, query }) => html`
+  <${Call} job=${job} />
+  <${FailedInput} job=${job} />
+  <${JobStatus} job=${job} />
+  <${Waiting} job=${job} title="Why it is waiting" />
+  ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
+  <${Published} job=${job} />
+  <${Checkpoints} job=${job} />
+  ${job.started_at_ms && html`<section class="call-log"><${Task} job=${job} index=${0} query=${query} /></section>`}`;
 
 function TaskSummary({ job, query }) {
   const counts = job.tasks;
   const isBatch = job.type !== "calls";
-  const isCall = job.type === "python" && counts.total === 1 && !job.is_map;
-  const showsError = !isCall && job.error && (!counts.failed || counts.canceled > 0);
+  const showsError = job.error && (!counts.failed || counts.canceled > 0);
   const error = showsError && html`<p class="lines">${capital(job.error.message)}</p>`;
-  const why = job.waiting
-    ? html`<${Explanation} job=${job} />`
-    : html`<${Note}>The reason is unavailable while there is no leader.<//>`;
-  const isWaiting = counts.waiting > 0 || job.explanations?.[0]?.cause === "lease";
-  const waits = isWaiting && html`<${Section} key="waits" title="Why tasks are waiting">${why}<//>`;
+  const waits = html`<${Waiting} key="waits" job=${job} title="Why tasks are waiting" />`;
   return html`
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
-    ${isCall && html`<${Call} job=${job} />`}
+    ${job.retrying && html`<div class="card padded parts"><${Retrying} job=${job} /></div>`}
     <${FailedInput} job=${job} />
     <${JobStatus} job=${job} />
-    <${Stats} job=${job} counts=${counts} isCall=${isCall} />
+    <${Stats} job=${job} counts=${counts} />
     ${!job.started_at_ms && waits}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
-    ${counts.failed > 0 && !isCall && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
+    ${counts.failed > 0 && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
     <${Published} job=${job} />
-    ${isBatch && !isCall && counts.total > 0 && html`<${TaskSection} job=${job} query=${query} />`}
+    ${isBatch && counts.total > 0 && html`<${TaskSection} job=${job} query=${query} />`}
     <${Checkpoints} job=${job} />
     ${isBatch && job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;

@@ -1,7 +1,7 @@
 // An app: how are its functions doing, what did each deploy change, and what still runs on older versions?
 import { html } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
-import { LIVE, Rules, Slowdowns, Spans, change, functionsOf, measured, rate, stateOf, unitOf } from "../app/parts.js";
+import { LIVE, Rules, Slowdowns, Spans, change, functionsOf, measured, stateOf } from "../app/parts.js";
 import { Action, confirm } from "../confirm.js";
 import { Select, paged, unseen } from "../controls.js";
 import { absolute, capital, number, plural, withOptions } from "../format.js";
@@ -115,13 +115,8 @@ function Functions({ app }) {
       <${Rules} app=${app.name} of=${one} />
     </div>`;
   const failed = ({ stats }) => html`<span class=${stats.failed ? "error" : ""}>${number(stats.failed)}</span>`;
-  const calls = ({ stats: { per_s } }) => {
-    const [unit, seconds] = unitOf(per_s);
-    return `${rate(per_s * seconds)}/${unit}`;
-  };
   const columns = [
     ["Function", "wrap", name],
-    ["Calls", "w2 number wide", calls],
     ["Succeeded", "w2 number wide", (one) => number(one.stats.succeeded)],
     ["Failed", "w2 number", failed],
     ["Queued", "w2 number wide", (one) => number(one.queued)],

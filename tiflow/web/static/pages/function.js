@@ -1,7 +1,7 @@
 // A function of an app: is it keeping up, why does it fail, and how do I start it?
 import { html } from "../vendor/preact.js";
 import { pathOf, useData } from "../api.js";
-import { LIVE, Rules, Slowdowns, Spans, measured, rate, unitOf } from "../app/parts.js";
+import { LIVE, Rules, Slowdowns, Spans, measured } from "../app/parts.js";
 import { start } from "../app/start.js";
 import { TimeChart } from "../chart.js";
 import { Action, confirm } from "../confirm.js";
@@ -94,12 +94,9 @@ function Times({ details, label, prefix }) {
 function Calls({ details }) {
   const { stats, queued } = details;
   const ended = stats.succeeded + stats.failed;
-  const [unit, seconds] = unitOf(stats.per_s);
-  const label = `Calls per ${unit}`;
-  const rateOf = (key) => (one) => one[key] && (seconds * one.per_s * one[key]) / (one.succeeded + one.failed);
-  const rates = [
-    ["Failed", "bad", rateOf("failed")],
-    ["Succeeded", "ok-soft", rateOf("succeeded")],
+  const counts = [
+    ["Failed", "bad", (one) => one.failed],
+    ["Succeeded", "ok-soft", (one) => one.succeeded],
   ];
   const queue = [["Queued", "run", (one) => one.queued_max]];
   const longest = Math.max(queued, stats.queued_max);
@@ -107,8 +104,8 @@ function Calls({ details }) {
     <div class="panels">
       <${Times} details=${details} label="Running time" prefix="run" />
       <${Times} details=${details} label="Waiting time" prefix="wait" />
-      <${Panel} details=${details} label=${label} series=${rates} format=${rate} bars>
-        <${Stat} label=${label} value=${rate(seconds * stats.per_s)}>${number(ended)} ended<//>
+      <${Panel} details=${details} label="Calls ended" series=${counts} bars>
+        <${Stat} label="Calls ended" value=${number(ended)}>each bar covers ${duration(details.period_ms)}<//>
         <${Stat} label="Failed" value=${number(stats.failed)}>${ended > 0 && percent(stats.failed, ended)}<//>
       <//>
       <${Panel} details=${details} label="Queued calls" series=${queue}>

@@ -14,6 +14,7 @@ const SEARCH_MS = 400; // after this time, a search sends no further request
 const STATES = new Map(
   Object.entries({
     running: ["running", "pausing", "canceling"],
+    retrying: ["retrying"],
     waiting: ["waiting"],
     paused: ["paused"],
     failed: ["failed"],

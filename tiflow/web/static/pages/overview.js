@@ -1,8 +1,9 @@
 // Is the cluster healthy, is work going through, and what needs attention?
 import { html } from "../vendor/preact.js";
 import { hasRole, overview, pathOf, useData } from "../api.js";
-import { capital, duration, number, percent, plural, sum, timeOfDay } from "../format.js";
-import { href } from "../route.js";
+import { Select } from "../controls.js";
+import { capital, duration, number, percent, plural, sum, timeOfDay, withOptions } from "../format.js";
+import { href, withQuery } from "../route.js";
 import {
   Bar,
   CURL,
@@ -25,9 +26,10 @@ import {
 } from "../ui.js";
 
 /** `error` is the most frequent error of the tasks of a job. */
-function Reason({ kind, reason, explanation, error }) {
+function Reason({ kind, reason, explanation, project, error }) {
   const addsError = error && !reason.includes(error.example);
   return html`<p>
+    ${project && project !== "default" && html`<a href=${href("overview", "", { project })}>${project}</a> · `}
     ${kind !== "job" && `${capital(kind)}: `}
     ${explanation?.step && `${explanation.step}: `}
     ${explanation?.reason ?? reason}
@@ -38,16 +40,17 @@ function Reason({ kind, reason, explanation, error }) {
 
 /** The dialogs are loaded on demand, so that the first page stays small. */
 const acknowledge = async (problem) => (await import("./acknowledge.js")).acknowledge(problem);
+const runNow = async (similar) => (await import("../job/actions.js")).runSimilarNow(similar);
 const mayAcknowledge = ({ kind, revision }) =>
   revision > 0 && hasRole(kind === "executor" ? "operator" : "submitter");
 
 const titleOf = ({ name, similar }) => similar?.function || similar?.schedule || name;
 
 /** A link to the list of the jobs that have failed in the same way. */
-function Similar({ count, is_lower_bound, project, schedule, error, signature, since_ms, function: called }) {
+function Similar({ state, count, is_lower_bound, project, schedule, error, signature, since_ms, function: called }) {
   const type = called ? "" : "command";
   const filter = {
-    state: "failed",
+    state: state === "failed" ? state : "", // a job with a retrying step may be running
     function: called,
     type,
     schedule,
@@ -72,14 +75,16 @@ function Problem(problem) {
   const button = html`<button class="copy" title="Acknowledge" aria-label="Acknowledge ${titleOf(problem)}, ${state}"
     onClick=${() => acknowledge(problem)}><${Icon} name="ok" /></button>`;
   const log = html`<a href=${href("jobs", name, { tab: "logs" })} aria-label="Log of ${name}">Log</a>`;
+  const mayRun = state === "retrying" && hasRole("submitter");
+  const run = html`<button class="tag" onClick=${() => runNow(similar)}>Run now…</button>`;
   const inspect = html`<a class="wide" href=${notification ? href("jobs", notification, { tab: "logs" }) : target}>
     ${hasErrors ? "Errors" : verb}<${Icon} name="next" />
   </a>`;
   return html`<li>
     <${State} of=${state} /><${Name} href=${target} text=${titleOf(problem)} />
-    <${Reason} kind=${kind} reason=${reason} explanation=${explanation} error=${answer.data?.errors[0]} />
+    <${Reason} ...${{ kind, reason, explanation }} project=${similar?.project} error=${answer.data?.errors[0]} />
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
-    ${similar ? html`<span class="links">${log}<${Similar} ...${similar} /></span>` : inspect}
+    ${similar ? html`<span class="links">${mayRun ? run : log}<${Similar} state=${state} ...${similar} /></span>` : inspect}
     <span class="seen">${mayAcknowledge(problem) && button}</span>
   </li>`;
 }
@@ -105,13 +110,13 @@ const Acknowledged = ({ kind, name, state, acknowledged: { by, at_ms } }) =>
 const keyOf = ({ state, name, at_ms, similar }) =>
   similar ? similar.project + similar.signature : `${state}/${name}/${at_ms}`;
 
-function Problems({ problems, more, warning, acknowledged, revision, health }) {
+function Problems({ problems, more, warning, acknowledged, revision, health, project }) {
   const rows = problems.map((one) => html`<${Problem} key=${keyOf(one)} ...${one} />`);
   const isFine = !problems.length && !warning;
   const fine = health.level === "ok" ? "No job or executor" : "No job";
   const all = html` <button class="tag" onClick=${() => acknowledge({ revision })}>Acknowledge all…</button>`;
   const offersAll = warning ? hasRole("submitter") : problems.some(mayAcknowledge);
-  const aside = [more.map((state) => html`<${More} state=${state} />`), offersAll && all];
+  const aside = [more.map((state) => html`<${More} state=${state} />`), offersAll && !project && all];
   const seen = html`<details class="muted">
     <summary>Recently acknowledged</summary>
     ${acknowledged.map((one) => html`<${Acknowledged} ...${one} />`)}
@@ -155,7 +160,7 @@ function Work({ throughput, now_ms, tasks_waiting, jobs }) {
   return html`<div class="card">
     <dl class="stats">
       <${Stat} label="Tasks per second" value=${number(tasksPerSecond(throughput, now_ms))}>
-        ${plural(jobs.running ?? 0, "job")} running
+        ${plural(jobs.running ?? 0, "job")} running${jobs.retrying > 0 && `, ${number(jobs.retrying)} retrying`}
       <//>
       <${Stat} label="Tasks waiting" value=${number(tasks_waiting)}>
         ${plural(jobs.waiting ?? 0, "job")} not started
@@ -194,9 +199,19 @@ function Reported({ done, total, message }) {
   return html`<${Meter} parts=${{ run: done }} total=${whole} title=${message}>${percent(done, whole)}<//>`;
 }
 
+function StepProgress({ ended, running, retrying, waiting }) {
+  const total = ended + running + retrying + waiting;
+  return html`<p class="muted small clamped">
+    ${number(ended)} of ${plural(total, "step")} ended, ${number(running)} running
+  </p>`;
+}
+
 /** What says most about a job: its own report, why it waits, or how many of its tasks are done. */
 function progressCell(job) {
   if (job.progress) return html`<${Reported} ...${job.progress} />`;
+  if (job.state === "retrying" && job.retrying?.next_at_ms && !job.is_map)
+    return html`<p class="muted small">Next attempt <${Time} ms=${job.retrying.next_at_ms} /></p>`;
+  if (job.step_counts?.running) return html`<${StepProgress} ...${job.step_counts} />`;
   const [counts, reason] = [job.tasks, shortReason(job)];
   if (reason && !job.ended_at_ms) return html`<p class="muted small clamped" title=${reason}>${capital(reason)}</p>`;
   if (isWorkflow(job) || counts.total === 1) return html`<span class="muted none">–</span>`;
@@ -213,8 +228,10 @@ function callCell({ function: name, arguments: given, command }) {
   return html`<code title=${name + rest}>${link}<span class="muted">${rest}</span></code>`;
 }
 
-const errorOf = ({ error }) =>
-  error && html`<p class="error small clamped" title=${error.message}>${error.message}</p>`;
+function errorOf({ error, retrying }) {
+  const message = retrying?.error ?? error?.message;
+  return message && html`<p class="error small clamped" title=${message}>${message}</p>`;
+}
 
 /** The error is below the call, which has the most room. Small screens omit that column. */
 const jobCell = (job) =>
@@ -238,10 +255,10 @@ export function NoJobs() {
   <//>`;
 }
 
-function NewestJobs({ newest_jobs, jobs, caller }) {
+function NewestJobs({ newest_jobs, jobs, caller, project }) {
   // the counts of projects lack the ended jobs
-  const total = caller.projects.length ? "jobs" : number(sum(Object.values(jobs)));
-  return html`<${Section} title="Newest jobs" aside=${html`<a href="#/jobs">All ${total}</a>`}>
+  const total = project || caller.projects.length ? "jobs" : number(sum(Object.values(jobs)));
+  return html`<${Section} title="Newest jobs" aside=${html`<a href=${href("jobs", "", { project })}>All ${total}</a>`}>
     <${Table} label="Newest jobs" columns=${JOB_COLUMNS} rows=${newest_jobs} id=${(job) => job.uid} />
   <//>`;
 }
@@ -257,19 +274,27 @@ async function slowdownsIn(response) {
   return html`<${Slowdowns} functions=${apps.flatMap(functionsOf)} last="week" />`;
 }
 
-function Sections({ data }) {
+function Sections({ data, project }) {
   const hasJobs = data.newest_jobs.length > 0;
+  const isUsed = hasJobs || data.problems.length > 0 || project;
+  const span = project ? "Last 15 minutes; attempts of all projects" : "Last 15 minutes";
   return html`
-    ${hasJobs || data.problems.length ? html`<${Problems} ...${data} />` : html`<${NoJobs} />`}
-    <${RecentSlowdowns} />
+    ${isUsed ? html`<${Problems} ...${data} project=${project} />` : html`<${NoJobs} />`}
+    ${!project && html`<${RecentSlowdowns} />`}
     <div class="split">
-      <${Section} title="Work" aside="Last 15 minutes"><${Work} ...${data} /><//>
+      <${Section} title="Work" aside=${span}><${Work} ...${data} /><//>
       <${Section} title="Capacity"><${Capacity} ...${data} /><//>
     </div>
-    ${hasJobs && html`<${NewestJobs} ...${data} />`}`;
+    ${hasJobs && html`<${NewestJobs} ...${data} project=${project} />`}`;
 }
 
-export default function Overview() {
-  return html`<${Heading} title="Overview" command="tiflow status" />
-    ${loaded(overview.state.value, (data) => html`<${Sections} data=${data} />`)}`;
+export default function Overview({ query: { project } }) {
+  const projects = useData("projects").data?.projects.map((one) => [one.name]) ?? [];
+  const ofProject = useData(project && withQuery("overview", { project }), { everyMs: 2000 });
+  const choice = html`<${Select} name="project" label="Project" options=${[["", "All projects"], ...projects]} />`;
+  const answer = project ? ofProject : overview.state.value;
+  return html`<${Heading} title="Overview" command=${withOptions("tiflow status", { project })}>
+      ${(projects.length > 1 || project) && choice}
+    <//>
+    ${loaded(answer, (data) => html`<${Sections} data=${data} project=${project} />`)}`;
 }

@@ -1,0 +1,40 @@
+"""The attempts and the end of the log of a single call, for `tiflow job get`."""
+
+from tiflow.base.terminal import size
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.output import echo, is_wide, note, print_table, span, when
+from tiflow.cli.job.text import long_cell
+from tiflow.errors import TiflowError
+from tiflow.views.attempts import Attempt
+from tiflow.views.records import JobInfo
+
+SHOWN_ATTEMPTS, LOG_LINES = 5, 10
+
+
+def show_attempts(info: JobInfo) -> None:
+    """Executors have most of this data, and their absence must not make the command fail."""
+    job, log = connect().job(info.id, uid=info.uid), ""
+    try:
+        attempts = job.history(0, attempts=True).attempts
+        if not is_wide():
+            attempts = attempts[-SHOWN_ATTEMPTS:]
+        echo()
+        columns = ("ATTEMPT", "OUTCOME", "EXECUTOR", "STARTED", "TOOK", "CPU", "MEMORY", "REASON")
+        print_table(columns, map(_row, attempts))
+        log = job.logs(0, tail=LOG_LINES).rstrip()
+    except TiflowError as error:
+        note(f"some details cannot be read: {error}")
+    if info.traceback:
+        echo(f"\n{info.traceback.rstrip()}")
+    if log:
+        echo(f"\nend of the log:\n{log}")
+    if log or info.failed:
+        note(f"to see the output: tiflow job logs {info.id}")
+
+
+def _row(attempt: Attempt) -> tuple[object, ...]:
+    took = "-" if attempt.duration_ms is None else span(attempt.duration_ms / 1_000)
+    cpu = span(attempt.cpu_s) if attempt.cpu_s else "-"
+    memory = size(attempt.memory_bytes) if attempt.memory_bytes else "-"
+    started = when(attempt.started_at_ms)
+    return attempt.attempt, attempt.outcome, attempt.executor, started, took, cpu, memory, long_cell(attempt.reason)

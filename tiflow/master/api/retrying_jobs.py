@@ -1,0 +1,48 @@
+"""Groups the jobs that wait for a retry, for the overview."""
+
+from contextlib import aclosing
+from itertools import islice
+
+from tiflow.daemon.pacing import in_slices
+from tiflow.master.views.jobs import job_info, listed_info, next_retry
+from tiflow.master.views.problems import merge_similar, retry_of
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import State
+from tiflow.security.principal import Principal
+from tiflow.views.overview import Problem
+
+GROUPED_MAX = 2_000  #: jobs that one overview counts
+SEARCHED_MAX = 50_000  #: jobs that are searched for those of the caller's projects
+
+
+class RetryingJobs:
+    """Every open dashboard asks every two seconds, so the problem of a job is kept until its rows change."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, tuple[tuple[int, ...], Problem | None]] = {}  #: by uid, least recently used first
+
+    async def problems(self, state: State, principal: Principal) -> list[Problem]:
+        """Return one problem for each group. If there are too many jobs, those that have failed last are counted."""
+        uids = list(islice(reversed(state.index.retrying_items), SEARCHED_MAX))
+        found: list[Problem | None] = []
+        async with aclosing(in_slices(uids)) as sliced:
+            async for uid in sliced:
+                job = state.calls.get(uid)
+                if job is not None and job.request.id and principal.sees(job.request.project):
+                    found.append(self._problem_of(state, job))
+                if len(found) == GROUPED_MAX:
+                    break
+        return merge_similar(filter(None, found), is_complete=len(found) < GROUPED_MAX and len(uids) < SEARCHED_MAX)
+
+    def _problem_of(self, state: State, job: Call) -> Problem | None:
+        call = next_retry(state, job)
+        if call is None:
+            return None
+        version = (call.uid, call.attempt, job.is_paused, job.cleanup_from, job.stop is None)
+        known_version, problem = self._known.pop(job.uid, ((), None))
+        if known_version != version:
+            problem = retry_of(listed_info(state, job, job_info(state, job)))
+        self._known[job.uid] = version, problem
+        if len(self._known) > 2 * GROUPED_MAX:
+            del self._known[next(iter(self._known))]
+        return problem
