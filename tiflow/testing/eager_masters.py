@@ -23,6 +23,7 @@ from tiflow.rpc import api
 from tiflow.sched.actions import archive, jobs, workflows
 from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.actions.repairs.run_now import run_now
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.state import State
@@ -144,6 +145,10 @@ class EagerMasters:
             case api.CancelJob():
                 cancel = jobs.cancellation(force=request.force, running=request.running)
                 self.executor.commit(partial(cancel, job_id=request.id, uid=request.uid))
+                with self.scheduler.lock:
+                    return job_info(self._state, self._find(request.id, request.uid))
+            case api.RunNowJob():
+                self.executor.commit(partial(run_now, job_id=request.id, uid=request.uid, token=request.token))
                 with self.scheduler.lock:
                     return job_info(self._state, self._find(request.id, request.uid))
             case api.Publish():

@@ -30,12 +30,11 @@ class Problem(Struct, frozen=True):
     kind: str  #: one of "job", "executor", "schedule", "project" or "data"
     name: str  #: id of the job, or name of the executor, the schedule or the project
     #: One of failed, retrying, failing, waiting, unhealthy, gone, stopped, blocked, full, degraded, lost or
-    #: undelivered. A job
-    #: is stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked if it could not
-    #: start a run. Data is degraded if it has too few copies, and lost if no copy is left. A job or a schedule is
-    #: undelivered if its notification failed, even while the delivery is still being retried. A project is full if
-    #: its begun work alone has nearly used up its memory quota. The state is retrying if a call of a job has failed
-    #: and waits for its next attempt.
+    #: undelivered. A job is stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked
+    #: if it could not start a run. Data is degraded if it has too few copies, and lost if no copy is left. A job or a
+    #: schedule is undelivered if its notification failed, even while the delivery is still being retried. A project
+    #: is full if its begun work alone has nearly used up its memory quota. The state is retrying if a call of a job
+    #: has failed and waits for its next attempt.
     state: str
     reason: str  #: description of the problem
     #: when a failed job ended or an executor went away; for other jobs, the time of the submission or of the newest

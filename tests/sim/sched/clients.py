@@ -500,7 +500,11 @@ def _start_and_check_join(state, request, token, sources):
     receipt = jobs.start(state, request, token, sources)
     if receipt is not earlier and not receipt.is_new:
         job, if_exists = state.calls[receipt.uid], request.overrides.values.if_exists
-        require(job_state(state, job) in ("waiting", "running", "pausing", "paused"), request.id, f"has joined {job}")
+        require(
+            job_state(state, job) in ("waiting", "running", "retrying", "pausing", "paused"),
+            request.id,
+            f"has joined {job}",
+        )
         require(if_exists == "join" or (if_exists == "queue" and not job.attempt), request.id, f"has joined {job}")
     return receipt
 

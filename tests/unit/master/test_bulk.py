@@ -27,8 +27,8 @@ EVERY = JobFilter(project=("default",))
 class Master(Viewed):
     """Commits each action at once, a millisecond after the previous action."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, **bounds: Any) -> None:
+        super().__init__(**bounds)
         self.function()
         self.caller = Caller(Principal(USER, "ada", "submitter"))
         self.before_action: Callable[[], object] = lambda: None

@@ -148,7 +148,8 @@ def _show_call(info: JobDetails) -> None:
     _show_checkpoints(info)
     _show_conditions(info)
     if info.failed_input:
-        echo(f"\n{input_verdict(info)}")
+        echo()
+        echo(input_verdict(info))
     if info.started_at_ms:
         show_attempts(info)
 

@@ -9,6 +9,7 @@ from tiflow.views.attempts import Attempt
 from tiflow.views.records import JobInfo
 
 SHOWN_ATTEMPTS, LOG_LINES = 5, 10
+LOG_BYTES_MAX = 4_096
 
 
 def show_attempts(info: JobInfo) -> None:
@@ -21,13 +22,16 @@ def show_attempts(info: JobInfo) -> None:
         echo()
         columns = ("ATTEMPT", "OUTCOME", "EXECUTOR", "STARTED", "TOOK", "CPU", "MEMORY", "REASON")
         print_table(columns, map(_row, attempts))
-        log = job.logs(0, tail=LOG_LINES).rstrip()
+        chunks = job.logs(tail_lines=LOG_LINES)
+        log = b"".join(chunk.data for chunk in chunks)[-LOG_BYTES_MAX:].decode(errors="replace").rstrip()
     except TiflowError as error:
         note(f"some details cannot be read: {error}")
     if info.traceback:
-        echo(f"\n{info.traceback.rstrip()}")
+        echo()
+        echo(info.traceback.rstrip())
     if log:
-        echo(f"\nend of the log:\n{log}")
+        echo()
+        echo(f"end of the log:\n{log}")
     if log or info.failed:
         note(f"to see the output: tiflow job logs {info.id}")
 

@@ -129,6 +129,9 @@ class Admin:
         If there is no leader, a master answers from its own copy of the state, and the result is marked `stale`.
         Unresponsive masters delay the answer by about a second.
 
+        Args:
+            project: Only count the jobs, schedules and data of this project. Default: all projects that you can see.
+
         Raises:
             Unavailable: No master answers within 2.5 s.
         """

@@ -90,7 +90,7 @@ class Apps:
             token = ids.new_uid(client._rng)
             done = client._masters.call(api.DeployApp(name, version, token, replaces, dry_run, commit, checksums))
         if not dry_run:
-            check.forget_refused(client, done.app)
+            check.forget_refused(client, done.name)
         return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
 
     def get(

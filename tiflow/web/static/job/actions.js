@@ -51,7 +51,8 @@ const ORDERS = [
 const actionOf = (order) => order.action ?? order.verb.toLowerCase();
 /** For example "Cancel all" or "Run 3 jobs now". */
 const phrase = ({ verb, when = "" }, object = "") => `${verb} ${object}`.trim() + when;
-const isAffected = (order, job, states = order.states) => states.includes(job.state) && (order.applies?.(job) ?? true);
+const isAffected = (order, job, states = order.states) =>
+  states.includes(job.state) && (order.applies?.(job) ?? true);
 
 /** Read jobs again, because a dialog may have been open for hours. Return those that still fit its question. */
 async function unchanged(jobs, states) {
@@ -106,8 +107,9 @@ function ask(order, { jobs, running }, details, run, form = undefined) {
     verb: phrase(order, jobs.length > 1 ? "jobs" : "job"),
     isDangerous: verb === "Cancel" || verb === "Delete",
     stops: () => (verb === "Cancel" ? running : 0),
-    fields:
-      [DELETE, RETRY, RUN_NOW].includes(order) ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
+    fields: [DELETE, RETRY, RUN_NOW].includes(order)
+      ? []
+      : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
     form,
     run,
   });

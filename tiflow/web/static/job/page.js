@@ -4,7 +4,20 @@ import { pathOf, untilEnd, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, bytes, capital, number } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Command, Copy, Empty, Heading, Loading, Project, Table, Took, isSingleCall, isWorkflow, loaded, useStyle } from "../ui.js";
+import {
+  Command,
+  Copy,
+  Empty,
+  Heading,
+  Loading,
+  Project,
+  Table,
+  Took,
+  isSingleCall,
+  isWorkflow,
+  loaded,
+  useStyle,
+} from "../ui.js";
 import { JobActions } from "./actions.js";
 import { Errors } from "./errors.js";
 import { Logs } from "./logs.js";

@@ -67,7 +67,7 @@ export const StepName = ({ step }) =>
 export const Part = ({ title, children }) => html`<div class="part"><h2>${title}</h2>${children}</div>`;
 export const Text = ({ of }) => html`<pre tabindex="0">${of}</pre>`;
 
-export const Failure = ({ title = "Error", message, traceback, children }) =>
+export const Failure = ({ title = "Error", message, traceback = "", children }) =>
   html`<${Part} title=${title}>
     <p class="error lines">${message}</p>
     ${children}

@@ -77,6 +77,7 @@ function Problem(problem) {
   const log = html`<a href=${href("jobs", name, { tab: "logs" })} aria-label="Log of ${name}">Log</a>`;
   const mayRun = state === "retrying" && hasRole("submitter");
   const run = html`<button class="tag" onClick=${() => runNow(similar)}>Run now…</button>`;
+  const links = html`<span class="links">${mayRun ? run : log}<${Similar} state=${state} ...${similar} /></span>`;
   const inspect = html`<a class="wide" href=${notification ? href("jobs", notification, { tab: "logs" }) : target}>
     ${hasErrors ? "Errors" : verb}<${Icon} name="next" />
   </a>`;
@@ -84,7 +85,7 @@ function Problem(problem) {
     <${State} of=${state} /><${Name} href=${target} text=${titleOf(problem)} />
     <${Reason} ...${{ kind, reason, explanation }} project=${similar?.project} error=${answer.data?.errors[0]} />
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
-    ${similar ? html`<span class="links">${mayRun ? run : log}<${Similar} state=${state} ...${similar} /></span>` : inspect}
+    ${similar ? links : inspect}
     <span class="seen">${mayAcknowledge(problem) && button}</span>
   </li>`;
 }
@@ -258,7 +259,8 @@ export function NoJobs() {
 function NewestJobs({ newest_jobs, jobs, caller, project }) {
   // the counts of projects lack the ended jobs
   const total = project || caller.projects.length ? "jobs" : number(sum(Object.values(jobs)));
-  return html`<${Section} title="Newest jobs" aside=${html`<a href=${href("jobs", "", { project })}>All ${total}</a>`}>
+  const all = html`<a href=${href("jobs", "", { project })}>All ${total}</a>`;
+  return html`<${Section} title="Newest jobs" aside=${all}>
     <${Table} label="Newest jobs" columns=${JOB_COLUMNS} rows=${newest_jobs} id=${(job) => job.uid} />
   <//>`;
 }
