@@ -46,7 +46,7 @@ class Problem(Struct, frozen=True):
     revision: int = 0
     notification: str = ""  #: if `state` is "undelivered", the id of the job whose log records the delivery
     acknowledged: Acknowledged | None = None  #: who acknowledged the problem, and when; None while it needs attention
-    #: if `state` is "failed" or "retrying", the group of jobs with this problem. The other fields describe its newest job
+    #: if `state` is "failed" or "retrying", the jobs with this problem. The other fields describe the newest one
     similar: SimilarFailures | None = None
 
 

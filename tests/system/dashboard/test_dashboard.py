@@ -91,7 +91,7 @@ def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(perso
 def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Person, http: Http):
     for id in ("stuck-a", "stuck-b", "stuck-c"):
         http("POST", "jobs", WAITS | {"id": id})
-    person.opens("jobs/stuck-a", "Why tasks are waiting Needs nowhere: 0 of 1")
+    person.opens("jobs/stuck-a", "Why it is waiting Needs nowhere: 0 of 1")
     person.opens("jobs?q=stuck", "stuck-c true Waiting Needs nowhere")
     for verb, state in {"Pause": "Paused", "Resume": "Waiting", "Cancel": "Canceled", "Delete": ""}.items():
         person.tabs_to(person.main.get_by_role("link", name="stuck-c"))
@@ -264,7 +264,7 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     for view, text in {
         "": "Tasks per second unknown",
         "jobs": "tail -f*Running",
-        "jobs/tail": "1 running",
+        "jobs/tail": "Attempt 2 Running",
         "executors": f"health are unknown*{executor}*Gone",
         "schedules": "There are no schedules",
         "projects": "default 1",

@@ -67,7 +67,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     assert "tiflow job get a --stale" in output
     for command, text in {
         "job list": "a failed",
-        "job get a": "example: task 0",
+        "job get a": "1 failed e1",
         "job get a b": "exit code 3: no file",
         "job tasks a -o wide": "exit code 3: no file",
         "job history a --task 0": "exit code 3: no file",

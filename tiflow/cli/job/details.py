@@ -150,7 +150,7 @@ def _show_call(info: JobDetails) -> None:
     if info.failed_input:
         echo()
         echo(input_verdict(info))
-    if info.started_at_ms:
+    if info.started_at_ms and not any(one.cause == "lease" for one in info.explanations):  # its executor is silent
         show_attempts(info)
 
 

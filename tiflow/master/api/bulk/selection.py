@@ -1,5 +1,7 @@
 """Decides which jobs belong to a bulk action."""
 
+from typing import Final
+
 from tiflow.master.api.job_list import JobMatcher
 from tiflow.master.views.jobs import job_state
 from tiflow.rpc import api
@@ -11,7 +13,7 @@ from tiflow.spec.model import Millis
 from tiflow.views.bulk import selected_states
 from tiflow.views.records import JobInfo
 
-_ACTIVE = ("running", "retrying")
+_ACTIVE: Final = ("running", "retrying")
 
 
 class Selection:

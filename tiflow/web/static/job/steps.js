@@ -113,7 +113,7 @@ function Output({ job, step, query }) {
       <h2>Log</h2>
       ${attempts.length > 1 && html`<${Chips} name="attempt" label="Attempt" options=${options} keepsPage />`}
       <p class="muted">
-        ${chosen.executor && describeAttempt(chosen)}
+        ${chosen.executor && describeAttempt(chosen)}${chosen.executor && isShared && ". "}
         ${isShared && "The step ran in the workflow's process, so this log also includes the surrounding output."}
       </p>
       <a class="last" href=${withSession(urlOf(path))} download="${job.id}-step-${step.number}.log">Download</a>

@@ -1,9 +1,8 @@
 // Is the cluster healthy, is work going through, and what needs attention?
 import { html } from "../vendor/preact.js";
 import { hasRole, overview, pathOf, useData } from "../api.js";
-import { Select } from "../controls.js";
 import { capital, duration, number, percent, plural, sum, timeOfDay, withOptions } from "../format.js";
-import { href, withQuery } from "../route.js";
+import { href, setQuery, withQuery } from "../route.js";
 import {
   Bar,
   CURL,
@@ -290,13 +289,21 @@ function Sections({ data, project }) {
     ${hasJobs && html`<${NewestJobs} ...${data} project=${project} />`}`;
 }
 
+/** This does without controls.js, so that the first page stays small. */
+function ProjectChoice({ project = "" }) {
+  const names = useData("projects").data?.projects.map((one) => one.name) ?? [];
+  if (names.length < 2 && !project) return null;
+  const onChange = ({ target }) => setQuery({ project: target.value });
+  return html`<select aria-label="Project" value=${project} onChange=${onChange}>
+    ${["", ...names].map((name) => html`<option value=${name}>${name || "All projects"}</option>`)}
+  </select>`;
+}
+
 export default function Overview({ query: { project } }) {
-  const projects = useData("projects").data?.projects.map((one) => [one.name]) ?? [];
   const ofProject = useData(project && withQuery("overview", { project }), { everyMs: 2000 });
-  const choice = html`<${Select} name="project" label="Project" options=${[["", "All projects"], ...projects]} />`;
   const answer = project ? ofProject : overview.state.value;
   return html`<${Heading} title="Overview" command=${withOptions("tiflow status", { project })}>
-      ${(projects.length > 1 || project) && choice}
+      <${ProjectChoice} project=${project} />
     <//>
     ${loaded(answer, (data) => html`<${Sections} data=${data} project=${project} />`)}`;
 }
