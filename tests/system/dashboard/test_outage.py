@@ -77,7 +77,7 @@ def test_the_dashboard_shows_an_outage_and_ends_its_backoffs(cluster: Cluster, p
     (tmp_path / "up").touch()
     person.main.get_by_role("button", name="Run now…").first.click()
     dialog.get_by_role("button", name="Run jobs now").click()
-    assert (first.result(), second.result(), order.info().state) == ("sent", "sent", "retrying")
+    assert (first.result(30), second.result(30), order.info().state) == ("sent", "sent", "retrying")
     person.opens("jobs?state=retrying", "Run all now*smtp is down*Next attempt")
     person.opens(f"jobs/{order.id}", "Last error")
     person.chooses("Run now…")
