@@ -184,6 +184,9 @@ class Client(Connection):
         signature: str = "",
         submitted_after_ms: int = 0,
         submitted_before_ms: int = 0,
+        ended_after_ms: int = 0,
+        ended_before_ms: int = 0,
+        arguments: str = "",
         before_uid: int = 0,
     ) -> JobList:
         """List the jobs that match all filters, newest first, including archived jobs.
@@ -201,6 +204,10 @@ class Client(Connection):
             signature: Only list the failed jobs of the group with this `SimilarFailures.signature`.
             submitted_after_ms: Only list jobs that were submitted after this time.
             submitted_before_ms: Only list jobs that were submitted before this time.
+            ended_after_ms: Only list jobs that ended after this time.
+            ended_before_ms: Only list jobs that ended before this time.
+            arguments: Only list jobs whose short preview, `JobInfo.arguments`, contains exactly this text. For a
+                viewer, this filter raises PermissionDenied.
             before_uid: To get the next page, pass the `next` attribute of the previous page.
         """
         check_type("limit", limit, int)
@@ -216,6 +223,9 @@ class Client(Connection):
             signature=signature,
             submitted_after_ms=submitted_after_ms,
             submitted_before_ms=submitted_before_ms,
+            ended_after_ms=ended_after_ms,
+            ended_before_ms=ended_before_ms,
+            arguments=arguments,
         )
         return find_jobs(self._masters, wanted, limit or 100, before_uid)
 

@@ -39,6 +39,9 @@ class Filters(TypedDict, total=False):
     signature: str
     submitted_after_ms: int
     submitted_before_ms: int
+    ended_after_ms: int
+    ended_before_ms: int
+    arguments: str
 
 
 def job_filter(**filters: Unpack[Filters]) -> JobFilter:
@@ -56,6 +59,9 @@ def job_filter(**filters: Unpack[Filters]) -> JobFilter:
         signature=filters.get("signature", ""),
         submitted_after_ms=filters.get("submitted_after_ms", 0),
         submitted_before_ms=filters.get("submitted_before_ms", 0),
+        ended_after_ms=filters.get("ended_after_ms", 0),
+        ended_before_ms=filters.get("ended_before_ms", 0),
+        arguments=filters.get("arguments", ""),
     )
 
 

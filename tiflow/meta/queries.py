@@ -199,6 +199,12 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
         yield "submitted_at_ms > ?", [wanted.submitted_after_ms]
     if wanted.submitted_before_ms:
         yield "submitted_at_ms < ?", [wanted.submitted_before_ms]
+    if wanted.ended_after_ms:
+        yield "+ended_at_ms > ?", [wanted.ended_after_ms]
+    if wanted.ended_before_ms:
+        yield "+ended_at_ms < ?", [wanted.ended_before_ms]
+    if wanted.arguments:
+        yield "instr(info, ?) > 0", [wanted.arguments.encode()]
 
 
 def _error_contains(part: str) -> Condition:

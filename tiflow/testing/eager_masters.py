@@ -276,11 +276,15 @@ class EagerMasters:
         return find_reply()
 
     def _list(self, request: api.ListJobs) -> JobPage:
+        if request.filter.arguments:
+            raise FailedPrecondition(f"the filter `arguments` {NEEDS_CLUSTER}")
         matches = request.filter.matcher()
         found = []
         for uid in sorted(self._state.index.jobs.values(), reverse=True):
             info = job_info(self._state, self._state.calls[uid])
             if 0 < request.before_uid <= uid or info.state not in (request.filter.state or info.state):
+                continue
+            if not request.filter.matches_end(info.ended_at_ms):
                 continue
             if matches(info.id, info.type, info.project, info.labels, info.submitted_at_ms, info.function):
                 found.append(info)

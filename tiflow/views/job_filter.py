@@ -36,6 +36,9 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
     error: Annotated[_Text, Meta(description="a part of the error, in any case")] = ""
     signature: Annotated[_Text, Meta(description="only the failures that have this `signature` in the overview")] = ""
     notifications: Annotated[bool, Meta(description="also list the deliveries to URLs, without a `type`")] = False
+    ended_after_ms: _AtMs = 0
+    ended_before_ms: _AtMs = 0
+    arguments: Annotated[_Text, Meta(description="a part of the preview of the arguments; not for viewers")] = ""
 
     @property
     def hides_notifications(self) -> bool:
@@ -51,8 +54,14 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
 
         return parse_labels(self.label, "label")
 
+    def matches_end(self, ended_at_ms: int | None) -> bool:
+        """An unfinished job matches only a filter that does not limit the time of the end."""
+        if not ended_at_ms:
+            return not (self.ended_after_ms or self.ended_before_ms)
+        return self.ended_after_ms < ended_at_ms < (self.ended_before_ms or float("inf"))
+
     def matcher(self) -> Matcher:
-        """Return a predicate for all fields except `state`, `error` and `signature`. Raises InvalidArgument.
+        """Return a predicate for the properties that `Matcher` lists. Raises InvalidArgument.
 
         The predicate takes plain values, because a `JobInfo` is expensive to create.
         """

@@ -37,6 +37,8 @@ def change_all(
     check_usage(action, ids, by_filter, yes, dry_run, filters)
     client, wanted = connect(), wanted_jobs(action, filters)
     request = replace(request, filter=job_filter(**wanted), cutoff=cutoff)
+    if request.action == "retry" and filters["since"] and not filters["ended_since"]:
+        _note_older_jobs(wanted)
     progress, total = not given().quiet, 0
     if not yes:
         found = combined(list(slices(client, replace(request, dry_run=True), progress=progress)))
@@ -65,6 +67,16 @@ def change_all(
     if not (result.jobs or result.errors):
         _note_no_jobs(action, filters)
     return result
+
+
+def _note_older_jobs(wanted: dict[str, Any]) -> None:
+    """After an outage, --since is easily mistaken for the time of the failure."""
+    since_ms = wanted["submitted_after_ms"]
+    times = {"submitted_after_ms": 0, "submitted_before_ms": since_ms + 1, "ended_after_ms": since_ms}
+    older = connect().jobs(limit=3, **wanted | times)
+    if older:
+        ids = ", ".join(job.id for job in older)
+        note(f"--since leaves out older jobs that have ended since then, such as {ids}; --ended-since includes them")
 
 
 def _note_no_jobs(action: Action, filters: dict[str, Any]) -> None:

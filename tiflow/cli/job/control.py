@@ -157,7 +157,7 @@ def retry(
     Examples:
       tiflow job retry nightly
       tiflow job retry nightly --task 3 --task 7 --wait
-      tiflow job retry --all --function shop/send_invoice --since 2h
+      tiflow job retry --all --function shop/send_invoice --ended-since 2h
       tiflow job retry --all --error "connection refused" --yes --json
       tiflow job retry order-42 --from charge --same-version
       tiflow job retry --now --all --function shop/mail

@@ -52,6 +52,9 @@ _OPTIONS = (
         "--schedule", type=SCHEDULE, metavar="NAME", callback=_not_empty, help="Only runs of this schedule."
     ),
     click.option("--search", metavar="TEXT", callback=_not_empty, help="Only jobs whose id contains this text."),
+    click.option(
+        "--arguments", metavar="TEXT", callback=_not_empty, help="Only jobs whose input preview contains this text."
+    ),
     click.option("--error", metavar="TEXT", callback=_not_empty, help="Only jobs whose error contains this text."),
     click.option("--signature", metavar="TEXT", callback=_not_empty, help="Only these failures of `tiflow status`."),
     click.option(
@@ -61,6 +64,8 @@ _OPTIONS = (
         help="Only jobs submitted after this time, such as 2h (ago) or 2026-11-25T02:30.",
     ),
     click.option("--until", metavar="TIME", callback=_not_empty, help="Only jobs submitted before this time."),
+    click.option("--ended-since", metavar="TIME", callback=_not_empty, help="Only jobs that ended after this time."),
+    click.option("--ended-until", metavar="TIME", callback=_not_empty, help="Only jobs that ended before this time."),
 )
 
 
@@ -94,6 +99,9 @@ def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
         "signature": filters["signature"] or "",
         "submitted_after_ms": _time_ms(filters["since"], "--since"),
         "submitted_before_ms": _time_ms(filters["until"], "--until"),
+        "ended_after_ms": _time_ms(filters["ended_since"], "--ended-since"),
+        "ended_before_ms": _time_ms(filters["ended_until"], "--ended-until"),
+        "arguments": filters["arguments"] or "",
     }
 
 

@@ -58,7 +58,8 @@ def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: A
 
     \b
     Examples:
-      tiflow job list --state failed --since 12h
+      tiflow job list --state failed --ended-since 12h
+      tiflow job list --function shop/send_invoice --arguments order_id=4711
       tiflow job list --function shop/send_invoice --state failed
       tiflow job list --search nightly --sort took --limit 5
       tiflow job list --label team=search -o wide

@@ -79,11 +79,16 @@ class JobMatcher:
     """Checks all fields of a filter except `state`. Lists and bulk actions share it, so they find the same jobs."""
 
     def __init__(self, wanted: JobFilter) -> None:
+        self._wanted = wanted
         self._matches = wanted.matcher()
         self._error = wanted.error.lower()
         self._signature = wanted.signature
 
     def matches(self, state: State, job: Call) -> bool:
+        if not self._wanted.matches_end(job.ended_at_ms):
+            return False
+        if self._wanted.arguments and self._wanted.arguments not in payloads.preview_of(state, job):
+            return False
         request, task, labels = job.request, payloads.task_spec_of(state, job), dict(options_of(state, job).labels)
         function = job_function(job, task, labels)
         if not self._matches(request.id, job_type(job, task), request.project, labels, job.submitted_at_ms, function):
@@ -93,6 +98,8 @@ class JobMatcher:
         return self._has_wanted_error(listed_info(state, job, job_info(state, job)))
 
     def matches_info(self, job: JobInfo) -> bool:
+        if not self._wanted.matches_end(job.ended_at_ms) or self._wanted.arguments not in job.arguments:
+            return False
         matches = self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms, job.function)
         return matches and self._has_wanted_error(job)
 
@@ -112,6 +119,8 @@ class _JobSearch:
             self._states.discard("succeeded")  # the other states have far fewer jobs to search
         if wanted.signature:
             self._states &= {"failed", *RETRYING_STATES}
+        if wanted.ended_after_ms or wanted.ended_before_ms:
+            self._states.intersection_update(ENDED)
         self.ended_states = tuple(name for name in self._states if name in ENDED)
 
     async def in_state(self, before_uid: int) -> JobPage:

@@ -19,7 +19,7 @@ from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
 from tiflow.master.api.watch import KEEPALIVE_S, Watch
 from tiflow.master.archive.archive import has_expired
-from tiflow.master.auth.redaction import shown_job, shown_spec, shown_update
+from tiflow.master.auth.redaction import check_may_search, shown_job, shown_spec, shown_update
 from tiflow.master.context import Context, check_job_id, job_not_found
 from tiflow.master.monitoring.wait_reasons import WaitReason, WaitReasons, explanations
 from tiflow.master.sessions.session import preparations
@@ -191,6 +191,7 @@ class JobService:
         return replace(shown, is_notification=True, attempts=job.attempt)
 
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
+        check_may_search(request.filter, caller.principal)
         await self._context.read()
         page = await list_jobs(self._context, request, caller.principal.projects)
         reasons = await self.wait_reasons(page.jobs)

@@ -8,13 +8,14 @@ request with a password.
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import MASK, redact
+from tiflow.errors import MASK, PermissionDenied, redact
 from tiflow.python import texts
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, JobSpec, Python, TaskSpec, Work
 from tiflow.spec.steps import SIGNAL, RecordedStep
 from tiflow.views.apps import Comparison
+from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo, JobUpdate, LimitInfo, TaskInfo
 from tiflow.views.steps import as_result
 
@@ -54,6 +55,12 @@ def shown_job(info: JobInfo, principal: Principal) -> JobInfo:
         return info
     checkpoints = tuple(replace(one, text="") for one in info.checkpoints)
     return replace(info, arguments="", checkpoints=checkpoints)
+
+
+def check_may_search(wanted: JobFilter, principal: Principal) -> None:
+    """Raise PermissionDenied if the matches of a filter would reveal what `shown_job` hides."""
+    if wanted.arguments and not principal.has_role(SUBMITTER):
+        raise PermissionDenied(f"arguments: searching them needs the role {SUBMITTER}; remove this filter")
 
 
 def shown_limit(info: LimitInfo, principal: Principal) -> LimitInfo:

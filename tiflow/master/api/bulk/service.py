@@ -14,6 +14,7 @@ from tiflow.master.api.bulk.selection import Selection
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.repairs import RepairService
 from tiflow.master.auth.audit import UNKNOWN
+from tiflow.master.auth.redaction import check_may_search
 from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.sched.actions import archive as archiving
@@ -45,6 +46,7 @@ class BulkService:
 
     async def change_jobs(self, request: api.ChangeJobs, caller: Caller) -> BulkSlice:
         _check_options(request)
+        check_may_search(request.filter, caller.principal)
         request = _within_projects(request, caller)
         selection = Selection(request)
         state = await self.context.read()

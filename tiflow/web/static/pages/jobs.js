@@ -23,6 +23,7 @@ const STATES = new Map(
   }),
 );
 const HOURS = { "Last hour": 1, "Last 24 hours": 24, "Last 7 days": 168 };
+const TEXTS = ["q", "function", "arguments", "error", "signature", "schedule"];
 const HOUR_MS = 3600000;
 
 /**
@@ -32,12 +33,14 @@ const HOUR_MS = 3600000;
 function filterOf(query) {
   const list = (name) => query[name] && [query[name]];
   const filter = {
-    ...Object.fromEntries(["q", "function", "error", "signature", "schedule"].map((name) => [name, query[name]])),
+    ...Object.fromEntries(TEXTS.map((name) => [name, query[name]])),
     ...Object.fromEntries(["project", "type", "label"].map((name) => [name, list(name)])),
     state: STATES.get(query.state) ?? list("state"),
     notifications: query.notifications === "true",
     submitted_after_ms: countIn(query.submitted_after_ms),
     submitted_before_ms: countIn(query.until ?? query.submitted_before_ms),
+    ended_after_ms: countIn(query.ended_after_ms),
+    ended_before_ms: countIn(query.ended_before_ms),
   };
   return Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
 }
@@ -67,11 +70,11 @@ function useJobs(filter, page) {
 const Removable = ({ name, text }) =>
   html`<a class="button" href=${here({ ...FIRST_PAGE, [name]: "" })}>${text} ×</a>`;
 
-function timeOptions(chosen) {
+function timeOptions(event, chosen) {
   const minuteMs = now.peek() - (now.peek() % 60000);
   const [hours, minutes] = timeParts(minuteMs)[1].split(":").map(Number);
   const midnightMs = minuteMs - hours * HOUR_MS - minutes * 60000;
-  const option = (text, fromMs, toMs) => [`${fromMs}`, text, { submitted_before_ms: toMs }];
+  const option = (text, fromMs, toMs) => [`${fromMs}`, text, { [`${event}_before_ms`]: toMs }];
   const options = [
     option("Any time", ""),
     option("Last night, 18:00 to 09:00", midnightMs - 6 * HOUR_MS, midnightMs + 9 * HOUR_MS),
@@ -79,6 +82,17 @@ function timeOptions(chosen) {
   ];
   if (!chosen || options.some(([value]) => value === chosen)) return options;
   return [...options, [chosen, `Since ${absolute(countIn(chosen, minuteMs))}`]];
+}
+
+/** The filter by the time at which jobs were "submitted" or have "ended". */
+function Period({ event, query }) {
+  const [after, before] = [`${event}_after_ms`, `${event}_before_ms`];
+  const beforeMs = countIn(query[before], 1e14);
+  return html`<span>
+      <span class="muted">${capital(event)} </span>
+      <${Select} name=${after} label=${capital(event)} options=${timeOptions(event, query[after])} />
+    </span>
+    ${beforeMs > 0 && html`<${Removable} name=${before} text="Before ${absolute(beforeMs)}" />`}`;
 }
 
 function Filters({ query, filter, list }) {
@@ -92,7 +106,6 @@ function Filters({ query, filter, list }) {
     ...[...STATES].map(([key, states]) => [key, capital(key), count(states)]),
   ];
   const types = new Set(["command", "python", "calls", "notification", ...(list?.jobs ?? []).map((job) => job.type)]);
-  const beforeMs = countIn(query.submitted_before_ms, 1e14);
   return html`<div class="toolbar">
       <${Chips} name="state" label="State" options=${chips} />
       <div class="actions"><${OrdersForAll} filter=${filter} jobs=${list?.jobs ?? []} /></div>
@@ -100,6 +113,7 @@ function Filters({ query, filter, list }) {
     <div class="toolbar">
       <${Field} name="q" label="Filter by id" />
       <${Field} name="function" label="Function" />
+      ${hasRole("submitter") && html`<${Field} name="arguments" label="Arguments" />`}
       <${Field} name="error" label="Error" />
       <${Field} name="label" label="Label, as key=value" pattern=".+=.*" />
       ${
@@ -107,8 +121,8 @@ function Filters({ query, filter, list }) {
         html`<${Select} name="project" label="Project" options=${[["", "Any project"], ...projects]} />`
       }
       <${Select} name="type" label="Type" options=${[["", "Any type"], ...[...types].map((one) => [one])]} />
-      <${Select} name="submitted_after_ms" label="Submitted" options=${timeOptions(query.submitted_after_ms)} />
-      ${beforeMs > 0 && html`<${Removable} name="submitted_before_ms" text="Before ${absolute(beforeMs)}" />`}
+      <${Period} event="submitted" query=${query} />
+      <${Period} event="ended" query=${query} />
       ${query.signature && html`<${Removable} name="signature" text="Similar failures" />`}
       ${query.schedule && html`<${Removable} name="schedule" text="Runs of ${query.schedule.slice(0, 24)}" />`}
     </div>`;
@@ -155,9 +169,17 @@ function List({ query, list }) {
 }
 
 /** The options of the command have the names of the filter's fields, except for those that are taken apart here. */
-function commandOf({ q, submitted_after_ms, submitted_before_ms, notifications, ...options }) {
-  const [since, until] = [submitted_after_ms, submitted_before_ms].map((ms) => new Date(ms).toJSON());
-  return withOptions("tiflow job list", { ...options, search: q, since, until });
+function commandOf({ q, notifications, ...filter }) {
+  const { submitted_after_ms, submitted_before_ms, ended_after_ms, ended_before_ms, ...options } = filter;
+  const time = (ms) => new Date(ms).toJSON();
+  return withOptions("tiflow job list", {
+    ...options,
+    search: q,
+    since: time(submitted_after_ms),
+    until: time(submitted_before_ms),
+    "ended-since": time(ended_after_ms),
+    "ended-until": time(ended_before_ms),
+  });
 }
 
 export default function Jobs({ query }) {
