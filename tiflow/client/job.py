@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
+from msgspec import json
 from msgspec.structs import asdict, replace
 
 from tiflow.base import ids
@@ -31,7 +32,8 @@ from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.spec import names
-from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.arguments import decode_arguments
+from tiflow.spec.model import DEFAULT_PROJECT, Blob
 from tiflow.spec.steps import StepFilter, StepState, check_name
 from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
@@ -270,6 +272,27 @@ class Job(HasFuture[R_co]):
 
     # ---- reading
 
+    def arguments(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the whole, unmasked input of a call or a workflow as ``(args, kwargs)``.
+
+        Like `result`, this loads pickles, so their classes must be importable here. Arguments from the command line
+        or the REST API are returned as JSON values, and a job among the arguments is replaced by its id.
+
+        Raises:
+            FailedPrecondition: The job is a map or a follow-up, or it has expired.
+            NotFound: A large argument is no longer in the cluster.
+            PermissionDenied: The caller is only a viewer.
+        """
+        from tiflow.replay.stored_arguments import load_arguments  # slow to import
+
+        stored = self._client._masters.call(api.GetArguments(self.id, self.uid))
+
+        def fetch(blob: Blob) -> bytearray:
+            return self._client._blobs.read(stored.project, blob)
+
+        arguments = decode_arguments(stored.encoded)
+        return load_arguments(arguments, fetch, json.decode, is_workflow=stored.is_workflow, as_result=True)
+
     @overload
     def info(self, *, spec: bool = ...) -> JobInfo: ...
     @overload
@@ -290,7 +313,7 @@ class Job(HasFuture[R_co]):
         Args:
             spec: Include the description of the job, without its items.
             details: Return a `tiflow.types.JobDetails`, with the description, the errors of tasks and the steps of a
-                workflow. No pickles are loaded.
+                workflow. If a call has raised an exception, `arguments` is a long preview. No pickles are loaded.
             steps_from: Number of the first step to include, or -N for the last N steps.
             steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
             steps_state: Only include steps in this state, such as "failed".
@@ -301,6 +324,9 @@ class Job(HasFuture[R_co]):
         found = JobDetails(**asdict(job))
         if job.failed:
             found = replace(found, errors=self._client._masters.call(api.GetErrors(self.id, self.uid)))
+        if job.state == "failed" and job.arguments:
+            preview = self._client._masters.call(api.GetLongPreview(self.id, self.uid))
+            found = replace(found, arguments=preview or job.arguments)
         if job.is_workflow:
             with suppress(FailedPrecondition):  # the steps have expired
                 found = replace(found, steps=self._steps(steps_from, steps_limit, steps_state))

@@ -22,7 +22,7 @@ from tiflow.base.annotations import signature_of
 from tiflow.django import tasks_api
 from tiflow.django.commit import PreparedCall, installed_outbox, require_app, start_with_transaction
 from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
-from tiflow.errors import InvalidArgument, NotFound, TaskFailed
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TaskFailed
 from tiflow.outbox.writing import is_eager
 from tiflow.python import middleware, runner, running
 from tiflow.python.encoding import ARGUMENTS, encode_plain
@@ -198,7 +198,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             assert info.spec is not None
             task = self._task_of(info.labels, info.spec.headers)
             args, kwargs = _arguments_of(job)
-        except (NotFound, InvalidArgument) as error:
+        except (NotFound, InvalidArgument, FailedPrecondition) as error:
             raise tasks_api.TaskResultDoesNotExist(result_id) from error
         result = _new_result(
             task,
@@ -401,8 +401,11 @@ def _send(signal: Any, result: Any) -> None:
 def _arguments_of(job: "Job[Any]") -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments with which a Django task was enqueued. Raises NotFound."""
     from tiflow.rpc import api
+    from tiflow.spec.arguments import decode_arguments
 
-    match msgpack.decode(job._client._masters.call(api.GetArguments(job.id, job.uid)) or b"\x90"):
+    # Unlike `Job.arguments`, this loads no pickle, because the id may come from a web request.
+    stored = job._client._masters.call(api.GetArguments(job.id, job.uid))
+    match msgpack.decode(b"".join(decode_arguments(stored.encoded).items) or b"\x90"):
         case [msgpack.Ext() as item] if item.code == ARGUMENTS:
             args, kwargs = msgpack.decode(item.data)
             return args, kwargs

@@ -62,6 +62,7 @@ class Raised(Struct, array_like=True, frozen=True):
     trace: str = ""
     pickles: tuple[bytes, ...] = ()  #: the exception, followed by its causes, as far as they can be pickled
     retry_after_ms: int = 0  #: the delay that a `Retry` asks for; 0 if the backoff applies
+    arguments: str = ""  #: after the last attempt of a started call, see `texts.long_arguments_text`
 
     @classmethod
     def capture(cls, error: BaseException, mask: Mask | None = None) -> "Raised":

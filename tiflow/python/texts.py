@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice, repeat
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, TypeAlias
 from urllib.parse import ParseResult, SplitResult
@@ -36,6 +36,7 @@ ARGUMENTS_MAX, ARGUMENT_CHARS_MIN = 12, 40
 PARTS_MAX, DEPTH_MAX = 8, 4  #: limits for containers and records
 DECODED_BYTES_MAX = 64 << 10  #: a larger plain value shows only its size
 SEARCHED_CHARS = 400  #: how much of a string is searched for the patterns of secrets
+LONG_CHARS_MAX = 64 << 10  #: length of the preview that is kept with a failure
 TEXTS_TASKS_MAX = 10_000  #: a larger map stores no texts with its results, because they stay in the masters' memory
 
 #: masks the running task's secrets; None if the task has no secrets
@@ -88,7 +89,7 @@ def describe_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Descri
     return described
 
 
-def join_arguments(parameters: Sequence[str], described: Described) -> str:
+def join_arguments(parameters: Sequence[str], described: Described, chars_max: int = TEXT_CHARS_MAX) -> str:
     """Return the text of a call, as in `region='asia', rows=[1, 2]`. `parameters` name the positional arguments."""
     parts = []
     for position, (name, text) in enumerate(described[:ARGUMENTS_MAX]):
@@ -99,11 +100,26 @@ def join_arguments(parameters: Sequence[str], described: Described) -> str:
         parts.append(f"{name}={text}" if name else text)
     if len(described) > ARGUMENTS_MAX:
         parts.append("…")
-    return _printable(", ".join(parts), TEXT_CHARS_MAX)
+    return _printable(", ".join(parts), chars_max)
 
 
 def arguments_text(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     return join_arguments(parameter_names(function), describe_arguments(args, kwargs))
+
+
+def long_arguments_text(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Describe a call in at most LONG_CHARS_MAX characters. Return "" if `arguments_text` leaves nothing out."""
+    if "…" not in arguments_text(function, args, kwargs):
+        return ""
+    named = list(islice(chain(zip(repeat(""), args), kwargs.items()), ARGUMENTS_MAX + 1))
+    described = []
+    left = LONG_CHARS_MAX - 2 * TEXT_CHARS_MAX * len(named)  # a long argument must not hide the later ones
+    for keyword, value in named:
+        left += TEXT_CHARS_MAX
+        text = _LongWriter(left, mask_secrets).whole(value)
+        left -= len(text)
+        described.append((keyword, text))
+    return join_arguments(parameter_names(function), described, LONG_CHARS_MAX)
 
 
 def parameter_names(function: object) -> tuple[str, ...]:
@@ -126,6 +142,8 @@ class _Writer:
     """Describes one value. It stops when its space is used up, so its time does not depend on the value's size."""
 
     __slots__ = ("_chars_max", "_left", "_mask")
+
+    parts_max, depth_max, searched_chars = PARTS_MAX, DEPTH_MAX, SEARCHED_CHARS
 
     def __init__(self, chars_max: int, mask: Callable[[str], str] | None) -> None:
         self._chars_max = self._left = chars_max
@@ -173,7 +191,7 @@ class _Writer:
             return self._string(value.geturl())
         if issubclass(kind, dict):
             return f"{{{self._parts(dict.items(value), dict.__len__(value), depth, ': ')}}}"
-        if kind not in _BRACKETS and (fields := _fields(value)):
+        if kind not in _BRACKETS and (fields := _fields(value, self.parts_max)):
             return f"{kind.__name__}({self._parts(fields, len(fields), depth, '=')})"
         for base, brackets in _BRACKETS.items():
             if issubclass(kind, base):
@@ -200,20 +218,20 @@ class _Writer:
 
     def _string(self, value: str) -> str:
         text, room = self._masked(value), max(self._left - 3, 8)
-        if len(text) > room or len(value) > SEARCHED_CHARS:
+        if len(text) > room or len(value) > self.searched_chars:
             text = text[:room] + "…"
         return repr(text)
 
     def _masked(self, text: str) -> str:
         """Mask a string before it is shortened or escaped, either of which would hide a secret from the search."""
         if self._mask is not None:
-            text = self._mask(text[: SEARCHED_CHARS + SECRET_BYTES_MAX])
-        return text if _is_harmless(text) else masked_text(text[:SEARCHED_CHARS])
+            text = self._mask(text[: self.searched_chars + SECRET_BYTES_MAX])
+        return text if _is_harmless(text) else masked_text(text[: self.searched_chars])
 
     def _parts(self, parts: Iterable[tuple[Any, Any]], count: int, depth: int, separator: str) -> str:
         """Describe the first key-value pairs. The separator is ": " only for a dict, and is empty for a list."""
         texts: list[str] = []
-        for key, value in islice(parts, PARTS_MAX if depth < DEPTH_MAX else 0):
+        for key, value in islice(parts, self.parts_max if depth < self.depth_max else 0):
             if self._left <= (12 if texts else 0):  # too little for another part
                 break
             left = self._left
@@ -229,6 +247,10 @@ class _Writer:
         if len(texts) < count:
             texts.append("…")
         return ", ".join(texts)
+
+
+class _LongWriter(_Writer):
+    parts_max, depth_max, searched_chars = 10_000, 16, LONG_CHARS_MAX + SEARCHED_CHARS
 
 
 def _with_names(values: Iterable[Any], count: int) -> Iterator[tuple[Any, Any]]:
@@ -253,7 +275,7 @@ def _has_own_repr(kind: Any) -> bool:
     return not (is_generated or (method.__module__ or "").partition(".")[0] in ("collections", "pydantic"))
 
 
-def _fields(value: Any) -> list[tuple[str, Any]]:
+def _fields(value: Any, count: int) -> list[tuple[str, Any]]:
     """Return the first fields of a dataclass or similar record, except for fields that its `repr` would hide."""
     kind = type(value)
     if issubclass(kind, tuple):
@@ -264,7 +286,7 @@ def _fields(value: Any) -> list[tuple[str, Any]]:
             names = (name for name, field in fields.items() if field.repr)
     if attributes := getattr(kind, "__attrs_attrs__", None):
         names = (field.name for field in attributes if field.repr is True)
-    return [(name, _attribute(value, name)) for name in islice(names, PARTS_MAX + 1)]
+    return [(name, _attribute(value, name)) for name in islice(names, count + 1)]
 
 
 def _attribute(value: object, name: str) -> object:
@@ -301,6 +323,16 @@ class _Raised(Struct, array_like=True):
     trace: str = ""
 
 
+class _RaisedWithArguments(Struct, array_like=True):
+    """A `raised.Raised`, without copies of its other parts."""
+
+    description: Raw
+    trace: Raw
+    pickles: Raw
+    retry_after_ms: Raw
+    arguments: str
+
+
 class _Extension(Struct):
     code: int
     data: memoryview
@@ -310,6 +342,7 @@ _DAMAGED = (ValueError, TypeError, RecursionError)
 _decode = msgpack.Decoder(ext_hook=_Extension).decode
 _decode_pickled = msgpack.Decoder(_Pickled).decode
 _decode_raised = msgpack.Decoder(_Raised).decode
+_decode_with_arguments = msgpack.Decoder(_RaisedWithArguments).decode
 _decode_arguments = msgpack.Decoder(tuple[list[Any], dict[str, Any]]).decode
 _decode_described = msgpack.Decoder(list[tuple[str, str]]).decode
 
@@ -373,6 +406,15 @@ def _traceback_in(exception: Result) -> str:
         value = _decode_small(exception)
         if type(value) is _Extension and value.code == RAISED:
             return _decode_raised(value.data).trace
+    return ""
+
+
+def arguments_in(exception: bytes) -> str:
+    """Return the long preview in an encoded exception, or "" if there is none."""
+    with suppress(*_DAMAGED):
+        value = _decode_small(exception)
+        if type(value) is _Extension and value.code == RAISED:
+            return _printable(_decode_with_arguments(value.data).arguments, LONG_CHARS_MAX)
     return ""
 
 

@@ -1,5 +1,7 @@
 """Stores the large values of steps."""
 
+import io
+import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -8,7 +10,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
-from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
 from tiflow.python import calls, texts
 from tiflow.python.pickling import manifest, packing, script
 from tiflow.python.raised import Raised
@@ -98,17 +100,30 @@ def transferring(process: WorkflowHost) -> Iterator[None]:
         process.mark_transfer(is_active=False)
 
 
-def load_call(pickled: bytes, fetch: packing.Fetch) -> Any:
-    """Load the pickle or the package of arguments that a client has encoded for a task."""
+def load_call(pickled: bytes, fetch: packing.Fetch, *, as_result: bool = False) -> Any:
+    """Load the pickle or the package of arguments that a client has encoded for a task.
+
+    With `as_result`, this process keeps its own `__main__` and its own classes, as it does when it loads a result.
+    """
+    load = _load_as_result if as_result else _load
     if pickled[:1] != packing.PACKED:
-        return _load(pickled)
+        return load(pickled)
     package = packing.decode(pickled, fetch)
     buffers = [fetch(blob) for blob in package.buffers]
     packing.set_inputs([calls.unpack(one, fetch) for one in package.inputs])
     try:
-        return _load(packing.content(package, fetch), buffers, package.skipped)
+        return load(packing.content(package, fetch), buffers, package.skipped)
     finally:
         packing.set_inputs(())
+
+
+def _load_as_result(pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
+    if pickled[:1] == script.CONTINUED:
+        raise FailedPrecondition("the arguments share objects with their function, so only a worker can load them")
+    unpickler = pickle.Unpickler(io.BytesIO(pickled), buffers=buffers)
+    for _ in range(skipped):
+        unpickler.load()
+    return unpickler.load()
 
 
 def _load(pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:

@@ -10,18 +10,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypedDict, cast
 
-from msgspec import convert, msgpack
+from msgspec import msgpack
 
 from tiflow.base.annotations import signature_of
 from tiflow.errors import RemoteError, TaskFailed, TaskStopped
-from tiflow.python import encoding
 from tiflow.python.pickling import input_jobs
 from tiflow.python.pickling.packing import Fetch
 from tiflow.python.raised import Raised
 from tiflow.python.signatures import from_json
-from tiflow.python.workflows import WorkflowItem
-from tiflow.replay.data import WorkerStore, load_call
-from tiflow.spec.arguments import decode_arguments
+from tiflow.replay.data import WorkerStore
+from tiflow.replay.stored_arguments import load_arguments
+from tiflow.spec.arguments import Arguments, decode_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.follow_ups import EncodedEvent
 from tiflow.spec.model import Blob, decode_exception
@@ -125,41 +124,18 @@ def _load_exception(event: EncodedEvent, fetch: Fetch) -> dict[str, Any]:
 def _load_arguments(event: EncodedEvent, fetch: Fetch) -> dict[str, Any]:
     if event.arguments is None:
         raise ValueError("the job was not a single call, or its project had no room for a copy")
-    blocks: Any = ()
-    if event.arguments:
-        arguments = decode_arguments(event.arguments)
-        size_bytes = sum(attachment.blob.size_bytes for attachment in arguments.attachments)
-        if size_bytes > ARGUMENTS_BYTES_MAX:
-            raise ValueError(f"they have {size_bytes} bytes, and an event can have at most {ARGUMENTS_BYTES_MAX}")
-        blocks = arguments.items or [fetch(one.blob) for one in arguments.attachments if one.role == "items"]
-    if not blocks:
-        return {"args": (), "kwargs": {}}
-    (item,) = msgpack.decode(blocks[0])
-    with input_jobs.as_ids():
-        args, kwargs = _load_item(event, item, fetch)
-    return {"args": tuple(args), "kwargs": kwargs}
+    arguments = decode_arguments(event.arguments) if event.arguments else Arguments()
+    size_bytes = sum(attachment.blob.size_bytes for attachment in arguments.attachments)
+    if size_bytes > ARGUMENTS_BYTES_MAX:
+        raise ValueError(f"they have {size_bytes} bytes, and an event can have at most {ARGUMENTS_BYTES_MAX}")
 
+    def load_json(text: bytes) -> Any:
+        if not event.fields["target"]:
+            raise ValueError("they depend on a function that is not available here")
+        return from_json(pkgutil.resolve_name(event.fields["target"]), text)
 
-def _load_item(event: EncodedEvent, item: Any, fetch: Fetch) -> Any:
-    """Return (args, kwargs). `tiflow.python.encoding` describes the kinds of items."""
-
-    def read(data: bytes | Blob) -> bytes:
-        return bytes(fetch(data)) if isinstance(data, Blob) else data
-
-    if not isinstance(item, msgpack.Ext):
-        if not event.is_workflow:
-            return (item,), {}
-        given = convert(item, WorkflowItem)
-        if given.pickled:
-            return load_call(read(given.pickled), fetch)
-        return given.args, given.kwargs
-    if item.code == encoding.ARGUMENTS:
-        return msgpack.decode(item.data)
-    if item.code == encoding.CALL:
-        return load_call(encoding.call_parts(item.data)[2], fetch)
-    if item.code == encoding.JSON and event.fields["target"]:
-        return from_json(pkgutil.resolve_name(event.fields["target"]), read(encoding.json_text_of(item)))
-    raise ValueError("they depend on a function or on a job that is not available here")
+    args, kwargs = load_arguments(arguments, fetch, load_json, is_workflow=event.is_workflow, as_result=False)
+    return {"args": args, "kwargs": kwargs}
 
 
 _LOADERS = {"arguments": _load_arguments, "exception": _load_exception}

@@ -238,8 +238,23 @@ class WatchReply(Request[bytes], frozen=True):
     waiter: CallingTask | None = None
 
 
-class GetArguments(Request[bytes], frozen=True):
-    """Return the item block of a job that makes a single call, or b"" for any other job."""
+class GetLongPreview(Request[str], frozen=True):
+    """Return the preview of the arguments that was kept with the failure of a call; "" if it is not available."""
+
+    right = Right(SUBMITTER, job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count = 0
+
+
+class JobArguments(Struct, frozen=True):
+    encoded: bytes  #: `spec.arguments.Arguments`
+    project: str  #: the owner of their blobs
+    is_workflow: bool = False
+
+
+class GetArguments(Request[JobArguments], frozen=True):
+    """Return the arguments of a single call or a workflow. Any other job causes FailedPrecondition."""
 
     right = Right(SUBMITTER, also=(TASK,), job="id", uid="uid")
     reads = True
@@ -1497,7 +1512,7 @@ METHODS: dict[str, type[Request[Any]]] = {
 #: the methods that a follower answers from its own copy if the caller asks for it
 STALE_READS = frozenset((
     GetJob, ListJobs, ListTasks, GetAttempts, GetErrors, GetTimeline, JobEvents, GetJobStory, ListExecutors,
-    ListExecutorTasks, GetSchedule, ListSchedules, ListProjects, ListSteps, GetArguments,
+    ListExecutorTasks, GetSchedule, ListSchedules, ListProjects, ListSteps, GetArguments, GetLongPreview,
 ))  # fmt: skip
 
 encode = msgpack.Encoder().encode

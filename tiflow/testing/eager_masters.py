@@ -18,7 +18,7 @@ from tiflow.master.views.jobs import full_error, job_info
 from tiflow.master.views.published import has_value, page_of, with_previews
 from tiflow.master.work import admission, outcomes, payloads, published, steps
 from tiflow.master.work.locations import running_call
-from tiflow.python.encoding import ARGUMENTS, encode_plain
+from tiflow.python.encoding import call_item, plain_arguments
 from tiflow.rpc import api
 from tiflow.sched.actions import archive, jobs, workflows
 from tiflow.sched.actions.inputs import InputSource, inputs_of
@@ -27,6 +27,7 @@ from tiflow.sched.actions.repairs.run_now import run_now
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.state import State
+from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.spec.published import NEWEST, Author, ValuePage, outdated
@@ -246,15 +247,13 @@ class EagerMasters:
             self._read.add(job.uid)
         return job
 
-    def _arguments(self, job: Call) -> bytes:
-        """See `api.GetArguments`. Only plain arguments are returned."""
+    def _arguments(self, job: Call) -> api.JobArguments:
+        payloads.check_has_arguments(self._state, job)
         if job.kind is not Kind.CALL or inputs_of(self._state, job.uid):
-            return b""
-        args, kwargs = pickle.loads(self.executor.work[job.uid].arguments[0])
-        data = encode_plain([list(args), kwargs])
-        if not data:
-            return b""
-        return msgpack.encode([msgpack.Ext(ARGUMENTS, data)])
+            raise FailedPrecondition(f"the input of a workflow, or of a call that takes jobs, {NEEDS_CLUSTER}")
+        pickled = self.executor.work[job.uid].arguments[0]
+        item = plain_arguments(*pickle.loads(pickled)) or call_item(0, pickled)
+        return api.JobArguments(encode_arguments(Arguments((msgpack.encode([item]),))), job.request.project)
 
     def _wait(self, request: api.WaitJobs) -> tuple[JobInfo, ...]:
         """A wait with a timeout of 0 only looks at the jobs. Any other wait skips time."""

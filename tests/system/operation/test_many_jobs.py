@@ -165,6 +165,7 @@ def use_app(ask: Ask) -> None:
     ask(api.DeployApp("shop", version, token()[0]))
     ask(api.StartCall("shop/f", api.JsonArguments(b"[[], {}]"), "call", *token()))
     ask(api.GetArguments("call"))
+    ask(api.GetLongPreview("call"))
     ask(api.GetCatalog("shop"))
     ask(api.GetFunction("shop", "f"))
     ask(api.StartCall("shop/w", api.JsonArguments(b"[[], {}]"), "run", *token()))

@@ -47,7 +47,7 @@ ALLOWED = {
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Backfill)"
-    "|Acknowledge(All)?|GetStack|Publish|GetCheckpoint"
+    "|Acknowledge(All)?|GetStack|GetLongPreview|Publish|GetCheckpoint"
     "|RerunLost|OpenCalls|SubmitCalls|StartJobs|ChangeJobs|IsHolderDown"
     "|(Deploy|Rollback|Pause|Resume|Delete)App"
     "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|WatchReply|UpgradeJob|SetLimit|StartCall",

@@ -394,6 +394,22 @@ def encode_result(value: object, batch: Batch) -> bytes:
         raise CallFailed(Raised.capture(error, batch.mask if batch.spec.secrets else None), final=True) from None
 
 
+def long_preview(batch: Batch, loaded: tuple[Any, ...]) -> str:
+    """Return `Raised.arguments` for a call that has failed, given the arguments from `Functions.find`."""
+    spec, work = batch.spec, batch.spec.work
+    assert type(work) is Python
+    if not (loaded and spec.show_values and spec.has_durable_result and work.runs_as == "task"):
+        return ""
+    item = _decode(batch.items[0]) if batch.items else None
+    kind = item.code if type(item) is msgpack.Ext else 0
+    if work.input_jobs or kind == EVENT:  # these values come from other jobs, which may hide them
+        return ""
+    function, args, kwargs, _ = loaded
+    if kind == ARGUMENTS:  # the function may have changed its copy; a pickle is too expensive to load again
+        args, kwargs = _decode(item.data)
+    return texts.long_arguments_text(function, args, kwargs)
+
+
 def name_in(batch: Batch) -> str:
     """Return the name of the function of a batch, without its module."""
     return str(getattr(batch.spec.work, "function", "")).rpartition(":")[2]

@@ -858,10 +858,10 @@ class Worker:
 
     def _run_task(self, batch: Batch, index: int) -> End:
         self._began_ns = time.monotonic_ns()
-        is_calling, task = True, None
+        is_calling = True
+        arguments: tuple[Any, ...] = ()
         try:
             function, arguments = self.load(batch, index, self)
-            task = arguments[0]
             running.keep_context()
             self._began_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = self._older_threads = unfinished.threads.copy()
@@ -887,14 +887,14 @@ class Worker:
             if self.is_leaving:
                 return self._left
             run_us = (time.monotonic_ns() - self._began_ns) // 1_000
-            reason = self.stop_reason
-            return self.failure(self._batch, index, task, error, run_us, is_calling=is_calling, stop_reason=reason)
+            task = self._batch, index, arguments
+            return self.failure(*task, error, run_us, is_calling=is_calling, stop_reason=self.stop_reason)
 
     def failure(
         self,
         batch: Batch,
         index: int,
-        task: object,
+        loaded: tuple[Any, ...],
         error: BaseException,
         run_us: int,
         *,
@@ -904,7 +904,7 @@ class Worker:
         """Log the exception of a task, and return its End.
 
         Args:
-            task: What `Functions.find` has found; None if the task could not be loaded.
+            loaded: The arguments that `Functions.find` has returned; () if the task could not be loaded.
             is_calling: Whether the user's code has raised the exception.
         """
         name, retry = functions.name_in(batch), batch.spec.retry
@@ -929,9 +929,12 @@ class Worker:
         if isinstance(error, CallFailed):
             raised, final = error.raised, error.final
         else:
+            task = loaded[0] if loaded else None
             will_retry = middleware.judge_failure(name, task, error, retry if has_retries else None)
             final = has_retries and not will_retry  # the leader counts the retries
             raised = Raised.capture(error, mask)
+        if final or not has_retries:
+            raised = replace(raised, arguments=functions.long_preview(batch, loaded))
         exception = self._write_exception(batch, index, raised)
         end = End(None, run_us, raised.description, final, exception=exception, trace=raised.trace)
         return replace(end, retry_after_ms=raised.retry_after_ms)
@@ -947,6 +950,8 @@ class Worker:
         try:
             kept = writer.write(batch.job_uid, index, batch.attempt, data, placement=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:
+            if raised.arguments:
+                return self._write_exception(batch, index, replace(raised, arguments=""))
             self._streams.write_error(f"tiflow: only a description of this task's exception is kept: {problem}\n")
             return Raised(raised.description).encode()
         if isinstance(kept, KeptResult) and batch.spec.has_durable_result:  # for `JobInfo.traceback`

@@ -174,7 +174,7 @@ class _WorkerCall:
         if batch.spec.keys_by_item and batch.items:
             self._variables["TIFLOW_ITEM_KEY"] = item_key(batch.items[index - batch.start])
         self._loaded: tuple[Callable[..., bytes], tuple[Any, ...]] | BaseException
-        self._function: object = None  #: of a task, once it is loaded
+        self._arguments: tuple[Any, ...] = ()  #: from `Functions.find`, once a task is loaded
         self._cancelable: asyncio.Task[Any] | None = None  #: the task that runs the user's coroutine now
         self._left = End(None, 0)  #: the End of a step that is leaving
         self._unsent = [bytearray(), bytearray()]  #: incomplete lines of stdout and stderr
@@ -241,7 +241,7 @@ class _WorkerCall:
             if self.is_leaving:
                 return self._left
             reason = self._shared.stop_reasons.get((self._batch.placement, self._index))
-            task = self._batch, self._index, self._function
+            task = self._batch, self._index, self._arguments
             return self._worker.failure(*task, error, self._run_us(), is_calling=is_calling, stop_reason=reason)
 
     async def _call(self) -> bytes:
@@ -258,7 +258,7 @@ class _WorkerCall:
             return await self._in_thread(entry, *arguments)
         function, args, kwargs, batch = arguments
         check_async(name_of(function), function)
-        self._function = function
+        self._arguments = arguments
         if middleware.installed:
             function = middleware.surrounded(function, is_async=True)
         try:

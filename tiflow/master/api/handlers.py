@@ -9,6 +9,7 @@ from tiflow.master.api.access.secrets import SecretService
 from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.api.access.tokens import TokenService
 from tiflow.master.api.apps import AppService
+from tiflow.master.api.arguments import ArgumentService
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.api.bulk.service import BulkService
@@ -72,6 +73,7 @@ class Services:
         self.events = EventLog(context.machine, context.raft)
         self.tickets = TicketService(context)
         self.blobs = BlobService(context, holder, self.tickets)
+        self.arguments = ArgumentService(context, self.blobs.read_part)
         self.attempts = AttemptService(context, Pages(self.blobs.read_part))
         self.read_relay = ReadRelay(context)
         self.tokens = TokenService(context, self.masters)
@@ -104,7 +106,8 @@ class Services:
             api.GetGrid: self.jobs.get_grid,
             api.SendSignal: self.jobs.send_signal,
             api.WatchReply: self.jobs.watch_reply,
-            api.GetArguments: self.jobs.get_arguments,
+            api.GetArguments: self.arguments.get_arguments,
+            api.GetLongPreview: self.arguments.get_long_preview,
             api.ListSteps: self.repairs.list_steps,
             api.Publish: self.values.publish,
             api.GetCheckpoint: self.values.get_checkpoint,

@@ -222,12 +222,6 @@ class JobService:
     async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
         return await get_grid(*await self._context.find(await self._context.read(), request.id))
 
-    async def get_arguments(self, request: api.GetArguments, caller: Caller) -> bytes:
-        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        if job.kind is not Kind.CALL or job_info(state, job).type == NOTIFICATION:  # its item is a secret URL
-            return b""
-        return b"".join(payloads.arguments_of(state, job).items)
-
     # ---- waiting
 
     def _check_can_wait(self, waiter: api.CallingTask | None, uid: int) -> None:

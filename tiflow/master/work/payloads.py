@@ -13,7 +13,7 @@ from sys import getsizeof
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.options import JOB_OPTIONS, with_job_options, with_overrides
 from tiflow.master.work.outcomes import cause_text
@@ -157,6 +157,17 @@ def arguments_of(state: State, call: Call) -> Arguments:
     if template is None or not template.version:
         return Arguments()
     return Arguments(function_of(template).job.task.items)  # a schedule or a follow-up passes no arguments
+
+
+def check_has_arguments(state: State, job: Call) -> None:
+    """Raise FailedPrecondition unless `Job.arguments` applies to a job."""
+    name = f"job {bare(job.request.id)}"
+    if job.kind not in (Kind.CALL, Kind.WORKFLOW):
+        raise FailedPrecondition(f"{name} makes several calls; `job.tasks()` has previews of their arguments")
+    if job.request.cause is not None:
+        raise FailedPrecondition(f"{name} is a follow-up; read the arguments of the job that it follows")
+    if state.is_expired:
+        raise FailedPrecondition(f"the arguments of {name} have expired; raise `keep` to keep them longer")
 
 
 def mismatch_of(template: Template, positional: int, keywords: tuple[str, ...]) -> str:

@@ -1,7 +1,8 @@
 // Sections of the first tab of a job: its call, why it waits, and what has followed its end.
 import { html } from "../vendor/preact.js";
+import { pathOf, useData } from "../api.js";
 import { capital, number, plural } from "../format.js";
-import { href, taskHref } from "../route.js";
+import { href, taskHref, withQuery } from "../route.js";
 import { Section, State, Table, isWorkflow } from "../ui.js";
 import { Failure, NextAttempt, Part, StepName, Text, useSteps } from "./steps.js";
 
@@ -55,11 +56,17 @@ function Outcome({ job }) {
   return job.result && html`<${Part} title="Result"><${Text} of=${job.result} /><//>`;
 }
 
+function Input({ job }) {
+  const path = job.state === "failed" && withQuery(pathOf("jobs", job.id), { long_arguments: true });
+  const long = useData(path, { version: job.ended_at_ms }).data;
+  return html`<${Part} title="Input"><${Text} of=${(long ?? job).arguments} /><//>`;
+}
+
 /** What the function of the job has got, and what it has returned or raised. */
 export const Call = ({ job }) =>
   (job.arguments || job.result || job.error || job.retrying) &&
   html`<div class="card padded parts">
-    ${job.arguments && html`<${Part} title="Input"><${Text} of=${job.arguments} /><//>`}
+    ${job.arguments && html`<${Input} job=${job} />`}
     <${Outcome} job=${job} />
   </div>`;
 

@@ -1,0 +1,53 @@
+"""Request handlers for the arguments of a job. They load no pickles."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from tiflow.errors import FailedPrecondition, TiflowError
+from tiflow.master.context import Context
+from tiflow.master.views.jobs import job_info
+from tiflow.master.work import payloads
+from tiflow.master.work.outcomes import decode_result
+from tiflow.python import texts
+from tiflow.rpc import api
+from tiflow.sched.state.calls import Code, Kind
+from tiflow.security.principal import Caller
+from tiflow.spec.arguments import encode_arguments
+from tiflow.spec.data.blobs import PART_BYTES, Key
+from tiflow.spec.model import NOTIFICATION
+from tiflow.spec.names import shown
+
+READ_S_MAX = 2.0
+
+
+class ArgumentService:
+    """`read` returns the first part of a blob."""
+
+    def __init__(self, context: Context, read: Callable[[Key], Awaitable[bytes]]) -> None:
+        self._context = context
+        self._read = read
+
+    async def get_arguments(self, request: api.GetArguments, caller: Caller) -> api.JobArguments:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        payloads.check_has_arguments(state, job)
+        if job_info(state, job).type == NOTIFICATION:
+            raise FailedPrecondition(f"job {shown(job.request.id)} is a notification, whose URL is secret")
+        encoded = encode_arguments(payloads.arguments_of(state, job))
+        return api.JobArguments(encoded, job.request.project, job.kind is Kind.WORKFLOW)
+
+    async def get_long_preview(self, request: api.GetLongPreview, caller: Caller) -> str:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        # After INPUT_FAILED, the exception belongs to another job.
+        if job.outcome is None or job.outcome.code is not Code.RAISED or not job.outcome.values:
+            return ""
+        if state.is_expired or not payloads.preview_of(state, job):
+            return ""
+        exception = decode_result(job.outcome.values[0])
+        if isinstance(exception, bytes):
+            return texts.arguments_in(exception)
+        if exception.is_blob and exception.size_bytes <= PART_BYTES:
+            with suppress(TimeoutError, TiflowError):
+                async with asyncio.timeout(READ_S_MAX):
+                    return texts.arguments_in(await self._read(Key(job.request.project, exception.blob)))
+        return ""
