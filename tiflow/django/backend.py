@@ -372,8 +372,8 @@ def django_task_aborted(event: "JobEnd") -> None:
     try:
         raise TaskFailed(event["error"], event["job_id"])
     except TaskFailed as error:
-        if event["reason"] == "crash":
-            middleware.log_failure(task.name, error, verb="crashed", job_id=event["job_id"])
+        if event["was_killed"]:
+            middleware.log_kill(task.name, error, event)
         _send_failure(result, error, _time(event["ended_at_ms"]))
 
 

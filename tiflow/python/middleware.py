@@ -361,6 +361,12 @@ def log_failure(
         context.run(_log_failure, name, error, will_retry, verb, job_id)
 
 
+def log_kill(name: str, error: BaseException, event: Mapping[str, Any]) -> None:
+    """Like `log_failure`, on behalf of a job whose process was killed. `event` is its `JobEnd`."""
+    verb = "timed out" if event["reason"] == "timeout" else "crashed"
+    log_failure(name, error, verb=verb, job_id=event["job_id"])
+
+
 def _log_failure(name: str, error: BaseException, will_retry: bool, verb: str, job_id: str) -> None:
     logger = logging.getLogger(LOGGER)
     if not logger.handlers:

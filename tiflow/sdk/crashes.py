@@ -11,12 +11,12 @@ from tiflow.sdk.task import task
 
 @task(on_failure=None, on_success=None)
 def tiflow_report_crash(event: dict[str, Any]) -> None:
-    """Report a call whose process was killed, and so could not report the failure itself."""
-    if event["reason"] != "crash":
+    """Report a call or a map whose process was killed, and so could not report the failure itself."""
+    if not event["was_killed"]:
         return
     with suppress(Exception):  # the module may initialize Sentry
         importlib.import_module(event["target"].partition(":")[0])
     try:
         raise TaskFailed(event["error"], event["job_id"])
     except TaskFailed as error:
-        middleware.log_failure(event["function"].rpartition("/")[2], error, verb="crashed", job_id=event["job_id"])
+        middleware.log_kill(event["function"].rpartition("/")[2], error, event)

@@ -42,6 +42,7 @@ EXECUTOR_FAULT = 1_001
 RUN_ALONE = 1_002
 STOPPED_WITH_GANG = 1_003  #: exit code of a task that was canceled only because another member of its gang ended
 TIMED_OUT = 1_004  #: exit code of a task that was stopped because of its `timeout`
+HUNG = 1_005  #: like TIMED_OUT, but the worker process was killed before it could handle the timeout
 PREEMPTED = "preempted"  #: why the leader stops a task for a more urgent one, and the outcome of that attempt
 CALLS_PER_WORKER_MAX = 4_000
 DEVICE = 1_000  #: the amount of the resource `gpu` that is one whole device

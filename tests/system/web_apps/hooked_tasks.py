@@ -6,6 +6,7 @@ Everything that the libraries would send away is appended to the file NOTES.
 import asyncio
 import json
 import os
+import signal
 import threading
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -116,6 +117,17 @@ def divide(number):
 @tiflow.task
 def crash():
     os._exit(3)
+
+
+@tiflow.task
+def crash_item(number):
+    os._exit(3 // number)
+
+
+@tiflow.task(timeout=1, grace=0.1)
+def stuck():
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    threading.Event().wait()
 
 
 @tiflow.task

@@ -139,6 +139,7 @@ def test_a_trace_continues_in_steps_and_children(app: App, request: pytest.Fixtu
         ("hang", [], "TaskStopped", "hang", "hang timed out"),
         ("fails_in_a_step", [], "ZeroDivisionError", "divide", "divide failed"),
         ("crash", [], "TaskFailed", "tiflow_report_crash", "crash crashed"),
+        ("stuck", [], "TaskFailed", "tiflow_report_crash", "stuck timed out"),
         ("fails_itself", [], "KeyError", "fails_itself", "fails_itself failed"),
     ],
 )
@@ -151,6 +152,16 @@ def test_a_final_failure_reaches_sentry_and_the_admins_once(app: App, name, args
     assert event["type"] == error
     assert function in event["functions"]
     assert mail["subject"] == f"[Django] ERROR: {subject}"
+
+
+def test_the_killed_items_of_a_map_reach_sentry_as_one_event(app: App):
+    killed, raised = app.crash_item.start_map([0, 1, 2]), app.crash_item.start_map([0])
+
+    for job, errors in ((killed, ["ZeroDivisionError", "TaskFailed"]), (raised, ["ZeroDivisionError"])):
+        job.wait()
+        for report in app.client.jobs(search=f"{job.id}.on-abort"):
+            app.client.job(report.id).result()
+        assert [event["type"] for event in app.notes("sentry", job)] == errors
 
 
 def test_the_user_that_a_task_has_told_sentry_does_not_stay_in_the_process(app: App):

@@ -27,7 +27,7 @@ from tiflow.exec.agent.actions import (
 from tiflow.exec.agent.core import RESUME_S_MAX, YIELDED_PER_SLOT, Agent
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.outbox import PendingReport
-from tiflow.spec.model import EXECUTOR_FAULT, NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
+from tiflow.spec.model import EXECUTOR_FAULT, HUNG, NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
@@ -165,7 +165,7 @@ def test_only_the_deadline_of_the_running_step_stops_a_workflow():
 
     agent.worker_died(0, run.number, 0, "killed", 20.0, step=3)
     (report,) = agent.outbox.take().reports
-    assert (report.error, report.exit_code, report.step) == ("timed out after 2 s", TIMED_OUT, 2)
+    assert (report.error, report.exit_code, report.step) == ("timed out after 2 s", HUNG, 2)
 
 
 def test_a_timed_step_that_ignores_a_cancellation_leaves_time_for_the_cleanup():
@@ -245,7 +245,7 @@ def test_heartbeats_count_from_the_start_of_the_function_and_do_not_extend_its_t
     else:
         agent.worker_died(run.slot, run.number, 0, "killed", now)
     *_, report = agent.outbox.unacknowledged()
-    assert (report.kind, report.exit_code) == ("failed", TIMED_OUT)
+    assert (report.kind, report.exit_code) == ("failed", TIMED_OUT if worker else HUNG)
     assert re.search(error, report.error)
 
 

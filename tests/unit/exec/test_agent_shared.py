@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tiflow.exec.agent.actions import Assignment, CallEnd, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.shared import Death
-from tiflow.spec.model import RUN_ALONE, TIMED_OUT, Python, TaskSpec
+from tiflow.spec.model import HUNG, RUN_ALONE, TIMED_OUT, Python, TaskSpec
 
 
 def calls(placement, count, worker="a", timeout_ms=0, attempt=1):
@@ -40,7 +40,7 @@ def test_a_call_that_times_out_while_the_loop_is_blocked_fails_instead_of_runnin
     else:
         agent.calls_ended(victim.slot, [CallEnd(call, b"\xc0", 1)], now=1.9)
 
-    assert ends(agent)[1] == ("failed", TIMED_OUT)
+    assert ends(agent)[1] == ("failed", HUNG if is_killed else TIMED_OUT)
 
 
 def test_a_call_that_outlasts_its_grace_is_charged_and_repeats_no_other_call_forever():
@@ -50,7 +50,7 @@ def test_a_call_that_outlasts_its_grace_is_charged_and_repeats_no_other_call_for
 
     assert agent.tick({}, now=2.0) == [Kill(run.slot)]
     agent.shared_worker_died(run.slot, Death("killed"), now=2.1)
-    assert ends(agent) == {1: ("failed", TIMED_OUT), 2: ("released", 0), 3: ("released", RUN_ALONE)}
+    assert ends(agent) == {1: ("failed", HUNG), 2: ("released", 0), 3: ("released", RUN_ALONE)}
 
 
 def test_no_call_outlives_the_lease():

@@ -14,7 +14,7 @@ from tiflow.errors import InvalidArgument, NotLeader, PermissionDenied
 from tiflow.master.api.bulk import search, service
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.repairs import RepairService
-from tiflow.rpc.api import ChangeJobs
+from tiflow.rpc.api import ChangeJobs, ListJobs
 from tiflow.sched.actions import jobs, retries
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.security.principal import USER, Caller, Principal
@@ -211,3 +211,24 @@ async def test_a_caller_changes_only_its_own_projects(master: Master):
 async def test_invalid_requests(master: Master, fields: dict[str, Any], message: str):
     with pytest.raises(InvalidArgument, match=message):
         await master.ask(replace(await master.begin("retry"), **fields))
+
+
+async def test_jobs_are_selected_by_their_end_and_by_their_visible_arguments(master: Master):
+    master.fail("early", preview="order=7")
+    late = master.start(id="late", preview="order=8")
+    between_ms = master.now_ms + 5
+    master.now_ms += 10
+    master.report(late, Code.RAISED)
+    master.start(id="running", preview="order=7")
+    master.now_ms += 10
+
+    async def selected(action: str, **fields: Any) -> str:
+        return await master.finish(await master.begin(action, JobFilter(**fields), dry_run=True))
+
+    assert await selected("retry", ended_after_ms=between_ms) == "late"
+    assert await selected("retry", ended_before_ms=between_ms) == "early"
+    assert await selected("cancel", ended_before_ms=between_ms) == ""
+    assert await selected("retry", arguments="order=7") == "early"
+    viewer = Caller(Principal(USER, "bob", "viewer"))
+    with pytest.raises(PermissionDenied, match="arguments"):
+        await JobService(master.context).list_jobs(ListJobs(filter=JobFilter(arguments="7")), viewer)

@@ -91,6 +91,7 @@ from tiflow.spec.failures import cut
 from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import (
     EXECUTOR_FAULT,
+    HUNG,
     NOT_STARTED,
     STOPPED_WITH_GANG,
     TIMED_OUT,
@@ -679,6 +680,7 @@ class Agent:
                     final=final and not batch.reason,
                     step=step,
                     run_us=run_us,
+                    has_died=True,
                     **used,
                 )
                 batch.next += 1
@@ -1547,11 +1549,13 @@ class Agent:
         retry_after_ms: int = 0,
         exception: Result | None = None,
         step: int = 0,
+        has_died: bool = False,
         run_us: int = 0,
         **used: Unpack[Used],
     ) -> None:
         if kind == "failed" and batch.reason == "timeout":
-            exit_code, step = TIMED_OUT, batch.timed_out_step
+            exit_code = HUNG if has_died else TIMED_OUT
+            step = batch.timed_out_step
         log_ends: Sequence[LogEnd] = ()
         if kind in ("failed", "canceled"):
             log_ends = self.read_log_end(batch.placement.assignment, start)

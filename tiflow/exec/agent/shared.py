@@ -19,7 +19,7 @@ from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.leases import LEASE_ENDED
 from tiflow.exec.agent.outbox import Outbox
 from tiflow.spec.failures import cut
-from tiflow.spec.model import RUN_ALONE, TIMED_OUT, TaskSpec
+from tiflow.spec.model import HUNG, RUN_ALONE, TIMED_OUT, TaskSpec
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 #: The time limit for loading a task that has a shorter timeout. Without it, an import could hang forever.
@@ -210,7 +210,7 @@ class SharedProcess:
         if call.failure is not None:
             return None
         if call.reason:
-            return _stopped(call)
+            return _stopped(call, TIMED_OUT)
         if end.stopped:
             return ForcedOutcome("released")
         return None
@@ -220,7 +220,7 @@ class SharedProcess:
         if call.failure is not None:
             return None
         if call.reason:
-            return _stopped(call)
+            return _stopped(call, HUNG)
         if self._calls_total == 1 and death.has_begun:
             return ForcedOutcome("failed", death.error)
         if not self._is_killed:
@@ -237,14 +237,14 @@ class SharedProcess:
         return [Kill(self.slot)]
 
 
-def _stopped(call: SentCall) -> ForcedOutcome:
+def _stopped(call: SentCall, timeout_code: int) -> ForcedOutcome:
     if call.reason == "lost":
         return ForcedOutcome("released", LEASE_ENDED)
     if call.reason != "timeout":
         return ForcedOutcome(call.reason)
     if call.silent_at < call.timeout_at:
-        return ForcedOutcome("failed", silence_error(call.assignment.spec), TIMED_OUT)
-    return ForcedOutcome("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s", TIMED_OUT)
+        return ForcedOutcome("failed", silence_error(call.assignment.spec), timeout_code)
+    return ForcedOutcome("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s", timeout_code)
 
 
 def _run_alone(reason: str) -> ForcedOutcome:

@@ -21,6 +21,7 @@ from tiflow.spec.model import (
     COLLECTED_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
     EXECUTOR_FAULT,
+    HUNG,
     KEPT_TEXT_CHARS_MAX,
     NOT_STARTED,
     RUN_ALONE,
@@ -34,7 +35,7 @@ from tiflow.spec.model import (
 
 EXCEPTION_BYTES_MAX = 2 * COLLECTED_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
 
-_CODES = {NOT_STARTED: Code.NOT_STARTED, EXECUTOR_FAULT: Code.EXECUTOR_FAULT, TIMED_OUT: Code.TIMED_OUT}
+_CODES = {NOT_STARTED: Code.NOT_STARTED, EXECUTOR_FAULT: Code.EXECUTOR_FAULT, TIMED_OUT: Code.TIMED_OUT, HUNG: Code.TIMED_OUT}
 _decode_log_ends = msgpack.Decoder(Annotated[list[LogEnd], Meta(max_length=LEASE_ITEMS_MAX)]).decode
 _decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 
@@ -143,7 +144,8 @@ def _failure(call: Call, task: TaskSpec, event: pb.TaskEvent) -> Outcome:
     if exit_code >= NOT_STARTED:
         exit_code = 0
     retry_after_ms = min(event.retry_after_ms, TIMEOUT_MS_MAX)
-    return Outcome(code, values, blobs, message, exit_code, is_final, retry_after_ms=retry_after_ms)
+    caused_by = Code.CRASHED if event.exit_code == HUNG else None
+    return Outcome(code, values, blobs, message, exit_code, is_final, caused_by, retry_after_ms=retry_after_ms)
 
 
 def _is_excluded(call: Call, task: TaskSpec, exit_code: int) -> bool:

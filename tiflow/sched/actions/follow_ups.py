@@ -20,10 +20,6 @@ _REASONS = {
     Code.TIMED_OUT: "timeout",
     Code.DEADLINE_PASSED: "timeout",
     Code.EXPIRED: "timeout",
-    Code.CRASHED: "crash",
-    Code.EXECUTOR_FAULT: "crash",
-    Code.LOST: "crash",
-    Code.NOT_REPEATED: "crash",
 }
 
 
@@ -40,6 +36,8 @@ def follow(state: State, job: Call) -> None:
     job = replace(job, reported_failures=count)
     if options.on_abort and job.kind is Kind.CALL and _reason_of(job) != "exception":
         job = _start_after(state, job, options.on_abort, "abort", count)
+    if options.on_abort and job.kind is Kind.MAP and not is_canceled and state.maps[job.uid].first_kill:
+        job = _start_after(state, job, options.on_abort, "abort", count)
     on_failure = on_failure_of(state, job)
     if on_failure and not is_canceled:
         _start_after(state, job, on_failure, "failure", count)
@@ -55,7 +53,10 @@ def _start_after(state: State, job: Call, follow_up: FollowUp, trigger: str, cou
     elif len(handlers) >= DEPTH_MAX:
         return state.calls.put(calls.with_note(state, job, Event.FOLLOW_UP_REFUSED, text=_TOO_MANY_HANDLERS))
 
-    request = request_of(follow_up, job.request, derive_key(key_of(state, job), trigger, count), _cause_of(job))
+    cause = _cause_of(job)
+    if trigger == "abort" and job.kind is Kind.MAP:  # the items that have raised exceptions have reported them
+        cause = replace(cause, outcome=Outcome(Code.CRASHED, message=state.maps[job.uid].first_kill), reason="crash")
+    request = request_of(follow_up, job.request, derive_key(key_of(state, job), trigger, count), cause)
     request = replace(request, handlers=handlers)
     id_prefix = f"{job.request.id[:_NAME_CHARS_MAX]}.on-{trigger}"
     started = None
@@ -94,9 +95,7 @@ def _reason_of(job: Call) -> str:
         return "canceled"
     if outcome.code is Code.RAISED and outcome.values:  # a command has only an exit code
         return "exception"
-    if outcome.code is Code.CRASHED and outcome.is_final and not outcome.exit_code:
-        return "other"  # the process is alive, but cannot run the call, for example because an import has failed
-    return _REASONS.get(outcome.code, "other")
+    return _REASONS.get(outcome.code, "crash" if outcome.was_killed else "other")
 
 
 def _with_values_of(job: Call, request: CallRequest) -> CallRequest:

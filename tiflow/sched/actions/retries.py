@@ -104,7 +104,7 @@ def recompute(state: State, uid: int, ranges: Ranges, token: str = "", by: str =
     jobs.check_settled(state, call, "retry")
     if _forget_successes(state, call, ranges):
         progress = state.maps[uid]
-        state.maps.put(replace(progress, failed_before=progress.failed))
+        state.maps.put(replace(progress, failed_before=progress.failed, first_kill=""))
         reopen(state, call, token, by)
 
 
@@ -174,7 +174,7 @@ def _requeue(state: State, job: Call, ranges: Ranges) -> None:
     progress = replace(progress, failed=progress.failed - failed, canceled=progress.canceled - canceled)
     if not progress.failed:
         progress = replace(progress, first_error="")
-    state.maps.put(replace(progress, failed_before=progress.failed, unqueued=tuple(ranges)))
+    state.maps.put(replace(progress, failed_before=progress.failed, unqueued=tuple(ranges), first_kill=""))
     state.chores.put(Chore(job.uid, Work.REQUEUE_ITEMS))
 
 

@@ -122,9 +122,19 @@ class Outcome(Record, frozen=True):
     is_final: bool = False  #: whether the executor knows that a retry cannot help, or that `retry_on` excludes it
     #: The code of the underlying failure: of the input for INPUT_FAILED, or DEADLINE_PASSED for a canceled workflow
     #: whose grace period has ended. In a failure, CANCELED means that the call has failed in its cleanup.
+    #: With TIMED_OUT, CRASHED means that the call has not reacted to the timeout, so its process was killed.
     caused_by: Annotated[Code | None, _NEW_CODES] = None
     rank: int | None = None  #: in a gang, the member whose attempt ended in this way
     retry_after_ms: Millis = 0  #: the delay that a failed attempt has asked for; 0 if the backoff applies
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether the call's process was killed or lost, so that the process could not report the failure."""
+        if self.code is Code.TIMED_OUT:
+            return self.caused_by is Code.CRASHED
+        if self.code is Code.CRASHED and self.is_final and not self.exit_code:
+            return False  # the process is alive, but cannot run the call, for example because an import has failed
+        return self.code in (Code.CRASHED, Code.EXECUTOR_FAULT, Code.LOST, Code.NOT_REPEATED)
 
     @property
     def is_failed_cleanup(self) -> bool:

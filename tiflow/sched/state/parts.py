@@ -53,6 +53,8 @@ class Map(Record, frozen=True):
     version: str = ""  #: of the newest attempt
     attempted: int = 0  #: the position after the last item that has had an attempt
     failed_revision: int = 0  #: the revision at which an item last failed; see `Acknowledgement`
+    #: the error of the first item since the newest retry whose process was killed; see `Outcome.was_killed`
+    first_kill: Annotated[str, Since(2)] = ""
 
     @property
     def unfinished(self) -> int:

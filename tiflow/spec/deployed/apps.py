@@ -83,6 +83,7 @@ class AppFunction(Record, frozen=True):
     summary: Annotated[str, Length(0, SUMMARY_CHARS_MAX)] = ""  #: the first paragraph of its docstring
     #: Another function of the app, which follows each call that fails without an exception, in addition to any
     #: `on_failure`. An integration sets this to do what its code in the call's own process could not do anymore.
+    #: It also follows a failed map once, if the process of an item was killed.
     on_abort: Annotated[str, Length(0, FUNCTION_NAME_CHARS_MAX)] = ""
     checksum: int = 0  #: of its own source, so that a deploy can name the functions that it changes; 0 if unknown
     passing: Annotated[int, Since(2)] = DIRECT  #: how positional arguments reach `parameters`
