@@ -20,7 +20,7 @@ async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path,
     cluster.join()
     errors = {"key": "KeyError: \u00c4", "value": "ValueError"}
     for name in ("first", *errors, *"abcdef"):
-        job = master.start(name)
+        job = cluster[cluster.start(id=name, preview=f"name={name}")]
         cluster.report(
             job.uid, Code.RAISED if name in errors else Code.SUCCEEDED, message=errors.get(name, ""), is_final=True
         )
@@ -42,5 +42,9 @@ async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path,
             assert await found(submitted_after_ms=times_ms["first"], submitted_before_ms=times_ms["a"]) == errors
             assert list(await found(submitted_after_ms=times_ms["e"])) == ["f"]
             assert await found(submitted_after_ms=times_ms["f"] + PERIOD_MS) == {}
+            assert await found(state=("failed",), ended_after_ms=times_ms["value"] - 1) == {"value": "ValueError"}
+            assert await found(state=("failed",), ended_before_ms=times_ms["value"]) == {"key": errors["key"]}
+            assert await found(state=("failed",), arguments="name=val") == {"value": "ValueError"}
+            assert await found(state=("failed",), arguments="ValueError") == {}
             master.archive_ended()
             assert not master.state.calls

@@ -214,9 +214,9 @@ async def test_invalid_requests(master: Master, fields: dict[str, Any], message:
 
 
 async def test_jobs_are_selected_by_their_end_and_by_their_visible_arguments(master: Master):
-    master.fail("early", preview="order=7")
+    early = master.fail("early", preview="order=7")
     late = master.start(id="late", preview="order=8")
-    between_ms = master.now_ms + 5
+    between_ms = master[early].ended_at_ms + 5
     master.now_ms += 10
     master.report(late, Code.RAISED)
     master.start(id="running", preview="order=7")

@@ -400,13 +400,15 @@ def long_preview(batch: Batch, loaded: tuple[Any, ...]) -> str:
     assert type(work) is Python
     if not (loaded and spec.show_values and spec.has_durable_result and work.runs_as == "task"):
         return ""
-    item = _decode(batch.items[0]) if batch.items else None
+    item: Any = _decode(batch.items[0]) if batch.items else None
     kind = item.code if type(item) is msgpack.Ext else 0
     if work.input_jobs or kind == EVENT:  # these values come from other jobs, which may hide them
         return ""
     function, args, kwargs, _ = loaded
     if kind == ARGUMENTS:  # the function may have changed its copy; a pickle is too expensive to load again
         args, kwargs = _decode(item.data)
+    elif item is not None and not kind:
+        args = (item,)
     return texts.long_arguments_text(function, args, kwargs)
 
 

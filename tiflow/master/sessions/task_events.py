@@ -35,7 +35,12 @@ from tiflow.spec.model import (
 
 EXCEPTION_BYTES_MAX = 2 * COLLECTED_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
 
-_CODES = {NOT_STARTED: Code.NOT_STARTED, EXECUTOR_FAULT: Code.EXECUTOR_FAULT, TIMED_OUT: Code.TIMED_OUT, HUNG: Code.TIMED_OUT}
+_CODES = {
+    NOT_STARTED: Code.NOT_STARTED,
+    EXECUTOR_FAULT: Code.EXECUTOR_FAULT,
+    TIMED_OUT: Code.TIMED_OUT,
+    HUNG: Code.TIMED_OUT,
+}
 _decode_log_ends = msgpack.Decoder(Annotated[list[LogEnd], Meta(max_length=LEASE_ITEMS_MAX)]).decode
 _decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 
