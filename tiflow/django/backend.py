@@ -372,7 +372,7 @@ def django_task_aborted(event: "JobEnd") -> None:
     try:
         raise TaskFailed(event["error"], event["job_id"])
     except TaskFailed as error:
-        if event["was_killed"]:
+        if middleware.was_killed(event):
             middleware.log_kill(task.name, error, event)
         _send_failure(result, error, _time(event["ended_at_ms"]))
 

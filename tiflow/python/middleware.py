@@ -361,6 +361,11 @@ def log_failure(
         context.run(_log_failure, name, error, will_retry, verb, job_id)
 
 
+def was_killed(event: Mapping[str, Any]) -> bool:
+    """Whether the job of a `JobEnd` could not report its own failure."""
+    return event["reason"] == "crash" or "hung" in event
+
+
 def log_kill(name: str, error: BaseException, event: Mapping[str, Any]) -> None:
     """Like `log_failure`, on behalf of a job whose process was killed. `event` is its `JobEnd`."""
     verb = "timed out" if event["reason"] == "timeout" else "crashed"

@@ -8,7 +8,7 @@ import logging
 import pkgutil
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypedDict, cast
+from typing import Any, NotRequired, TypedDict, cast
 
 from msgspec import msgpack
 
@@ -47,7 +47,7 @@ class JobEnd(TypedDict):
     #: why the job has failed: "exception"; "timeout", also for `deadline` and `expires`; "crash", if its process was
     #: killed or its executor was lost; or "other". It is "" after a success
     reason: str
-    was_killed: bool  #: True after a crash, and after a timeout to which the call has not reacted within its `grace`
+    hung: NotRequired[bool]  #: only present, and True, if the call was killed because it did not react to its timeout
     error: str  #: the error as text; "" after a success
     schedule: str  #: the schedule that started the job, or ""
     submitted_at_ms: int | None  #: when the job was submitted

@@ -12,7 +12,7 @@ from tiflow.sdk.task import task
 @task(on_failure=None, on_success=None)
 def tiflow_report_crash(event: dict[str, Any]) -> None:
     """Report a call or a map whose process was killed, and so could not report the failure itself."""
-    if not event["was_killed"]:
+    if not middleware.was_killed(event):
         return
     with suppress(Exception):  # the module may initialize Sentry
         importlib.import_module(event["target"].partition(":")[0])

@@ -20,7 +20,7 @@ async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path,
     cluster.join()
     errors = {"key": "KeyError: \u00c4", "value": "ValueError"}
     for name in ("first", *errors, *"abcdef"):
-        job = cluster[cluster.start(id=name, preview=f"name={name}")]
+        job = master.start(name, arguments=f"name={name}")
         cluster.report(
             job.uid, Code.RAISED if name in errors else Code.SUCCEEDED, message=errors.get(name, ""), is_final=True
         )

@@ -310,7 +310,9 @@ def with_event(state: State, job: Call, key: str, arguments: Arguments) -> Argum
     call = cause.call
     fields = event_fields(cause_of(cause, cause_text(cause)), key, job.request.project)
     fields |= {"attempts": call.attempts, "function": "", "target": ""}
-    fields["was_killed"] = cause.reason == "crash" or (cause.reason == "timeout" and cause.outcome.was_killed)
+    # The key is absent otherwise, because a workflow of version 0.1.0 must see the same event in each replay.
+    if cause.reason == "timeout" and cause.outcome.was_killed:
+        fields["hung"] = True
     if is_deployed(call.function):
         fields["function"] = bare(call.function)
         template = state.templates.get((call.function, job.version))
