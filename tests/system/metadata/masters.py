@@ -57,9 +57,9 @@ class Master:
     def wall_ms(self) -> int:
         return self.cluster.clock.wall_ms + 1
 
-    def start(self, id: str, project: str = "default", **fields: Any) -> Call:
+    def start(self, id: str, project: str = "default", arguments: str = "", **fields: Any) -> Call:
         """Start a command. `fields` are those of its task spec."""
-        admitted = admission.admit(JobSpec(id, replace(TASK, **fields), project=project), "")
+        admitted = admission.admit(JobSpec(id, replace(TASK, **fields), project=project, arguments=arguments), "")
         token = jobs.Token(f"client-{self.state.revision}", 1, self.cluster.now_ms)
         return self.cluster[self.cluster.run(admission.start, admitted, token).uid]
 
