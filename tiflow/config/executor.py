@@ -44,7 +44,7 @@ from tiflow.spec.validate import check_resources
 
 DEVICES_MAX = 256  #: maximum number of GPUs per executor
 
-#: environment variables that tasks inherit from the executor: names or glob patterns
+#: environment variables that tasks always inherit from the executor: names or glob patterns
 PASS_ENV = (
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_*", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PYTHON*",
     "VIRTUAL_ENV", "SSL_CERT_*", "TIFLOW_MASTER_ADDRS",
@@ -146,7 +146,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     log_size_max: Annotated[Size, SettingRange("64KiB", "1TiB")] = Size("64MiB")
     print_task_logs: bool = False  #: whether each line that a task prints is also written to stdout as JSON
     result_size_max: Annotated[Size, SettingRange("1KiB", "1TiB")] = Size("256MiB")  #: maximum size of one result
-    pass_env: tuple[str, ...] = PASS_ENV  #: environment variables that tasks inherit from the executor; ["*"]: all
+    pass_env: tuple[str, ...] = ()  #: the executor's variables that tasks inherit besides `PASS_ENV`; ["*"]: all
     env: dict[str, str] = {}  #: additional environment variables of tasks
     dedicated: DedicatedConfig = DedicatedConfig()
     worker: WorkerConfig = WorkerConfig()

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from tiflow.base.files import atomic_writer
 from tiflow.base.ids import new_uid
 from tiflow.base.values import parse_address
-from tiflow.config.executor import ExecutorConfig, check_executor
+from tiflow.config.executor import PASS_ENV, ExecutorConfig, check_executor
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
 from tiflow.daemon import eventloop
 from tiflow.daemon import log as logging_setup
@@ -247,7 +247,8 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
 def _task_settings(
     config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None, dev: DevSettings | None
 ) -> Settings:
-    passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in config.pass_env)}
+    patterns = (*PASS_ENV, *config.pass_env)
+    passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in patterns)}
     if dev is not None:
         passed = developer_variables(dev)
     if user:

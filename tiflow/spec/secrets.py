@@ -29,7 +29,7 @@ def check_secrets(secrets: Mapping[str, str], env: Mapping[str, str], key: str) 
         is_file = path != source and path.startswith("/") and path.isprintable() and ".." not in path.split("/")
         if not (is_file and len(path) <= 1_024) and not _is_name(source):
             reason = "must be the name of a secret, PROJECT/NAME, or file:/PATH; `tiflow secret put` stores a value"
-            raise InvalidField(f"{key}.{variable}", reason)
+            raise InvalidField(f"{key}.{variable}", f"{reason}. Only `secrets` in [tool.tiflow] may omit the project")
 
 
 def value_of(data: bytes, key: str) -> str:

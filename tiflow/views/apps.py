@@ -159,9 +159,10 @@ class Deployment(Struct, frozen=True):
     version: str  #: id of the version that is current now
     previous: str  #: id of the version that was current before, which may be the same; "" if the app is new
     changes: tuple[Change, ...] = ()  #: the differences between these versions
-    #: the waiting calls that this version may be unable to run, and the constraints that it cannot check
+    #: the waiting calls, schedules and workflows that this version may break, and constraints that it cannot check
     warnings: tuple[str, ...] = ()
     older_workflows: int = 0  #: number of unfinished workflows that keep another version
     #: names of the environment variables that tasks get, without those of tiflow; empty unless the app was imported
     variables: tuple[str, ...] = ()
     commit: Commit | None = None  #: git commit of the version; None if it is unknown, or if nothing was deployed
+    project: str = ""  #: project of the app

@@ -27,7 +27,7 @@ RUN set -eu; \
         WHEEL=$(cd dist && echo tiflow-*.whl); \
     fi; \
     /opt/tiflow/bin/python -m pip install --no-cache-dir --disable-pip-version-check --no-deps "dist/$WHEEL"; \
-    /opt/tiflow/bin/python -m pip uninstall --yes --quiet pip setuptools; \
+    /opt/tiflow/bin/python -m pip uninstall --yes --quiet setuptools; \
     /opt/tiflow/bin/python -m compileall -q /opt/tiflow/lib
 
 FROM ${BASE}
@@ -53,6 +53,8 @@ COPY examples /opt/tiflow/examples
 COPY deployments/engine/docker/tiflow /tiflow
 COPY deployments/engine/docker/health.sh /health.sh
 ENV PATH=/opt/tiflow/bin:$PATH PYTHONUNBUFFERED=1
+# `pip install` in a derived image must install for the Python that runs tasks, not for the base image's Python
+RUN pip --version | grep -F ' from /opt/tiflow/'
 # For masters and clients. Start executors as root with --sandbox-user=tiflow-task, as docker-compose and helm do.
 USER 10001:10001
 WORKDIR /data

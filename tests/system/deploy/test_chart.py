@@ -18,7 +18,7 @@ from tests.system.deploy.manifests import Manifests
 from tests.system.deploy.tools import ENGINE, run, tool
 from tiflow import chaos
 from tiflow.config.dedication import parse_dedication
-from tiflow.config.executor import PASS_ENV, ExecutorConfig, load_executor
+from tiflow.config.executor import ExecutorConfig, load_executor
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, load_master
 from tiflow.master.auth.identity import MasterIdentity
@@ -377,7 +377,7 @@ def test_a_group_is_merged_over_the_default_one(installed: Manifests, tmp_path: 
 
     assert config.labels == {"group": "gpu", "zone": "eu", "model": "a100"}
     assert (config.slots, config.resources["gpu"]) == (2, "2")
-    assert config.pass_env == (*PASS_ENV, "REGION", "APP_*", "CUDA_*", "NVIDIA_*")
+    assert config.pass_env == ("REGION", "APP_*", "CUDA_*", "NVIDIA_*")
     assert pod["securityContext"]["runAsNonRoot"], "an empty value of a group must replace that of executor"
     assert ("ServiceAccount", pod["serviceAccountName"]) in installed.objects
     assert installed.objects["StatefulSet", "test-executor-spare"]["spec"]["replicas"] == 0

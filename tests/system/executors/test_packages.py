@@ -18,6 +18,7 @@ import pytest
 from uv import find_uv_bin
 
 import tiflow
+from tests.support.apps import write_workspace
 from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.client.shipping import program
@@ -182,6 +183,24 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
 
     assert [next(job.results()) for job in jobs] == ["7 mine 3 1\n", "7 edited 3 1\n"]
     assert sum(builds(cluster, job.id) for job in jobs) == 1
+
+
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("env", ["uv.lock", "pyproject.toml"])
+def test_a_member_of_a_workspace_is_deployed(cluster: Cluster, wheels: Path, tmp_path: Path, env: str):
+    client, app = cluster.client(), write_workspace(tmp_path / "top", env)
+    lock = [find_uv_bin(), "lock", "-qn", "--no-index", "-f", wheels, "-p", sys.executable]
+    subprocess.run(lock, cwd=app, check=True)
+
+    version = client.apps.deploy(app).version
+    moved = (tmp_path / "top").rename(tmp_path / "moved")
+
+    assert client.function("member/report").start().result() == ("1", False)
+    (moved / "libs/unused/unused.py").write_text("# edited")
+    assert client.apps.deploy(moved / "apps/web").version == version
+    (moved / "libs/base/base.py").write_text("VERSION = 'edited'")
+    client.apps.deploy(moved / "apps/web")
+    assert client.function("member/version").start().result() == "edited"
 
 
 def test_programs_import_from_src_without_an_environment(cluster: Cluster, tmp_path: Path):

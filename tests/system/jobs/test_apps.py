@@ -14,7 +14,7 @@ import pytest
 from tests.support.apps import commit_all, write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
-from tiflow import testing
+from tiflow import Client, testing
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.types import Deployment
 
@@ -106,6 +106,64 @@ def test_a_real_cluster_names_the_missing_variables_and_skips_breakpoints(cluste
     assert job.result() == 1
     done = cluster.cli("job", "logs", job.id, check=True)
     assert "skipped the breakpoint() in stop" in done.stdout + done.stderr
+
+
+def test_one_app_goes_to_two_projects_with_their_own_secrets(cluster: Cluster, tmp_path: Path):
+    code = "import os\n@tiflow.task\ndef database(): return os.environ['DB'].removeprefix('url-of-')"
+    settings = 'secrets = { DB = "db" }\nenvironments.test.project = "staging"'
+    client, root = cluster.client(), write_app(tmp_path, code, app="twice", settings=settings)
+    client.projects.set("staging")
+
+    assert "is empty" in cluster.cli("deploy", str(root), "--environment=").stderr
+    for project, flags in (("default", []), ("staging", ["--environment=test"])):
+        client.secrets.put(f"{project}/db", f"url-of-{project}")
+        output = cluster.cli("deploy", str(root), *flags, check=True).stdout
+        assert output.startswith(f"target: project {project} of the cluster 127.")
+        assert client.function(f"{project}:twice/database").start().result() == project
+
+    token = cluster.cli("token", "create", "ci", "--role=submitter", "--project=staging", check=True).stdout
+    with Client(cluster.master_addrs, token=token.strip()) as of_staging:
+        again = of_staging.apps.deploy(root)
+    assert (again.project, again.previous) == ("staging", again.version)
+
+
+def test_code_that_is_installed_on_the_executors_is_deployed(cluster: Cluster, tmp_path: Path):
+    installed = write_app(tmp_path / "installed", WORD.format("installed"))
+    root = write_app(tmp_path / "app", "", app="baked", settings=f'env.PYTHONPATH = "{installed}"')
+    (root / "tasks.py").unlink()
+
+    cluster.client().apps.deploy(root)
+
+    assert cluster.client().function("baked/word").start().result() == "installed"
+
+
+def test_a_deploy_warns_about_the_schedules_and_workflows_that_it_may_break(cluster: Cluster, tmp_path: Path):
+    code = """
+@tiflow.task
+def digest(user{0}): ...
+
+@tiflow.workflow
+def follow(user{0}): tiflow.signal("end").result()
+"""
+    client = cluster.client()
+
+    def deploy(parameter: str, rest: str = "") -> tuple[str, ...]:
+        return client.apps.deploy(write_app(tmp_path, code.format(parameter) + rest, app="news")).warnings
+
+    deploy("", "@tiflow.task(cron='@yearly')\ndef removed(): ...")
+    client.schedules.create("weekly-7", "news/digest", "0 8 * * MON", args=[7], paused=True)
+    run = client.function("news/follow").start(7)
+    eventually(lambda: run.info().state == "waiting")
+
+    assert deploy(", language='en'") == ()
+    of_schedule, of_workflow = deploy(", language")
+    assert re.match(r"news/digest.*argument for language.*schedules.*: weekly-7\.", of_schedule)
+    assert re.match(r"news/follow.*argument for language; 1 of its unfinished workflows", of_workflow)
+    run.signal("end")
+    run.result()
+    assert client.apps.rollback("news").warnings == ()
+    assert client.apps.rollback("news").warnings == (of_schedule,)
+    client.schedules.delete("weekly-7")
 
 
 def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluster, tmp_path: Path):

@@ -385,11 +385,12 @@ async def test_each_attempt_has_an_empty_working_directory_of_its_own(start, lea
 async def test_tasks_have_only_the_environment_that_the_settings_name(start, leader, tasks, monkeypatch):
     monkeypatch.setenv("SECRET", "s")
     monkeypatch.setenv("MINE_A", "a")
-    await start(leader, **{"pass-env": ["PATH", "MINE_*"], "env": {"GIVEN": "g"}})
+    monkeypatch.setenv("TZ", "UTC")
+    await start(leader, **{"pass-env": ["MINE_*"], "env": {"GIVEN": "g"}})
 
     leader.assign(python(1, "tasks:set_variable", path=[tasks]))
     leader.assign(python(2, "tasks:environment", path=[tasks]))
-    leader.assign(command(3, "sh", "-c", 'test "$SECRET$MINE_A$GIVEN$OWN" = ago', env={"OWN": "o"}))
+    leader.assign(command(3, "sh", "-c", 'test "$SECRET$MINE_A$GIVEN$OWN$TZ" = agoUTC', env={"OWN": "o"}))
     await leader.until(lambda: len(leader.ends()) == 3)
 
     assert leader.results(2)[0] == {"MINE_A": "a", "GIVEN": "g", "CUDA_VISIBLE_DEVICES": ""}

@@ -1,7 +1,6 @@
 """Deploys the app in the current directory to the cluster of `tiflow dev`, and again after each edit."""
 
 import logging
-import os
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +16,9 @@ from tiflow.cli.schedules.app import print_deployment
 from tiflow.client.apps import files
 from tiflow.client.client import Client
 from tiflow.client.shipping import working_dir
+from tiflow.client.shipping.local_projects import workspace_of
 from tiflow.errors import InvalidArgument, TiflowError, Unavailable
+from tiflow.spec.packages import LOCK
 
 POLL_S = 0.5
 #: The files that people edit. Other files, such as uploads and exports, may be written by the running app, so they do
@@ -54,10 +55,10 @@ def watch_app(master_addrs: str, workspace: Workspace) -> Callable[[], None]:
 
 def _keep_deployed(master_addrs: str, workspace: Workspace, stop: Event) -> None:
     with Client(master_addrs) as client:
-        deployed, previous = None, _sources(workspace.root)
+        deployed, previous = None, _sources(workspace)
         while not stop.wait(POLL_S):
             workspace.report_env_edit()
-            sources = _sources(workspace.root)
+            sources = _sources(workspace)
             # An editor or `git checkout` may still be writing, so wait until two scans find the same files.
             if sources == previous and sources != deployed and _deploy(client, workspace, stop):
                 deployed = sources
@@ -83,12 +84,16 @@ def _deploy(client: Client, workspace: Workspace, stop: Event) -> bool:
     return True
 
 
-def _sources(root: Path) -> dict[str, tuple[int, int]]:
+def _sources(workspace: Workspace) -> dict[Path, tuple[int, int]]:
     """Return the time of the last change and the size of each source file."""
+    root = str(workspace.root)
+    paths = [Path(workspace_of(root), LOCK)]
+    for directory in (root, *workspace.members()):
+        with suppress(OSError, InvalidArgument):  # a deploy reports the problem
+            paths.extend(Path(directory, one.name) for one in working_dir.walk(directory) if _is_source(one.name))
     found = {}
-    with suppress(OSError, InvalidArgument):  # a deploy reports the problem
-        for source in working_dir.walk(str(root)):
-            if _is_source(source.name):
-                status = os.stat(root / source.name)
-                found[source.name] = status.st_mtime_ns, status.st_size
+    for path in paths:
+        with suppress(OSError):
+            status = path.stat()
+            found[path] = status.st_mtime_ns, status.st_size
     return found

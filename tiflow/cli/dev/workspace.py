@@ -8,7 +8,8 @@ from threading import Lock
 
 from tiflow.base.env_file import ENV_FILE, read_env_file
 from tiflow.cli.common.output import echo, plural, print_error
-from tiflow.client.apps.settings import find_root
+from tiflow.client.apps.members import COPIES, copied_members
+from tiflow.client.apps.settings import find_root, read_settings
 from tiflow.errors import InvalidArgument
 from tiflow.exec.data.layout import WORK_DIR_PATTERN
 
@@ -43,11 +44,22 @@ class Workspace:
             with self.screen:
                 echo(f"warning: {ENV_FILE} has changed; restart `tiflow dev` to give tasks the new values", err=True)
 
+    def members(self) -> dict[str, str]:
+        """Return the present `copied_members` of the app."""
+        try:
+            return copied_members(read_settings(self.root))
+        except InvalidArgument:  # a deploy reports the problem
+            return {}
+
     def with_own_paths(self, text: str, source: str = "") -> str:
         """Replace the paths of modules in the directories of tasks by their paths in `source`, or in the app."""
 
         def original(copy: re.Match[str]) -> str:
             path = Path(source or self.root, copy[1])
+            if copy[1].startswith(COPIES):
+                for directory, place in self.members().items():
+                    if Path(copy[1]).is_relative_to(place):
+                        path = directory / Path(copy[1]).relative_to(place)
             return str(path) if os.path.isfile(path) else copy[0]
 
         return self._copied_file.sub(original, text)

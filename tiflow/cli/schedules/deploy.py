@@ -11,7 +11,7 @@ from tiflow.cli.common import job_file
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import dry_run_option
-from tiflow.cli.common.output import echo, print_data, print_notes
+from tiflow.cli.common.output import echo, print_data, print_notes, shows_data
 from tiflow.cli.schedules.app import print_deployment
 from tiflow.cli.schedules.schedule_output import next_run, print_schedule
 from tiflow.errors import InvalidArgument
@@ -20,6 +20,7 @@ from tiflow.views.records import ScheduleInfo
 
 @command()
 @click.argument("path", default=".", type=click.Path())
+@click.option("--environment", metavar="NAME", help="Apply the app's settings in [tool.tiflow.environments.NAME].")
 @click.option(
     "--id",
     "name",
@@ -50,7 +51,13 @@ from tiflow.views.records import ScheduleInfo
 @job_file.set_options
 @dry_run_option
 def deploy(
-    path: str, project: str, dry_run: bool, function: str | None, kwargs: str | None, **of_job_file: Any
+    path: str,
+    environment: str | None,
+    project: str,
+    dry_run: bool,
+    function: str | None,
+    kwargs: str | None,
+    **of_job_file: Any,
 ) -> None:
     """Deploy an app, or a job file with a schedule.
 
@@ -72,7 +79,7 @@ def deploy(
     \b
     Examples:
       tiflow deploy
-      tiflow deploy --dry-run
+      tiflow deploy --environment staging --dry-run
       tiflow deploy nightly.toml --cron "30 2 * * *" --timezone Europe/Berlin
       tiflow deploy --function shop/report --id eu --cron @daily --kwargs '{"region": "eu"}'
     """
@@ -81,16 +88,23 @@ def deploy(
             f"{path}: Python code is deployed as an app; add a table [tool.tiflow] to pyproject.toml, with app = "
             '"shop" and modules = ["shop.tasks"], and run `tiflow deploy` without a file'
         )
+    is_app = not function and (Path(path).is_dir() or Path(path).name == "pyproject.toml")
+    if environment == "":  # an unset variable in a script must not deploy to the default project
+        raise click.UsageError("--environment is empty; name an environment, or omit the option")
+    if environment and not is_app:
+        raise click.UsageError("--environment applies only to an app; use --project for a schedule")
     if function:
         if path != "." or of_job_file.pop("sets") or not (of_job_file["name"] and of_job_file["cron"]):
             raise click.UsageError("--function needs --id and --cron, and accepts neither PATH nor job options")
         schedule = _schedule_function(function, kwargs or "{}", project=project, dry_run=dry_run, **of_job_file)
     elif kwargs:
         raise click.UsageError("--kwargs needs --function")
-    elif Path(path).is_dir() or Path(path).name == "pyproject.toml":
+    elif is_app:
         if any(of_job_file.values()):
-            raise click.UsageError("an app takes only --project and --dry-run; set other options in its decorators")
-        _deploy_app(path, project, dry_run)
+            raise click.UsageError(
+                "an app takes only --environment, --project and --dry-run; set other options in its decorators"
+            )
+        _deploy_app(path, environment or "", project, dry_run)
         return
     else:
         schedule = _deploy_job_file(path, project, dry_run, **of_job_file)
@@ -103,9 +117,20 @@ def deploy(
         echo(f"{schedule.name}: {next_run(schedule)}")
 
 
-def _deploy_app(path: str, project: str, dry_run: bool) -> None:
+def _deploy_app(path: str, environment: str, project: str, dry_run: bool) -> None:
+    from tiflow.client.apps.manager import project_for
+    from tiflow.client.apps.settings import read_settings
+
+    client = connect()
+    project = project_for(client, read_settings(path, environment), project)
+    if not shows_data():
+        # This line comes first, so that there is time to interrupt a deploy to the wrong place.
+        cluster = ",".join(client._masters.addresses)
+        if client.context:
+            cluster = f"{client.context} ({cluster})"
+        echo(f"target: project {project} of the cluster {cluster}")
     try:
-        deployment = connect().apps.deploy(path, project=project, dry_run=dry_run)
+        deployment = client.apps.deploy(path, environment=environment, project=project, dry_run=dry_run)
     except InvalidArgument as error:
         print_notes(error)
         raise

@@ -2,8 +2,8 @@
 
 A deploy (`manager.Apps.deploy`) takes these steps:
 
-1. `settings` finds and checks `[tool.tiflow]`.
-2. `files` chooses the files, and warns about those that it leaves out.
+1. `settings` finds and checks `[tool.tiflow]`, and applies the chosen environment.
+2. `files` chooses the files, and warns about those that it leaves out. `members` adds those of a uv workspace.
 3. `code` finds the modules, uploads the files, and derives the id of the version from them. If that version is
    current, the deploy ends.
 4. `check` imports the modules in a job on an executor, which returns a description of their functions.

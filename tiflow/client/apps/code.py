@@ -3,7 +3,7 @@
 import hashlib
 import os
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from itertools import chain
 
@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from tiflow.client.apps.celery_settings import CELERY_VARIABLE
 from tiflow.client.apps.files import explaining_errors
+from tiflow.client.apps.members import copied_members
 from tiflow.client.apps.settings import MODULES_MAX, AppSettings
-from tiflow.client.shipping import ship
+from tiflow.client.shipping.package_files import read_package_files
 from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
@@ -27,7 +28,7 @@ from tiflow.spec.deployed.apps import (
     VERSION_ID_CHARS,
     AppVersion,
 )
-from tiflow.spec.model import CURRENT_RULES, Files, Python, TaskSpec
+from tiflow.spec.model import CURRENT_RULES, Attachment, Files, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 
 #: replaces the app's directory, so that the version does not depend on where the app is deployed from
@@ -80,7 +81,7 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     work = Python("", (".", "src") if has_src else (".",), rules=CURRENT_RULES, fork=settings.fork)
     task = with_call_options(TaskSpec(work), options, str(settings.root))
     task = replace(
-        with_packages(task, settings, upload),
+        with_packages(task, settings, upload, copied_members(settings)),
         files=Files(_ROOT, _ROOT, is_sent=True, has_src=has_src),
     )
     task = replace(task, attachments=(*task.attachments, *packer.attachments))
@@ -100,11 +101,12 @@ def with_findings(version: AppVersion, found: Description) -> AppVersion:
     return replace(version, code=replace(version.code, env=env), catalog=found.catalog)
 
 
-def with_packages(task: TaskSpec, settings: AppSettings, upload: Upload) -> TaskSpec:
+def with_packages(
+    task: TaskSpec, settings: AppSettings, upload: Upload, copies: Mapping[str, str] | None = None
+) -> TaskSpec:
     """Upload the task spec's package file, if it has one, and remove this machine's path from the task spec."""
     if task.packages is None or not task.packages.file:
         return task
-    root = str(settings.root)
-    shipped = ship.ship(replace(task, files=Files(root, root, is_sent=True)), upload)
+    blob = upload.add(read_package_files(task.packages.file, str(settings.root), copies), name=task.packages.file)
     packages = replace(task.packages, file=f"{_ROOT}/{os.path.basename(task.packages.file)}")
-    return replace(task, packages=packages, attachments=shipped.attachments)
+    return replace(task, packages=packages, attachments=(*task.attachments, Attachment(blob, "packages")))

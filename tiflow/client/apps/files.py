@@ -18,6 +18,7 @@ from pathlib import PurePosixPath
 
 from tiflow.base import terminal
 from tiflow.base.paths import with_slashes
+from tiflow.client.apps.members import copied_members
 from tiflow.client.apps.settings import AppSettings
 from tiflow.client.shipping import inputs, working_dir
 from tiflow.client.shipping.packing import SentFile, file_source
@@ -82,17 +83,35 @@ def list_files(settings: AppSettings, project: str) -> list[SentFile]:
         "credentials",
         [_pattern_for(name) for name in sorted(credentials) if not is_unwanted(name)],
         f"store each value with `tiflow secret put {project}/NAME`, name it in [tool.tiflow] with "
-        f'secrets = {{ VARIABLE = "{project}/NAME" }}, and list the files in .tiflowignore. '
+        'secrets = { VARIABLE = "NAME" }, and list the files in .tiflowignore. '
         "Or ",
     )
     _warn("files that git ignores", _as_patterns(missing - credentials, files))
     _warn("databases and logs", _as_patterns(runtime_data, files))
     _warn_of_large(one for one in files.values() if one.name in own)
+    for directory, copy in copied_members(settings).items():
+        files |= {one.name: one for one in _files_of_member(directory, copy)}
 
     # Empty directories are left out, as in git. Otherwise the caches of tools would change the version.
     directories = {str(parent) for name in files for parent in PurePosixPath(name).parents[:-1]}
     files |= {name: SentFile(packs.DIRECTORY, name) for name in directories}
     return [files[name] for name in sorted(files)]
+
+
+def _files_of_member(directory: str, copy: str) -> list[SentFile]:
+    """Return the files of another member of the uv workspace, named as in its copy. `inputs` does not reach them."""
+    ignored: list[str] = []
+    found = [one for one in working_dir.scan(directory, ignored) if one.kind != packs.DIRECTORY]
+    left_out = {one.name for one in found if working_dir.has_credentials(one) or _is_runtime_data(one.name)}
+    left_out.update(_missing(directory, ignored, (), working_dir.tiflowignore_of(directory)))
+    if left_out:
+        log.warning(
+            "warning: credentials, databases, logs and ignored files in %s are not deployed: %s\n"
+            "  If tasks need an ignored file, commit it. List the other files in a .tiflowignore in that directory",
+            directory,
+            ", ".join(sorted(left_out)[:_NAMED_MAX]),
+        )
+    return [one._replace(name=f"{copy}/{one.name}") for one in found if one.name not in left_out]
 
 
 def _inputs(root: str, patterns: tuple[str, ...]) -> dict[str, SentFile]:

@@ -4,6 +4,7 @@ import builtins
 import os
 import time
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -14,10 +15,26 @@ from tiflow.client.connection import Connection
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.spec import names
-from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT
+from tiflow.spec.model import DAY_MS
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
 
+if TYPE_CHECKING:
+    from tiflow.client.apps.settings import AppSettings
+
 _POLL_S = 0.2  #: how often `pause` asks whether calls are still running
+
+
+def project_for(client: Connection, app: "AppSettings", chosen: str) -> str:
+    """Return the project that a deploy changes. Raises InvalidArgument if the token leaves the choice open."""
+    project = chosen or app.options.get("project") or client.project
+    if not project:
+        project = client._masters.call(api.GetCaller()).default_project
+    if not project:
+        raise InvalidArgument(
+            f"app {app.name}: names no project, and your token has several; pass --project, or set `project` in "
+            "[tool.tiflow] or in one of its environments"
+        )
+    return project
 
 
 class Apps:
@@ -36,6 +53,7 @@ class Apps:
         self,
         directory: str | os.PathLike[str] = ".",
         *,
+        environment: str = "",
         project: str = "",
         dry_run: bool = False,
         timeout: float | str | timedelta = "10m",
@@ -50,6 +68,7 @@ class Apps:
 
         Args:
             directory: The directory whose pyproject.toml contains ``[tool.tiflow]``, or a subdirectory of it.
+            environment: Name of a table in ``[tool.tiflow.environments]``, whose keys override the app's settings.
             project: Project of the app. Default: the project in ``[tool.tiflow]``, or the current project.
             dry_run: Upload and import the version, and return what would change, without making it current.
             timeout: How long to wait for the import, which includes the installation of packages.
@@ -59,14 +78,15 @@ class Apps:
                 error, the traceback is attached as a note.
             FailedPrecondition: No executor imported the version in time, or a concurrent deploy finished first.
         """
-        from tiflow.client.apps import check, code, files, functions, origin, settings
+        from tiflow.client.apps import check, code, files, functions, members, origin, settings
 
+        check_type("environment", environment, str)
         check_type("project", project, str)
         timeout_ms = duration_ms(timeout, "timeout", 1, DAY_MS)
-        client, app = self._client, settings.read_settings(directory)
-        project = project or app.options.get("project") or client.project
+        client, app = self._client, settings.read_settings(directory, environment)
+        project = project_for(client, app, project)
+        app = settings.with_own_secrets(app, project)
         name = names.qualified(app.name, project)
-        project = project or DEFAULT_PROJECT  # the masters replace the default with the token's project
         try:
             known = self.get(name)
         except NotFound:
@@ -79,8 +99,9 @@ class Apps:
             if known is not None and known.version == version.id:
                 if not dry_run:
                     check.forget_refused(client, known.name)
-                return Deployment(known.name, version.id, version.id)
-            commit, checksums = origin.read_commit(app.root, sources), origin.checksums(sources)
+                return Deployment(known.name, version.id, version.id, project=project)
+            commit = origin.read_commit(app.root, sources, members.copied_members(app))
+            checksums = origin.checksums(sources)
             old_names = {one.target: one.name for one in known.functions} if known else {}
             found = check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
             built = functions.build_functions(app, sources, found.functions, upload)

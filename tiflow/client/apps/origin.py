@@ -2,7 +2,7 @@
 
 import hashlib
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from tiflow.client.apps.files import explaining_errors
@@ -34,8 +34,11 @@ def _checksum(source: SentFile) -> str:
     return digest.hexdigest()[:10]
 
 
-def read_commit(root: Path, sources: Sequence[SentFile]) -> Commit | None:
-    """Return the commit that is checked out. Return None if git does not track the app, fails or is too slow."""
+def read_commit(root: Path, sources: Sequence[SentFile], members: Collection[str] = ()) -> Commit | None:
+    """Return the commit that is checked out. Return None if git does not track the app, fails or is too slow.
+
+    `members` are the directories outside `root` whose files are deployed too.
+    """
     settings_path = _git(root, "ls-files", "-z", "--full-name", "pyproject.toml")
     if not settings_path:
         return None
@@ -44,7 +47,11 @@ def read_commit(root: Path, sources: Sequence[SentFile]) -> Commit | None:
         return None
     commit_id, _, subject = head.rstrip("\n").partition(" ")
     prefix = settings_path.partition("\0")[0].removesuffix("pyproject.toml")
-    return Commit(commit_id, escape(subject)[:SUBJECT_CHARS_MAX], _is_dirty(root, prefix, sources))
+    is_dirty = _is_dirty(root, prefix, sources)
+    if members and is_dirty is False:
+        status = _git(root, "status", "--porcelain", "--untracked-files=all", "--", *members)
+        is_dirty = None if status is None else bool(status)
+    return Commit(commit_id, escape(subject)[:SUBJECT_CHARS_MAX], is_dirty)
 
 
 def _is_dirty(root: Path, prefix: str, sources: Sequence[SentFile]) -> bool | None:

@@ -1,7 +1,7 @@
 """Reads the table `[tool.tiflow]` of a pyproject.toml."""
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,7 @@ from tiflow.base.values import show, suggest
 from tiflow.client.apps.celery_settings import CELERY_KEYS, CELERY_MODULE, CelerySettings, parse_celery
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name
-from tiflow.spec.model import ForkMode
+from tiflow.spec.model import SECRET_FILE, ForkMode
 from tiflow.spec.options import DEPLOY_KINDS, SCHEDULE_KINDS, START, TASK, check_options
 
 FILE_NAME = "pyproject.toml"
@@ -57,15 +57,29 @@ def find_root(directory: str | os.PathLike[str]) -> Path | None:
     return None
 
 
-def read_settings(directory: str | os.PathLike[str]) -> AppSettings:
-    """Return the settings of the app to which a directory belongs. Raises InvalidArgument."""
+def read_settings(directory: str | os.PathLike[str], environment: str = "") -> AppSettings:
+    """Return the settings of the app to which a directory belongs, in an environment. Raises InvalidArgument."""
     root = find_root(directory)
     if root is None:
         raise InvalidArgument(f"no {FILE_NAME} in {Path(directory).resolve()} or above describes an app; {_EXAMPLE}")
     try:
-        return _parse(root, _table(root))
+        return _parse(root, _in_environment(_table(root), environment))
     except InvalidArgument as error:
-        raise InvalidArgument(f"{root / FILE_NAME}: [tool.tiflow]: {error}") from None
+        place = "[tool.tiflow]"
+        if environment:
+            place += f" with the environment {environment}"
+        raise InvalidArgument(f"{root / FILE_NAME}: {place}: {error}") from None
+
+
+def with_own_secrets(settings: AppSettings, project: str) -> AppSettings:
+    """Return settings in which the secrets that name no project belong to `project`."""
+    secrets = dict(settings.options.get("secrets", {}))
+    if not secrets:
+        return settings
+    for variable, name in secrets.items():
+        if "/" not in name and not name.startswith(SECRET_FILE):
+            secrets[variable] = f"{project}/{name}"
+    return replace(settings, options=settings.options | {"secrets": secrets})
 
 
 def _table(root: Path) -> Any:
@@ -75,12 +89,51 @@ def _table(root: Path) -> Any:
     return tools.get("tiflow")
 
 
-def _parse(root: Path, table: Any) -> AppSettings:
+def _in_environment(table: Any, name: str) -> dict[str, Any]:
+    """Return `[tool.tiflow]` with the overrides of an environment, or without any if `name` is empty."""
     if not isinstance(table, dict):
         raise InvalidArgument(f"must be a table; {_EXAMPLE}")
+    _check_keys(table, (*_KEYS, "environments"))
+    environments = table.pop("environments", {})
+    check_type("environments", environments, dict[str, Any])
+    for other, overrides in environments.items():
+        check_type(f"environments.{other}", overrides, dict[str, Any])
+        _check_keys(overrides, _KEYS, f"environments.{other}.")
+    if not name:
+        return table
+    if name not in environments:
+        remedy = f"add a table [tool.tiflow.environments.{name}]"
+        if environments:
+            remedy += f", or choose one of: {', '.join(environments)}"
+        raise InvalidArgument(f"there is no such environment; {remedy}")
+    return _merged(table, environments[name])
+
+
+def _check_keys(table: dict[str, Any], known: tuple[str, ...], prefix: str = "") -> None:
     for key, value in table.items():
-        if key not in _KEYS:
-            raise InvalidArgument(f"unknown key {key} = {show(value)}; {suggest(key, _KEYS)}")
+        if key not in known:
+            raise InvalidArgument(f"unknown key {prefix}{key} = {show(value)}; {suggest(key, known)}")
+
+
+def _merged(table: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
+    """Merge tables entry by entry, and replace all other values."""
+    merged = dict(table)
+    # A variable is either plain or secret, and an app has either packages or an image.
+    for key, rival in (("env", "secrets"), ("secrets", "env")):
+        if isinstance(overrides.get(key), dict) and isinstance(table.get(rival), dict):
+            merged[rival] = {name: value for name, value in table[rival].items() if name not in overrides[key]}
+    for key, rival in (("packages", "image"), ("image", "packages")):
+        if key in overrides:
+            merged.pop(rival, None)
+    for key, value in overrides.items():
+        if isinstance(value, dict) and isinstance(merged.get(key), dict):
+            merged[key] = merged[key] | value
+        else:
+            merged[key] = value
+    return merged
+
+
+def _parse(root: Path, table: dict[str, Any]) -> AppSettings:
     if not table.get("app"):
         raise InvalidArgument(f"app: is required; {_EXAMPLE}")
     celery = parse_celery(table)

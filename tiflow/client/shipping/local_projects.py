@@ -10,7 +10,7 @@ import importlib.metadata
 import os
 import sys
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -20,7 +20,7 @@ import tomlkit
 
 from tiflow.base.paths import for_executors, with_slashes
 from tiflow.errors import InvalidArgument
-from tiflow.spec.packages import BACKEND, FILES_BYTES_MAX, FILES_MAX, PROJECT, TREE
+from tiflow.spec.packages import BACKEND, FILES_BYTES_MAX, FILES_MAX, LOCK, PROJECT, TREE
 
 UNKNOWN_VERSION = "0+unknown"
 #: the keys of [tool.uv] that describe a project. All other keys are settings
@@ -38,10 +38,12 @@ class LocalProjects:
     Args:
         working_dir: The directory that is sent, or "".
         own: The job's own project, whose code the tasks may not need.
+        copies: For code directories outside `working_dir` that are sent too, their places among the sent files.
         is_locked: Whether a lock file lists all dependencies.
     """
 
-    def __init__(self, working_dir: str, own: str, *, is_locked: bool) -> None:
+    def __init__(self, working_dir: str, own: str, copies: Mapping[str, str], *, is_locked: bool) -> None:
+        self._copies = copies
         self._own, self._is_locked = own, is_locked
         self._working_dir = working_dir and os.path.realpath(working_dir)
         self._files: dict[str, bytes] = {}  #: by absolute path
@@ -80,12 +82,18 @@ class LocalProjects:
             return rest
         project = dict(table(document, "project"))
         dynamic = str(project.pop("dynamic", ""))
-        code = os.path.realpath(f"{directory}/src" if _has_src(directory) else directory)
+        code = code_directory(directory)
         own = {"code": for_executors(code)}
         if not project or ("'dependencies'" in dynamic and not self._is_locked and directory != self._own):
             own["error"] = f"{directory} has no dependencies in [project] of its {PROJECT}; list them there"
+        elif code in self._copies:
+            own["code"] = self._copies[code]
         elif self._working_dir and not Path(code).is_relative_to(self._working_dir):
-            error = f"{directory} is not in working_dir; send a directory that contains it"
+            # An absolute path would give each checkout its own environment, and its own version of an app.
+            error = (
+                f"the project {project.get('name')} is not in working_dir; send a directory that contains it. To "
+                f'deploy it with an app, put both in one uv workspace, and set packages = "{LOCK}"'
+            )
             own = {"code": ""} if directory == self._own else {"error": error}
         elif self._working_dir:
             own["code"] = with_slashes(os.path.relpath(code, self._working_dir))
@@ -109,7 +117,7 @@ def workspace_of(directory: str) -> str:
         with suppress(InvalidArgument), reading_only([f"{parent}/{PROJECT}"]):
             document = read_toml(f"{parent}/{PROJECT}")
             if "workspace" in table(document, "tool", "uv"):
-                return parent if directory in _members(parent, document) else directory
+                return parent if directory in members_of(parent, document) else directory
     return directory
 
 
@@ -162,10 +170,10 @@ def _referred(directory: str, document: dict[str, Any]) -> list[str]:
         alternatives = source if type(source) is list else [source]
         paths += [table(one).get("path") for one in alternatives]
     relative = [f"{directory}/{path}" for path in paths if isinstance(path, str) and not os.path.isabs(path)]
-    return [*relative, *_members(directory, document)]
+    return [*relative, *members_of(directory, document)]
 
 
-def _members(directory: str, document: dict[str, Any]) -> list[str]:
+def members_of(directory: str, document: dict[str, Any]) -> list[str]:
     def matches(key: str) -> set[str]:
         patterns = table(document, "tool", "uv", "workspace").get(key)
         if type(patterns) is not list:
@@ -174,6 +182,11 @@ def _members(directory: str, document: dict[str, Any]) -> list[str]:
         return {os.path.normpath(os.path.join(directory, name)) for names in found for name in names}
 
     return sorted(filter(os.path.isdir, matches("members") - matches("exclude")))
+
+
+def code_directory(directory: str) -> str:
+    """Return the real path of the directory from which the modules of a project are imported."""
+    return os.path.realpath(f"{directory}/src" if _has_src(directory) else directory)
 
 
 def _has_src(directory: str) -> bool:

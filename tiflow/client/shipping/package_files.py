@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -24,6 +25,7 @@ from tiflow.spec.packages import (
     INDEX,
     LOCAL,
     LOCK,
+    MEMBER,
     PROJECT,
     PYTHONS,
     REQUIREMENTS,
@@ -37,22 +39,28 @@ _OF_MACHINE = re.compile("pip|required-version|py(thon|py)-.*|cache-.*|no-cache|
 _OF_BUILDS = re.compile(".*(build|binary|config-settings).*|index|allow-insecure-host")
 
 
-def read_package_files(path: str, working_dir: str = "") -> bytes:
-    """Return the blob from which executors build the environment. Raises InvalidArgument."""
+def read_package_files(path: str, working_dir: str = "", copies: Mapping[str, str] | None = None) -> bytes:
+    """Return the blob from which executors build the environment; see `LocalProjects`. Raises InvalidArgument."""
     directory, name = os.path.split(path)
-    local = LocalProjects(working_dir, directory, is_locked=name == LOCK)
+    local = LocalProjects(working_dir, directory, copies or {}, is_locked=name == LOCK)
     if name in (LOCK, PROJECT):
+        workspace = workspace_of(directory)
+        if name == LOCK:
+            path = os.path.join(workspace, LOCK)  # all members share one lock file
         read_bytes(path)
         _check_project(f"{directory}/{PROJECT}", is_locked=name == LOCK)
         local.add(directory)
-        texts = _settings(workspace_of(directory), is_locked=name == LOCK)
-        texts[PYTHONS] = str(table(read_toml(f"{directory}/{PROJECT}"), "project").get("requires-python", ""))
+        texts = _settings(workspace, is_locked=name == LOCK)
+        project = table(read_toml(f"{directory}/{PROJECT}"), "project")
+        texts[PYTHONS] = str(project.get("requires-python", ""))
         if name == LOCK:
             with suppress(ModuleNotFoundError):  # it imports packaging, which tiflow-client lacks
                 from tiflow.client.shipping.stale_lock import warn_if_stale
 
                 warn_if_stale(path, _read(path).replace("\r\n", "\n"), _read(f"{directory}/{PROJECT}"))
             local.add(path)
+            if workspace != directory:
+                texts[MEMBER] = str(project.get("name", ""))
         else:
             texts[REQUIREMENTS] = f"-e ./{local.name_of(directory)}"
     elif name.endswith(".toml") or name in ("poetry.lock", "Pipfile.lock", "pdm.lock"):

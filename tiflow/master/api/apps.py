@@ -12,7 +12,8 @@ from tiflow.master.monitoring.stats import SCALES, FunctionStats, Period, call_s
 from tiflow.master.monitoring.trends import recent_trend, trend_of
 from tiflow.master.views import apps as app_views
 from tiflow.master.views import functions as views
-from tiflow.master.views.apps import app_info, call_warnings, changes, function_info, running_calls
+from tiflow.master.views.apps import app_info, changes, function_info, running_calls
+from tiflow.master.views.deploy_warnings import deploy_warnings
 from tiflow.master.work import apps, payloads
 from tiflow.master.work.apps import AdmittedVersion, find_app
 from tiflow.master.work.named_calls import find_function
@@ -74,7 +75,7 @@ class AppService:
         is_rollback = isinstance(request, api.RollbackApp)
         old = previous.version if previous else None
         job_index = self._context.job_index
-        warnings = await call_warnings(self._context.state, job_index, admitted, old)
+        warnings = await deploy_warnings(self._context.state, job_index, admitted, old)
         workflows = job_index.started_workflows(name)
         older = workflows.total() - workflows[version.id]
 
@@ -87,8 +88,9 @@ class AppService:
             self._proposer.dry_run(deploy)
         else:
             await self._proposer.propose(deploy)
-        commit = admitted.release.commit
-        return Deployment(name, version.id, old.id if old else "", changed_parts, warnings, older, commit=commit)
+        commit, project = admitted.release.commit, admitted.release.project
+        old_id = old.id if old else ""
+        return Deployment(name, version.id, old_id, changed_parts, warnings, older, commit=commit, project=project)
 
     async def pause_app(self, request: api.PauseApp, caller: Caller) -> AppInfo:
         await self._proposer.propose(templates.set_paused, request.name, is_paused=True)

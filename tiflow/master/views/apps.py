@@ -11,20 +11,19 @@ from msgspec import Raw, msgpack
 
 from tiflow.base import terminal
 from tiflow.errors import NotFound, escape
-from tiflow.master.views.job_index import JobIndex, Shape
+from tiflow.master.views.job_index import JobIndex
 from tiflow.master.work import payloads
 from tiflow.master.work.apps import AdmittedVersion
 from tiflow.sched.state.calls import Phase
-from tiflow.sched.state.cluster import App, Deploy, Template
+from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
 from tiflow.spec import packages
-from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, class_changes, schedule_name
+from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, schedule_name
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.names import bare
 from tiflow.views.apps import AppInfo, Change, DeployInfo, FunctionInfo, VersionInfo
 
-WARNINGS_MAX = 20  #: in the reply to a deploy
 SUMMARY_BYTES_MAX = 4_096  #: of the changes that the history keeps for one deploy
 CHANGE_CHARS_MAX = 300  #: of the name and of the detail of a change
 
@@ -72,44 +71,6 @@ def running_calls(state: State) -> Counter[str]:
             template = state.index.current[function]
             running[app_of(payloads.task_spec_of_template(state, template), template.project)] += count
     return running
-
-
-async def call_warnings(
-    state: State, job_index: JobIndex, new: AdmittedVersion, old: AppVersion | None
-) -> tuple[str, ...]:
-    """Return `Deployment.warnings` before the version `new` replaces the version `old`."""
-    await job_index.catch_up()
-    templates = {template.name: template for template in new.functions}
-    problems, classes = Counter[str](), Counter[str]()
-    for shape, calls in job_index.waiting_calls(new.release.app).items():
-        problem = _problem_of(state, shape, templates)
-        if problem:
-            problems[problem] += calls
-        for change in class_changes(shape.classes, old, new.version):
-            classes[f"{bare(shape.function)}: {change}"] += calls
-
-    of_functions = tuple(
-        f"{problem}; {calls:,} of its waiting calls will fail in this version. Deploy a version that keeps the "
-        "function and gives new parameters a default, and use `tiflow job retry` for calls that have failed by then"
-        for problem, calls in problems.most_common(WARNINGS_MAX)
-    )
-    of_classes = tuple(
-        f"{change}; {calls:,} of its waiting calls carry the old class, and may fail in this version. Keep the class "
-        "able to load old objects until these calls have run, for example by giving new fields a default"
-        for change, calls in classes.most_common(WARNINGS_MAX)
-    )
-    return of_functions + of_classes
-
-
-def _problem_of(state: State, shape: Shape, templates: Mapping[str, Template]) -> str:
-    """Return why a new version cannot run waiting calls; "" if it can."""
-    name = bare(shape.function)
-    old, new = state.index.current.get(shape.function), templates.get(shape.function)
-    if new is None:
-        return f"{name}: the app {name.partition('/')[0]} has no such function"
-    if old is not None and old.is_workflow != new.is_workflow:
-        return f"{name}: was changed from a task to a workflow, or the reverse"
-    return payloads.mismatch_of(new, shape.positional, shape.keywords)
 
 
 def function_info(name: str, function: AppFunction) -> FunctionInfo:

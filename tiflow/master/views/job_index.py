@@ -14,7 +14,7 @@ from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
 from tiflow.sched.machine import Applied
-from tiflow.sched.state.calls import Call, Kind, Phase
+from tiflow.sched.state.calls import Call, CallRequest, Kind, Phase
 from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.model import NOTIFICATION
@@ -42,6 +42,11 @@ class _Envelope(Struct):
 
 
 _decode_envelope = msgpack.Decoder(_Envelope).decode
+
+
+def shape_of(request: CallRequest) -> Shape:
+    envelope = _decode_envelope(request.arguments) if request.arguments else _Envelope()
+    return Shape(request.function, envelope.positional, envelope.keywords, envelope.classes)
 
 
 class JobIndex:
@@ -74,6 +79,7 @@ class JobIndex:
         self._delayed_items = Counter[str]()  #: by project
         self._app_jobs: dict[str, dict[str, int]] = {}  #: by app and version
         self._workflows = Counter[tuple[str, str]]()  #: those that have started, by app and version
+        self._workflow_shapes = Counter[tuple[Shape, str]]()  #: of those workflows, with their versions
         self._shapes = Counter[Shape]()
         self._map_shapes: dict[int, Shape] = {}
 
@@ -158,11 +164,14 @@ class JobIndex:
             del self._app_jobs[app]
         if job.version and job.kind is Kind.WORKFLOW:
             add_to(self._workflows, (app, job.version), sign)
-        if job.version or job.owner or request.cause is not None:
-            return  # it keeps its version, or its arguments are not checked
+        if job.owner or request.cause is not None:
+            return  # its arguments are not checked
+        if job.version:
+            if job.kind is Kind.WORKFLOW:
+                add_to(self._workflow_shapes, (shape_of(request), job.version), sign)
+            return
 
-        envelope = _decode_envelope(request.arguments) if request.arguments else _Envelope()
-        shape = Shape(request.function, envelope.positional, envelope.keywords, envelope.classes)
+        shape = shape_of(request)
         if job.kind is not Kind.MAP:
             add_to(self._shapes, shape, sign)
         elif sign > 0:
@@ -236,6 +245,15 @@ class JobIndex:
         """Return the number of unfinished workflows by the version that they keep."""
         self._index()
         return Counter({version: count for (name, version), count in self._workflows.items() if name == app})
+
+    def workflows_of_other_versions(self, app: str, version: str) -> Counter[Shape]:
+        """Return the number of unfinished workflows that keep another version, by how they were called."""
+        self._index()
+        workflows = Counter[Shape]()
+        for (shape, kept), count in self._workflow_shapes.items():
+            if kept != version and shape.function.startswith(f"{app}/"):
+                workflows[shape] += count
+        return workflows
 
     def waiting_calls(self, app: str) -> Counter[Shape]:
         """Return the number of calls that wait for the current version of an app, by how they were called."""

@@ -32,6 +32,7 @@ from tiflow.spec.packages import (
     FILES_MAX,
     INDEX,
     LOCK,
+    MEMBER,
     PROJECT,
     PYTHONS,
     REQUIREMENTS,
@@ -91,7 +92,10 @@ class Build:
         lock = next((name for name in files if name.endswith(f"/{LOCK}")), None)
         if lock:
             options += ["--directory", os.path.dirname(lock)]
-            await self._uv("export", *options, "--frozen", "--no-default-groups", "-o", f"{top}/{REQUIREMENTS}")
+            selection = ["--frozen", "--no-default-groups"]
+            if MEMBER in files:
+                selection.append(f"--package={files[MEMBER].decode(errors='replace')}")
+            await self._uv("export", *options, *selection, "-o", f"{top}/{REQUIREMENTS}")
             options += ["--no-deps"]
             if not self._index.is_offline:
                 options += _registries(files[lock], self._index.hosts)
@@ -190,7 +194,7 @@ def _read_files(blob: str) -> dict[str, bytes]:
 
 def _is_name(name: str) -> bool:
     is_local = name.startswith(f"{TREE}/") and len(name) < 1_000 and os.path.normpath(name) == name
-    return (is_local and "\0" not in name) or name in (REQUIREMENTS, CONSTRAINTS, SETTINGS, INDEX, PYTHONS)
+    return (is_local and "\0" not in name) or name in (REQUIREMENTS, CONSTRAINTS, SETTINGS, INDEX, PYTHONS, MEMBER)
 
 
 def _default_index(files: dict[str, bytes]) -> str:

@@ -68,9 +68,7 @@ drain-timeout = "{{ sub (int $group.terminationGracePeriodSeconds) (add $group.t
 {{- range $group.envFrom }}{{ with .prefix }}{{ $passed = append $passed (printf "%s*" .) }}{{ end }}{{ end }}
 {{- if $group.offered.gpu }}{{ $passed = concat $passed (list "CUDA_*" "NVIDIA_*") }}{{ end }}
 {{- if and $passed (not (include "tiflow.configures" (list $group "pass-env"))) }}
-{{- /* the setting replaces its default, which is this list */}}
-{{- $default := "PATH HOME USER LOGNAME SHELL LANG LC_* TZ TMPDIR LD_LIBRARY_PATH PYTHON* VIRTUAL_ENV SSL_CERT_* TIFLOW_MASTER_ADDRS" }}
-pass-env = {{ concat (splitList " " $default) $passed | uniq | toJson }}
+pass-env = {{ $passed | uniq | toJson }}
 {{- end }}
 {{ $group.config }}
 {{- include "tiflow.resultsToml" (index . 0) }}

@@ -1,0 +1,110 @@
+"""Finds the waiting calls, schedules and workflows whose arguments a new version of an app does not accept."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+
+from tiflow.master.views.job_index import JobIndex, Shape, shape_of
+from tiflow.master.work import payloads
+from tiflow.master.work.apps import AdmittedVersion
+from tiflow.sched.state.state import State
+from tiflow.spec.deployed.apps import AppVersion, class_changes
+from tiflow.spec.names import bare
+
+WARNINGS_MAX = 20  #: of each kind
+_NAMED_MAX = 3  #: schedules per warning
+
+
+async def deploy_warnings(
+    state: State, job_index: JobIndex, new: AdmittedVersion, old: AppVersion | None
+) -> tuple[str, ...]:
+    """Return `Deployment.warnings` before the version `new` replaces the version `old`."""
+    await job_index.catch_up()
+    app, check = new.release.app, _Check(state, new, old)
+    return (
+        *_of_calls(check, job_index.waiting_calls(app)),
+        *_of_schedules(check, state, app),
+        *_of_workflows(check, job_index.workflows_of_other_versions(app, new.version.id)),
+    )
+
+
+class _Check:
+    """Compares stored arguments with a new version."""
+
+    def __init__(self, state: State, new: AdmittedVersion, old: AppVersion | None) -> None:
+        self._current = state.index.current
+        self._templates = {template.name: template for template in new.functions}
+        self._old, self._new = old, new.version
+
+    def mismatch(self, shape: Shape) -> str:
+        """Return why the new version cannot run such a call; "" if it can."""
+        name = bare(shape.function)
+        old, new = self._current.get(shape.function), self._templates.get(shape.function)
+        if new is None:
+            return f"{name}: the app {name.partition('/')[0]} has no such function"
+        if old is not None and old.is_workflow != new.is_workflow:
+            return f"{name}: was changed from a task to a workflow, or the reverse"
+        return payloads.mismatch_of(new, shape.positional, shape.keywords)
+
+    def changed_classes(self, shape: Shape) -> list[str]:
+        return [f"{bare(shape.function)}: {change}" for change in class_changes(shape.classes, self._old, self._new)]
+
+    def problems(self, shape: Shape) -> list[str]:
+        mismatch = self.mismatch(shape)
+        if mismatch:
+            return [mismatch]
+        return self.changed_classes(shape)
+
+
+def _of_calls(check: _Check, waiting: Counter[Shape]) -> Iterator[str]:
+    mismatches, classes = Counter[str](), Counter[str]()
+    for shape, calls in waiting.items():
+        mismatch = check.mismatch(shape)
+        if mismatch:
+            mismatches[mismatch] += calls
+        for change in check.changed_classes(shape):
+            classes[change] += calls
+    for mismatch, calls in mismatches.most_common(WARNINGS_MAX):
+        yield (
+            f"{mismatch}; {calls:,} of its waiting calls will fail in this version. Deploy a version that keeps the "
+            "function and gives new parameters a default, and use `tiflow job retry` for calls that have failed by "
+            "then"
+        )
+    for change, calls in classes.most_common(WARNINGS_MAX):
+        yield (
+            f"{change}; {calls:,} of its waiting calls carry the old class, and may fail in this version. Keep the "
+            "class able to load old objects until these calls have run, for example by giving new fields a default"
+        )
+
+
+def _of_schedules(check: _Check, state: State, app: str) -> Iterator[str]:
+    by_shape = defaultdict(list)
+    for schedule in state.schedules.values():
+        # The deploy itself replaces the schedules that the app declares.
+        if not schedule.app and schedule.request.function.startswith(f"{app}/"):
+            by_shape[shape_of(schedule.request)].append(bare(schedule.name))
+    by_problem: dict[str, list[str]] = defaultdict(list)
+    for shape, names in by_shape.items():
+        for problem in check.problems(shape):
+            by_problem[problem] += names
+    for problem, names in sorted(by_problem.items())[:WARNINGS_MAX]:
+        listed = ", ".join(sorted(names)[:_NAMED_MAX])
+        if len(names) > _NAMED_MAX:
+            listed += f" and {len(names) - _NAMED_MAX:,} more"
+        yield (
+            f"{problem}; every run of these schedules may fail in this version: {listed}. Deploy a version that "
+            "accepts their arguments, or replace or delete the schedules"
+        )
+
+
+def _of_workflows(check: _Check, started: Counter[Shape]) -> Iterator[str]:
+    """The arguments of a future `continue_as_new` are unknown, so a run's present arguments stand in for them."""
+    problems = Counter[str]()
+    for shape, runs in started.items():
+        for problem in check.problems(shape):
+            problems[problem] += runs
+    for problem, runs in problems.most_common(WARNINGS_MAX):
+        yield (
+            f"{problem}; {runs:,} of its unfinished workflows can finish on an older version, but may fail to move "
+            "to this one with `continue_as_new` or `tiflow job upgrade`. If they must move, deploy a version that "
+            "accepts their arguments"
+        )
