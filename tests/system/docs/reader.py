@@ -32,7 +32,7 @@ QUERIES = re.compile(
     r"|(cat|grep|ls|wc|sort) [^>]*$"
     r"|curl (?!.*(-X|-d|--json) )"
 )
-NOT_RUN = {"shell", "text", "sql", "yaml", "ini", "js"}  #: kinds of blocks
+NOT_RUN = {"shell", "text", "sql", "yaml", "ini", "js", "dockerfile"}  #: kinds of blocks
 PORTS = re.compile(r"(?:(?<=:)|(?<=server )|(?<=port )|(?<=port = ))(8000|102\d\d)\b")
 
 #: What differs from run to run, and the placeholder that is compared instead.

@@ -185,8 +185,7 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
     assert sum(builds(cluster, job.id) for job in jobs) == 1
 
 
-@pytest.mark.tier(2)
-@pytest.mark.parametrize("env", ["uv.lock", "pyproject.toml"])
+@pytest.mark.parametrize("env", ["uv.lock", pytest.param("pyproject.toml", marks=pytest.mark.tier(3))])
 def test_a_member_of_a_workspace_is_deployed(cluster: Cluster, wheels: Path, tmp_path: Path, env: str):
     client, app = cluster.client(), write_workspace(tmp_path / "top", env)
     lock = [find_uv_bin(), "lock", "-qn", "--no-index", "-f", wheels, "-p", sys.executable]

@@ -143,7 +143,10 @@ def test_a_deploy_warns_about_the_schedules_and_workflows_that_it_may_break(clus
 def digest(user{0}): ...
 
 @tiflow.workflow
-def follow(user{0}): tiflow.signal("end").result()
+def follow(user{0}):
+    if user == 8:
+        tiflow.continue_as_new(9, "de")
+    tiflow.signal("end").result()
 """
     client = cluster.client()
 
@@ -156,6 +159,8 @@ def follow(user{0}): tiflow.signal("end").result()
     eventually(lambda: run.info().state == "waiting")
 
     assert deploy(", language='en'") == ()
+    continued = client.function("news/follow").start(8)  # the arguments of its second round fit the next version
+    eventually(lambda: "signal end" in cluster.cli("job", "get", continued.id).stdout)
     of_schedule, of_workflow = deploy(", language")
     assert re.match(r"news/digest.*argument for language.*schedules.*: weekly-7\.", of_schedule)
     assert re.match(r"news/follow.*argument for language; 1 of its unfinished workflows", of_workflow)
@@ -164,6 +169,7 @@ def follow(user{0}): tiflow.signal("end").result()
     assert client.apps.rollback("news").warnings == ()
     assert client.apps.rollback("news").warnings == (of_schedule,)
     client.schedules.delete("weekly-7")
+    continued.cancel()
 
 
 def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluster, tmp_path: Path):

@@ -9,6 +9,7 @@ import os
 import resource
 import sys
 import time
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import grpc
@@ -18,6 +19,7 @@ from msgspec import msgpack
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, descendants
 from tests.unit.exec.fake_leader import assignment, command, eventually, python
+from tiflow.config.executor import PASS_ENV
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.spec.model import NOT_STARTED, Command, Ulimits
@@ -393,7 +395,9 @@ async def test_tasks_have_only_the_environment_that_the_settings_name(start, lea
     leader.assign(command(3, "sh", "-c", 'test "$SECRET$MINE_A$GIVEN$OWN$TZ" = agoUTC', env={"OWN": "o"}))
     await leader.until(lambda: len(leader.ends()) == 3)
 
-    assert leader.results(2)[0] == {"MINE_A": "a", "GIVEN": "g", "CUDA_VISIBLE_DEVICES": ""}
+    variables = leader.results(2)[0]
+    added = {name: variables[name] for name in variables if not any(fnmatchcase(name, one) for one in PASS_ENV)}
+    assert added == {"MINE_A": "a", "GIVEN": "g", "CUDA_VISIBLE_DEVICES": ""}
     assert leader.ends()[3, 0].kind == "succeeded"
 
 

@@ -19,11 +19,13 @@ async def deploy_warnings(
 ) -> tuple[str, ...]:
     """Return `Deployment.warnings` before the version `new` replaces the version `old`."""
     await job_index.catch_up()
-    app, check = new.release.app, _Check(state, new, old)
+    app = new.release.app
+    workflows = await job_index.workflows_of_other_versions(app, new.version.id)
+    check = _Check(state, new, old)
     return (
         *_of_calls(check, job_index.waiting_calls(app)),
         *_of_schedules(check, state, app),
-        *_of_workflows(check, job_index.workflows_of_other_versions(app, new.version.id)),
+        *_of_workflows(check, workflows),
     )
 
 
@@ -104,7 +106,7 @@ def _of_workflows(check: _Check, started: Counter[Shape]) -> Iterator[str]:
             problems[problem] += runs
     for problem, runs in problems.most_common(WARNINGS_MAX):
         yield (
-            f"{problem}; {runs:,} of its unfinished workflows can finish on an older version, but may fail to move "
-            "to this one with `continue_as_new` or `tiflow job upgrade`. If they must move, deploy a version that "
-            "accepts their arguments"
+            f"{problem}; {runs:,} of its unfinished workflows continue on an older version, and may be unable to "
+            "move to this one with `continue_as_new` or `tiflow job upgrade`. If they must move, deploy a version "
+            "that accepts their arguments"
         )

@@ -13,6 +13,7 @@ from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
+from tiflow.master.work.rounds import arguments_of_round
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import Call, CallRequest, Kind, Phase
 from tiflow.sched.state.loads import add_to
@@ -79,7 +80,7 @@ class JobIndex:
         self._delayed_items = Counter[str]()  #: by project
         self._app_jobs: dict[str, dict[str, int]] = {}  #: by app and version
         self._workflows = Counter[tuple[str, str]]()  #: those that have started, by app and version
-        self._workflow_shapes = Counter[tuple[Shape, str]]()  #: of those workflows, with their versions
+        self._workflow_uids = SortedSet[int]()  #: of those workflows
         self._shapes = Counter[Shape]()
         self._map_shapes: dict[int, Shape] = {}
 
@@ -164,12 +165,9 @@ class JobIndex:
             del self._app_jobs[app]
         if job.version and job.kind is Kind.WORKFLOW:
             add_to(self._workflows, (app, job.version), sign)
-        if job.owner or request.cause is not None:
-            return  # its arguments are not checked
-        if job.version:
-            if job.kind is Kind.WORKFLOW:
-                add_to(self._workflow_shapes, (shape_of(request), job.version), sign)
-            return
+            self._workflow_uids.update(job.uid, sign)
+        if job.version or job.owner or request.cause is not None:
+            return  # it keeps its version, or its arguments are not checked
 
         shape = shape_of(request)
         if job.kind is not Kind.MAP:
@@ -246,13 +244,27 @@ class JobIndex:
         self._index()
         return Counter({version: count for (name, version), count in self._workflows.items() if name == app})
 
-    def workflows_of_other_versions(self, app: str, version: str) -> Counter[Shape]:
-        """Return the number of unfinished workflows that keep another version, by how they were called."""
+    async def workflows_of_other_versions(self, app: str, version: str) -> Counter[Shape]:
+        """Return the number of unfinished workflows that keep another version, by their newest arguments.
+
+        The arguments of a round are not in the job's row, so they cannot be counted in advance.
+        """
         self._index()
         workflows = Counter[Shape]()
-        for (shape, kept), count in self._workflow_shapes.items():
-            if kept != version and shape.function.startswith(f"{app}/"):
-                workflows[shape] += count
+        for number, uid in enumerate(_descending(self._workflow_uids, 1 << 62), 1):
+            if number % SLICE_JOBS == 0:
+                await next_turn()
+            state = self._machine.state
+            job = state.calls.get(uid)
+            if job is None or job.outcome is not None or job.owner or job.request.cause is not None:
+                continue
+            if job.version == version or not job.request.function.startswith(f"{app}/"):
+                continue
+            given = arguments_of_round(state, job)
+            if given is None:
+                workflows[shape_of(job.request)] += 1
+            else:
+                workflows[Shape(job.request.function, given.positional, given.keywords, given.classes)] += 1
         return workflows
 
     def waiting_calls(self, app: str) -> Counter[Shape]:

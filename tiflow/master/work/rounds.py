@@ -33,7 +33,7 @@ def continue_as_new(state: State, holder: LeaseHolder, spec: StepSpec, arguments
 def arguments_to_run(state: State, job: Call) -> Arguments:
     """Return the arguments for the process of a workflow. A later round reads its values from its first step, and
     the arguments with which the job was started need not fit its version."""
-    given = _arguments_of_round(state, job)
+    given = arguments_of_round(state, job)
     if given is None:
         return payloads.arguments_of(state, job)
     return Arguments(_EMPTY_ITEM, positional=given.positional, keywords=given.keywords)
@@ -41,7 +41,7 @@ def arguments_to_run(state: State, job: Call) -> Arguments:
 
 def version_warnings(state: State, job: Call) -> tuple[str, ...]:
     """Warn for as long as the current version cannot take the arguments with which a run has last continued."""
-    given = _arguments_of_round(state, job)
+    given = arguments_of_round(state, job)
     if given is None or job.outcome is not None or not _is_outdated(state, job):
         return ()
     obstacle = _obstacle(state, job, given)
@@ -50,7 +50,7 @@ def version_warnings(state: State, job: Call) -> tuple[str, ...]:
     return (f"continue_as_new keeps this run on the old version {job.version}: {obstacle}",)
 
 
-def _arguments_of_round(state: State, job: Call) -> RoundArguments | None:
+def arguments_of_round(state: State, job: Call) -> RoundArguments | None:
     """Return None in the first round."""
     step = state.steps.get((job.uid, state.workflows[job.uid].continues or 1))
     if step is None:
