@@ -70,7 +70,7 @@ def test_the_command_line_overrides_the_file(tmp_path: Path):
 def test_an_option_that_is_not_given_keeps_the_value_of_the_file(command: click.Command, load: Any):
     file = str(ROOT / "tests" / "unit" / "config" / f"{command.name}.toml")
     given = command.make_context(str(command.name), ["--config", file], resilient_parsing=True).params
-    for name in ("config", "restore_from_metadata"):
+    for name in ("config", "restore_from_metadata", "dev"):
         given.pop(name, None)
 
     assert load(file, **given) == load(file)
