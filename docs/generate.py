@@ -104,12 +104,12 @@ SUBJECTS = {
     "workflows": Subject(
         "Workflows",
         "Define workflows, and wait in them for signals, requests and time.",
-        "workflow Workflow signal request sleep timer now uuid continue_as_new",
+        "workflow Workflow Signal signal request sleep timer now uuid continue_as_new",
     ),
     "jobs": Subject(
         "Jobs",
         "Read the results and logs of a job, send it signals, and cancel or retry it.",
-        "Job tiflow.client.results:Results tiflow.client.files:FileList load_job",
+        "job Job tiflow.client.results:Results tiflow.client.files:FileList load_job",
     ),
     "client": Subject(
         "Client",

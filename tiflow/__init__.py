@@ -30,13 +30,14 @@ if TYPE_CHECKING:
     from tiflow import sqlalchemy as sqlalchemy
     from tiflow import types as types
     from tiflow.client.client import Client
-    from tiflow.client.connect import connect, put
+    from tiflow.client.connect import connect, job, put
     from tiflow.client.job import Job
     from tiflow.client.shipping.refs import Ref
     from tiflow.errors import Canceled, NotFound, RemoteError, TaskFailed, TiflowError
     from tiflow.python.future import Future
     from tiflow.python.middleware import Middleware, use
     from tiflow.python.scheduled import SCHEDULED
+    from tiflow.python.signals import Signal
     from tiflow.sdk.command import command
     from tiflow.sdk.current import current
     from tiflow.sdk.publishing import publish
@@ -60,6 +61,7 @@ __all__ = [
     "Ref",
     "RemoteError",
     "Retry",
+    "Signal",
     "Task",
     "TaskFailed",
     "TiflowError",
@@ -70,6 +72,7 @@ __all__ = [
     "continue_as_new",
     "current",
     "gather",
+    "job",
     "load_job",
     "now",
     "publish",
@@ -98,6 +101,7 @@ _MODULES = {
     "RemoteError": "tiflow.errors",
     "Retry": "tiflow.spec.failures",
     "SCHEDULED": "tiflow.python.scheduled",
+    "Signal": "tiflow.python.signals",
     "Task": "tiflow.sdk.task",
     "TaskFailed": "tiflow.errors",
     "TiflowError": "tiflow.errors",
@@ -107,6 +111,7 @@ _MODULES = {
     "connect": "tiflow.client.connect",
     "current": "tiflow.sdk.current",
     "gather": "tiflow.sdk.waiting",
+    "job": "tiflow.client.connect",
     "load_job": "tiflow.spec.job_file",
     "now": "tiflow.sdk.workflow",
     "publish": "tiflow.sdk.publishing",

@@ -204,6 +204,16 @@ def _close_with_task(client: Client) -> None:
         client._end_with_task()
 
 
+def job(id: str) -> Job[Any]:
+    """Return the job with this id, as `Client.job` does. This uses the same connection as `start`.
+
+    Raises:
+        NotFound: The job does not exist.
+        FailedPrecondition: No cluster is configured or connected, or the caller is a workflow.
+    """
+    return current_client().job(id)
+
+
 def put(value: T, *, project: str = "") -> Ref[T]:
     """Store a value in the current cluster, as `Client.put` does."""
     return current_client().put(value, project=project)

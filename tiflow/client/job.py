@@ -27,6 +27,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavail
 from tiflow.python.future import HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
+from tiflow.python.signals import Signal
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import UNLIMITED, Wait
@@ -598,7 +599,7 @@ class Job(HasFuture[R_co]):
             self._client._starts.forget(self.uid)
         self._client._masters.call(api.DeleteJob(self.id, self.uid), done_if=NotFound)
 
-    def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
+    def signal(self, name: str | Signal[Any], value: object = None, *, key: str | None = None) -> None:
         """Send a value to a workflow. The workflow receives it once, now or later, from `tiflow.signal(name)`.
 
         When this method returns, the signal is replicated. If the job ends without receiving the signal, a warning
@@ -607,7 +608,7 @@ class Job(HasFuture[R_co]):
         the workflow receives the signal after all, or this method raises FailedPrecondition.
 
         Args:
-            name: Name of the signal.
+            name: Name of the signal, or a `tiflow.Signal`, whose type the value must fit.
             value: Any picklable value of up to 64 KiB.
             key: An idempotency key. If the job has already accepted a signal with this name and key, the call
                 succeeds and has no effect, even after the job has ended.
@@ -620,7 +621,7 @@ class Job(HasFuture[R_co]):
 
     def ask(
         self,
-        name: str,
+        name: str | Signal[Any],
         value: object = None,
         *,
         key: str | None = None,
@@ -629,7 +630,7 @@ class Job(HasFuture[R_co]):
         """Send a request to a workflow, and return its reply. The workflow receives it from `tiflow.request(name)`.
 
         Args:
-            name: Name of the request.
+            name: Name of the request, or a `tiflow.Signal`, whose type the value must fit.
             value: Any picklable value of up to 64 KiB.
             key: An idempotency key. The workflow receives only the first request with this name and key, and each
                 repeat returns the same reply, even after the job has ended.
@@ -647,7 +648,7 @@ class Job(HasFuture[R_co]):
 
     async def aask(
         self,
-        name: str,
+        name: str | Signal[Any],
         value: object = None,
         *,
         key: str | None = None,
@@ -656,7 +657,7 @@ class Job(HasFuture[R_co]):
         """Like `ask`, without blocking the event loop. Canceling the coroutine does not withdraw the request."""
         return _decoded(await anext(self._replies(name, value, key, timeout)))
 
-    def _replies(self, name: str, value: object, key: str | None, timeout: Any) -> Results[bytes]:
+    def _replies(self, name: str | Signal[Any], value: object, key: str | None, timeout: Any) -> Results[bytes]:
         refuse_in_workflow()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
         message = Message(self._client, self.id, self.uid, name, value, key, timeout_s)

@@ -4,14 +4,16 @@ import math
 import time
 from collections.abc import Generator
 from contextlib import closing
+from typing import Any
 
 from tiflow.base import ids
 from tiflow.client.connection import Connection
 from tiflow.errors import OutcomeUnknown, Unavailable
+from tiflow.python.signals import Signal, checked_name
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import Wait
-from tiflow.spec.steps import WAIT_MS_MAX, check_name, signal_token
+from tiflow.spec.steps import WAIT_MS_MAX, signal_token
 
 
 class Message:
@@ -23,11 +25,18 @@ class Message:
     """
 
     def __init__(
-        self, client: Connection, id: str, uid: int, name: str, value: object, key: str | None, timeout_s: float
+        self,
+        client: Connection,
+        id: str,
+        uid: int,
+        name: str | Signal[Any],
+        value: object,
+        key: str | None,
+        timeout_s: float,
     ) -> None:
         from tiflow.python.calls import encode_small  # most commands do not need it
 
-        check_name(name)
+        name = checked_name(name, value)
         if key is None:  # errors name the key, so that every message can be repeated
             key = ids.new_uid(client._rng)
         token = signal_token(name, key)

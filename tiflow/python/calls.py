@@ -28,6 +28,7 @@ from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory
 from tiflow.python.raised import Raised, as_failure
 from tiflow.python.runner import Function, find_by_name
 from tiflow.python.running import run
+from tiflow.python.signals import checked_name
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX
 
@@ -259,7 +260,7 @@ def with_encoded_signal(options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Encode the value in the option `signal`, which the user has just passed. Raises InvalidArgument."""
     match options["signal"]:
         case (name, value):
-            return {**options, "signal": (name, encode_small(value, "value"))}
+            return {**options, "signal": (checked_name(name, value), encode_small(value, "value"))}
         case None:
             return options
     raise InvalidArgument(f'signal = {options["signal"]!r:.80}: must be a name and a value, as in ("message", "hi")')

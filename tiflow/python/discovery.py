@@ -25,12 +25,12 @@ from msgspec.structs import replace
 
 from tiflow.base.startup import if_imported
 from tiflow.errors import InvalidArgument
-from tiflow.python import determinism, middleware, running
+from tiflow.python import determinism, middleware, running, signals
 from tiflow.python.identity import passing_of
 from tiflow.python.pickling.app_classes import classes_below
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, options_for
-from tiflow.python.signatures import parameters_of, unchecked_constraints
+from tiflow.python.signatures import describe_value, parameters_of, unchecked_constraints
 from tiflow.python.workflows import follow_ups_of
 from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX, qualified_name
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
@@ -82,6 +82,7 @@ class Description(Struct, frozen=True):
     warnings: Annotated[tuple[_Line, ...], Meta(max_length=_WARNINGS_MAX)] = ()
     middleware_modules: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: in the order of import
     catalog: bytes = b""  #: see `AppVersion.catalog`
+    signals: tuple[Parameter, ...] = ()  #: see `AppVersion.signals`
 
 
 def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> bytes:
@@ -109,6 +110,7 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         found = find_functions(modules)
         names = _names_of(found, old_names)
         functions = {name: _describe(found[target], names) for target, name in names.items()}
+        typed_signals = _describe_signals()
         integration = _describe_integration(chain(*modules.values()))
         warnings = [*integration.warnings, *_fork_warnings(), *_determinism_warnings(found.values())]
     except (InvalidArgument, TypeError, RuntimeWarning) as error:  # a filter may turn warnings into errors
@@ -126,8 +128,19 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         warnings=_lines(warnings, _WARNINGS_MAX),
         middleware_modules=tuple(middleware.installing_modules),
         catalog=integration.catalog,
+        signals=typed_signals,
     )
     return msgpack.encode(description)
+
+
+def _describe_signals() -> tuple[Parameter, ...]:
+    """Raises InvalidArgument."""
+    by_name: dict[str, Parameter] = {}
+    for signal in sorted(signals.declared, key=repr):
+        parameter, _ = describe_value(signal.name, signal._type)
+        if by_name.setdefault(signal.name, parameter) != parameter:
+            raise InvalidArgument(f"{signal!r}: the app also declares this name with another type; rename one signal")
+    return tuple(by_name.values())
 
 
 def _in_django_apps(entry: str) -> list[str]:

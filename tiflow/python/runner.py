@@ -37,6 +37,7 @@ from tiflow.spec.options import CALL_KINDS, FOLLOW_UPS, NEED_RETRIES, STEP, Plac
 from tiflow.spec.steps import WAIT_MS_MAX
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
+Converter = Callable[[object], Any]  #: converts the value of a typed signal, or raises InvalidArgument
 
 WRAPPERS_MAX = 100  #: depth to which decorators and partials are followed
 _FUNCTION_NAME = re.compile(r"[\w.]+:[\w.]+")  #: URLs and secrets have a slash
@@ -447,10 +448,10 @@ class Runner(Protocol):
     def publish(self, name: str, data: bytes) -> None:
         """Publish an encoded value, unless an earlier replay has done that."""
 
-    def signal(self, name: str) -> Any:
+    def signal(self, name: str, convert: Converter | None) -> Any:
         """Return a `Future` for the next signal with this name."""
 
-    def request(self, name: str) -> Any:
+    def request(self, name: str, convert: Converter | None) -> Any:
         """Like `signal`, but the value of the future is a request to which the workflow can reply."""
 
     def send_signal(self, name: str, value: object, to: object) -> None:

@@ -2,14 +2,15 @@
 
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import date, datetime
 from types import FunctionType
 from typing import Any, NoReturn
 
 from tiflow.base.annotations import signature_of
 from tiflow.base.task_variables import task_variables
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.spec.deployed.signatures import lacks_scheduled_time
 
 
 class _Scheduled:
@@ -73,19 +74,26 @@ def with_scheduled(function: Callable[..., Any], args: tuple[Any, ...], kwargs: 
     )
     if is_bare or not _has_scheduled_default(function):
         return kwargs
+    return kwargs | {parameter.name: _value_for(parameter) for parameter in _lacking(function, args, kwargs)}
+
+
+def check_has_times(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+    """Raise InvalidArgument if a call that is not part of a scheduled run would need the scheduled time."""
+    if _has_scheduled_default(function):
+        for parameter in _lacking(function, args, kwargs):
+            raise InvalidArgument(lacks_scheduled_time(parameter.name))
+
+
+def _lacking(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> list[inspect.Parameter]:
     signature = signature_of(function)
     given = signature.bind_partial(*args, **kwargs).arguments
-    lacking = [one for one in signature.parameters.values() if one.default is SCHEDULED and one.name not in given]
-    return kwargs | {parameter.name: _value_for(parameter) for parameter in lacking}
+    return [one for one in signature.parameters.values() if one.default is SCHEDULED and one.name not in given]
 
 
 def _value_for(parameter: inspect.Parameter) -> date:
     time = scheduled_at()
     if time is None:
-        raise FailedPrecondition(
-            f"{parameter.name} = tiflow.SCHEDULED: this call is not part of a scheduled run; pass "
-            f"{parameter.name}, or use `tiflow backfill` or `tiflow job run --schedule`"
-        )
+        raise FailedPrecondition(lacks_scheduled_time(parameter.name))
     words = re.findall(r"\w+", str(parameter.annotation))  # it may name a type that is not imported at run time
     if "date" in words:
         return time.date()

@@ -20,7 +20,14 @@ from tiflow.base.annotations import annotations_of, signature_of
 from tiflow.python.runner import Function, layers, plain_parameter
 from tiflow.python.scheduled import SCHEDULED
 from tiflow.spec.deployed.call_options import argument_keys
-from tiflow.spec.deployed.json_arguments import SCALARS, Constructors, convert_arguments, json_text, parse_arguments
+from tiflow.spec.deployed.json_arguments import (
+    SCALARS,
+    Constructors,
+    convert_arguments,
+    json_text,
+    parse_arguments,
+    parse_json,
+)
 from tiflow.spec.deployed.signatures import (
     VAR_KEYWORD,
     VAR_POSITIONAL,
@@ -63,6 +70,21 @@ def from_json(function: Callable[..., Any], text: bytes) -> tuple[list[Any], dic
     """Convert the JSON ``[args, kwargs]`` to the arguments of a function. Raises InvalidArgument."""
     parameters, constructors, _ = _describe(function)
     return convert_arguments(parameters, *parse_arguments(text), constructors)
+
+
+def describe_value(name: str, annotation: object) -> tuple[Parameter, Constructors]:
+    """Describe a single value, such as a signal, as a required parameter."""
+    constructors: dict[str, Callable[[Any], Any]] = {}
+    hints = _Hints(constructors)
+    hint = hints.of(annotation, {})
+    return Parameter(name, is_required=True, hint=hint, records=hints.records), constructors
+
+
+def value_from_json(name: str, annotation: object, text: bytes) -> Any:
+    """Convert a single JSON value like an argument. Raises InvalidArgument."""
+    parameter, constructors = describe_value(name, annotation)
+    (value,), _ = convert_arguments([parameter], [parse_json(text)], {}, constructors)
+    return value
 
 
 @lru_cache(1_024)

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, HasFuture, timed_out
-from tiflow.python.runner import wait_ms
+from tiflow.python.runner import Converter, wait_ms
+from tiflow.python.signals import Signal, checked_name
 from tiflow.python.texts import Summarized
 from tiflow.python.workflows import StepInput
 from tiflow.replay.data import WorkerStore
@@ -36,7 +37,6 @@ from tiflow.spec.steps import (
     StepMessage,
     StepOutcome,
     StepSpec,
-    check_name,
     outcome_if_skipped,
 )
 
@@ -179,17 +179,29 @@ class SignalFuture(StepFuture):
     call is canceled while it waits.
     """
 
-    def __init__(self, waiter: "Waiter", name: str, serial: int) -> None:
+    def __init__(self, waiter: "Waiter", name: str, serial: int, convert: Converter | None) -> None:
         super().__init__(waiter, 0)
         self.name = name
         self.line = ""  #: in an async workflow: the FILE:LINE that awaits the future
         self._hash = serial
+        self._convert = convert  #: for a typed signal
 
     def cancel(self, force: bool = False) -> bool:
         """Return False. There is nothing to stop, because a future only consumes a signal when it is waited for."""
         return False
 
+    def _load(self) -> tuple[Any, BaseException | None]:
+        value, error = super()._load()
+        if self._convert is None or error is not None:
+            return value, error
+        try:
+            return self._convert(value), None
+        except InvalidArgument as misfit:
+            return None, misfit
+
     def step_number(self) -> int:
+        if self._convert is not None:
+            raise TypeError(f"only the workflow can convert the typed signal {self.name}; pass the future's result")
         if not self.number:
             self._waiter.forward(self)
         return self.number
@@ -215,9 +227,9 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
         """See `Job.result`."""
         return self._as_future().result(timeout)
 
-    def signal(self, name: str, value: object = None) -> None:
+    def signal(self, name: str | Signal[Any], value: object = None) -> None:
         """Send a signal to the job, as a step; see `tiflow.signal`."""
-        self._waiter.send_signal(name, value, self)
+        self._waiter.send_signal(checked_name(name, value), value, self)
 
     def _as_future(self) -> Any:
         if self._future is None:
@@ -281,7 +293,6 @@ class Waiter:
         return spec.number
 
     def send_signal(self, name: str, value: object, to: object) -> None:
-        check_name(name)
         started_by = 0
         if isinstance(to, StartedJob | StepFuture):
             step = self._ledger.steps.get(to.number)
@@ -361,10 +372,10 @@ class Waiter:
                 found.append(number)
         return tuple(found)
 
-    def signal(self, name: str, kind: type[SignalFuture] = SignalFuture) -> SignalFuture:
+    def signal(self, name: str, convert: Converter | None, kind: type[SignalFuture] = SignalFuture) -> SignalFuture:
         self._ledger.check_caller()
         self._signal_count += 1
-        future = kind(self, name, self._signal_count)
+        future = kind(self, name, self._signal_count, convert)
         self.signals.add(future)
         return future
 

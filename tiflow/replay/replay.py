@@ -19,7 +19,16 @@ from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, user_traceback
-from tiflow.python.runner import Arguments, Function, callable_of, name_of, options_for, undecorated, workflow_threads
+from tiflow.python.runner import (
+    Arguments,
+    Converter,
+    Function,
+    callable_of,
+    name_of,
+    options_for,
+    undecorated,
+    workflow_threads,
+)
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
@@ -534,11 +543,11 @@ class Replay:
             self.flush()
             self.ledger.record(spec, StepOutcome(data))
 
-    def signal(self, name: str) -> StepFuture:
-        return self._waiter.signal(name)
+    def signal(self, name: str, convert: Converter | None) -> StepFuture:
+        return self._waiter.signal(name, convert)
 
-    def request(self, name: str) -> StepFuture:
-        return self._waiter.signal(name, RequestFuture)
+    def request(self, name: str, convert: Converter | None) -> StepFuture:
+        return self._waiter.signal(name, convert, RequestFuture)
 
     def send_signal(self, name: str, value: object, to: object) -> None:
         self._waiter.send_signal(name, value, to)

@@ -52,7 +52,7 @@ from tiflow.spec.model import (
 from tiflow.spec.published import NEWEST, Author, ValueBatch, ValuePage
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepFilter, StepPage
-from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
+from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last, SignalTypes
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, TaskStack, Timeline
 from tiflow.views.bulk import BulkAction, BulkSlice
 from tiflow.views.events import EventBatch
@@ -212,6 +212,13 @@ class StartCall(Request[JobInfo], frozen=True, tag="call"):
     target: Text = ""  #: module:qualname of the function, if the caller has its code
     waiter: CallingTask | None = None
     waited_ms: Count = 0  #: how much of its `expires` the call has already spent in an outbox
+
+
+class GetSignalTypes(Request[SignalTypes], frozen=True):
+    right = Right(VIEWER, job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count = 0
 
 
 class SendSignal(Request[None], frozen=True):

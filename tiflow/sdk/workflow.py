@@ -17,6 +17,7 @@ from tiflow.python.limits import KeyReader, check_plain_call, is_callee
 from tiflow.python.many import rows_of
 from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
+    Converter,
     Function,
     Runner,
     awaited_call,
@@ -28,6 +29,7 @@ from tiflow.python.runner import (
     workflow_runner,
 )
 from tiflow.python.running import Continuing, callee
+from tiflow.python.signals import Signal, checked_name
 from tiflow.sdk.current import current
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
@@ -353,10 +355,12 @@ def _uuid() -> str:
 
 
 @overload
+def signal(name: Signal[T]) -> "Future[T]": ...
+@overload
 def signal(name: str) -> "Future[Any]": ...
 @overload
-def signal(name: str, value: object = None, *, to: "str | Job[Any] | Future[Any]") -> None: ...
-def signal(name: str, value: object = None, *, to: Any = _NOBODY) -> "Future[Any] | None":
+def signal(name: str | Signal[Any], value: object = None, *, to: "str | Job[Any] | Future[Any]") -> None: ...
+def signal(name: str | Signal[Any], value: object = None, *, to: Any = _NOBODY) -> "Future[Any] | None":
     """In a workflow, return a future for the value of the next signal with this name; see `Job.signal`. With `to`,
     send a signal to another workflow instead, exactly once, as a step.
 
@@ -365,7 +369,8 @@ def signal(name: str, value: object = None, *, to: Any = _NOBODY) -> "Future[Any
     future finished first, does not consume a signal.
 
     Args:
-        name: Name of the signal.
+        name: Name of the signal, or a `Signal`. The future of a `Signal` raises InvalidArgument if the value does not
+            fit, and cannot be passed to a task.
         value: With `to`, any picklable value of up to 64 KiB.
         to: The id of a job in the same project, a job from `start`, or the future of a child workflow.
 
@@ -375,16 +380,15 @@ def signal(name: str, value: object = None, *, to: Any = _NOBODY) -> "Future[Any
         InvalidArgument: An argument is invalid.
     """
     if to is not _NOBODY:
-        _own_replay("can send a signal as a step").send_signal(name, value, to)
+        _own_replay("can send a signal as a step").send_signal(checked_name(name, value), value, to)
         return None
     if value is not None:
         raise InvalidArgument(f"value = {value!r:.80}: needs a receiver; add to=JOB")
-    check_name(name)
-    future: Future[Any] = _own_replay("receives signals").signal(name)
+    future: Future[Any] = _own_replay("receives signals").signal(*_name_and_converter(name))
     return future
 
 
-def request(name: str) -> "Future[ReceivedRequest]":
+def request(name: str | Signal[Any]) -> "Future[ReceivedRequest]":
     """In a workflow, return a future for the next request with this name; see `Job.ask`.
 
     A request is a signal whose sender waits for an answer, so the rules of `signal` apply. The result of the future
@@ -398,6 +402,12 @@ def request(name: str) -> "Future[ReceivedRequest]":
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
-    check_name(name)
-    future: Future[ReceivedRequest] = _own_replay("receives requests").request(name)
+    future: Future[ReceivedRequest] = _own_replay("receives requests").request(*_name_and_converter(name))
     return future
+
+
+def _name_and_converter(name: str | Signal[Any]) -> tuple[str, Converter | None]:
+    if isinstance(name, Signal):
+        return name.name, name._convert
+    check_name(name)
+    return name, None

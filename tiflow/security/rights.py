@@ -121,6 +121,7 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/steps": _VIEW,
     "GET /api/v1/jobs/{id}/tasks": _VIEW,
     "GET /api/v1/jobs/{id}/tasks/{index}": _VIEW,
+    "GET /api/v1/jobs/{id}/signal-types": _VIEW,
     "GET /api/v1/jobs/{id}/errors": _VIEW,
     "GET /api/v1/jobs/{id}/timeline": _VIEW,
     "GET /api/v1/jobs/{id}/events": _VIEW,

@@ -85,7 +85,8 @@ class Options(TypedDict, total=False):
     #: `tiflow.TaskFailed` itself is listed. This option requires `retries`.
     retry_on: Failure | Sequence[Failure] | None
     #: The delay before the first retry, as a duration. The delay doubles with each retry, up to `backoff_max`. The
-    #: default is 1 second. This option requires `retries`.
+    #: default is 1 second. A new checkpoint resets the delay, and ``Retry(after=...)`` does not double it. This
+    #: option requires `retries`.
     backoff: Duration | None
     #: The longest delay between two attempts, as a duration. The default is 5 minutes, or `backoff` if that is
     #: longer. Delays that reach this maximum are spread over its last 10 %, so that calls which have failed together
@@ -210,7 +211,10 @@ class Options(TypedDict, total=False):
     unique: str | None
     #: What `start` does if an unfinished job of the same function has the same `unique` key. ``"join"`` (the default)
     #: returns that job, and discards the new arguments and options. ``"queue"`` joins only a job that is not on an
-    #: executor yet, and otherwise starts a job that waits behind it, so at most one job runs and one waits.
+    #: executor yet, and otherwise starts a job that waits behind it, so one job runs and one waits. The waiting
+    #: job takes the newest arguments, and keeps its own options and time; with `delay`, this debounces calls without
+    #: postponing them forever. Other arguments get a further job only for maps, scheduled runs, changed scripts,
+    #: jobs among the arguments, and another key of an ordered limit.
     #: ``"replace"`` cancels that job, and starts a job that runs once it has stopped; with `delay`, this debounces
     #: calls or moves a reminder. `Job.is_new` is False if the call has joined a job. A job that is being canceled is
     #: never joined. A job that starts a job with its own key neither joins nor cancels itself, so the new job waits
@@ -222,7 +226,7 @@ class Options(TypedDict, total=False):
     #: necessary. No run is started after a cancellation, or after a run that has only ignored the signals of its
     #: predecessor; `JobInfo.warnings` then reports the signal. A start that repeats the `id` and the signal of an
     #: earlier start sends nothing. This option requires `unique`.
-    signal: tuple[str, Any] | None
+    signal: tuple[Any, Any] | None
     #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
     #: string, and must include a time zone. By default, or if the duration is negative or the time has passed, the
     #: job starts as soon as possible.

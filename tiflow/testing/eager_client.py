@@ -30,6 +30,7 @@ from tiflow.python.pickling import culprits, pickler
 from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
+from tiflow.python.scheduled import check_has_times
 from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.replay.digests import exact_digest
@@ -148,11 +149,14 @@ class EagerClient(Client):
     def __repr__(self) -> str:
         return "<tiflow.Client eager>"
 
+    def function(self, name: str) -> Never:
+        raise FailedPrecondition(f"calling {name} by its name {NEEDS_CLUSTER}")
+
     def executor(self, *args: Any, **options: Any) -> Never:
         raise FailedPrecondition(f"an executor {NEEDS_CLUSTER}")
 
     def _new_upload(self, project: str, *, dry_run: bool = False) -> Never:
-        raise FailedPrecondition(f"storing a value or starting a job file or a function by its name {NEEDS_CLUSTER}")
+        raise FailedPrecondition(f"storing a value or starting a job file {NEEDS_CLUSTER}")
 
     @property
     def _calls(self) -> "_Runner":
@@ -273,6 +277,7 @@ class _Runner:
         check = commands.check_call if function.is_command else check_arguments
         for args, kwargs in arguments:
             check(function, args, kwargs)
+            check_has_times(function.function, args, kwargs)
             keys.keys(args, kwargs)
             pickles.append(self._pickled(function, (args, kwargs), input_uids))
 
@@ -284,6 +289,8 @@ class _Runner:
             items = [workflows.WorkflowItem(pickled=self._masters.executor.store.keep(pickles[0]))]
         else:
             work.arguments = pickles
+            if given.get("if_exists") == "queue":  # the scheduler must see whether the arguments differ
+                items = [blake2b(data).digest() for data in pickles]
         digest = _digest_of(pickles, has_inputs=bool(input_uids)) if spec.id else 0
         receipt = self._masters.start(_with_items(spec, items), work, digest, list(input_uids))
         return Job(self._client, receipt.job_id, receipt.uid, receipt.is_new)

@@ -9,7 +9,8 @@ process there, and this module pauses the thread.
 import json
 import pickle
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Never
@@ -143,6 +144,18 @@ class EagerExecutor:
             else:
                 will_retry = _is_command_retried(error, work.task_spec.retry)
             return self.failure_of(Raised.capture(error), is_final=not will_retry)
+
+    @contextmanager
+    def forgetting_outdated_work(self, unique: str) -> Iterator[None]:
+        """Forget the work of a job with this key if the block gives it newer arguments."""
+        rows = self.scheduler.state.calls
+        jobs = []
+        if unique:
+            jobs = [job for job in rows.values() if job.request.unique == unique]
+        yield
+        for job in jobs:
+            if job.uid in rows and rows[job.uid].request.arguments != job.request.arguments:
+                self.work.pop(job.uid, None)
 
     def _work_of_predecessor(self, call: Call) -> EagerWork:
         """Return the work for a run that the scheduler has started to receive the signals of an earlier run."""
@@ -292,7 +305,8 @@ class _Process:
             admitted = step_requests.admit_steps(self._scheduler.state, self._call, plain)
             if admitted.has_changes or request.awaits:
                 granted = self._granted if request.awaits or request.report else None
-                self._scheduler.commit(partial(step_requests.take_steps, admitted=admitted), granted)
+                with self._executor.forgetting_outdated_work(child.unique if child else ""):
+                    self._scheduler.commit(partial(step_requests.take_steps, admitted=admitted), granted)
                 self._note_work(self._scheduler.state, request)
         return admitted
 

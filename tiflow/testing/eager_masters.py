@@ -72,7 +72,8 @@ class EagerMasters:
         def start(state: State) -> Receipt:
             token = jobs.Token("eager", state.revision + 1, state.clock.now_ms)
             starter = state.index.jobs.get(task_variables().get("TIFLOW_JOB_ID", ""), 0)
-            receipt = admission.start(state, replace(admitted, starter=starter), token)
+            with self.executor.forgetting_outdated_work(spec.unique):
+                receipt = admission.start(state, replace(admitted, starter=starter), token)
             self.executor.work.setdefault(receipt.uid, work)
             return receipt
 

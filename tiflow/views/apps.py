@@ -79,6 +79,20 @@ class ParameterInfo(Struct, frozen=True):
     default: str  #: source code of the default value; "" if there is no default, or if the caller is only a viewer
 
 
+class SignalType(Struct, frozen=True):
+    """A signal or a request that an app has declared with `tiflow.Signal`."""
+
+    name: str  #: name of the signal
+    value: ParameterInfo  #: the type of its value
+    fields: tuple[ParameterInfo, ...]  #: the fields of the value, if its type is a dataclass or a similar class
+
+
+class SignalTypes(Struct, frozen=True):
+    """The typed signals of the version that a workflow runs."""
+
+    signals: tuple[SignalType, ...]  #: ordered by name
+
+
 class FunctionError(Struct, frozen=True):
     """Failed calls whose errors differ only in numbers and paths."""
 

@@ -107,6 +107,7 @@ ROUTES = (
     direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
     direct("POST", "jobs/{id}/upgrade", "Move a waiting workflow to the current version", api.UpgradeJob, (409, 429)),
     direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
+    direct("GET", "jobs/{id}/signal-types", "List the typed signals of a workflow", api.GetSignalTypes),
     RestRoute("POST", "jobs/{id}/signal", "Send a signal to a workflow", workflows.send_signal, Empty,
               body=workflows.NewSignal, errors=(409, 429), takes_key=True),
     RestRoute("POST", "jobs/{id}/ask", "Send a request to a workflow, and wait for its reply", workflows.ask,

@@ -1,5 +1,3 @@
-from functools import cache
-
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel, Field
 
@@ -13,11 +11,6 @@ class Wanted(BaseModel):
     servers: list[tuple[str, int]] = Field(min_length=1, max_length=1_000)
 
 
-@cache
-def cluster() -> tiflow.Client:
-    return tiflow.connect(local=False)
-
-
 @app.post("/reports", status_code=202)
 async def start_report(wanted: Wanted):
     job = await availability.astart(wanted.servers)
@@ -27,7 +20,7 @@ async def start_report(wanted: Wanted):
 @app.get("/reports/{id}")
 def show_report(id: str):
     try:
-        job = cluster().job(id)
+        job = tiflow.job(id)
     except (tiflow.NotFound, tiflow.errors.InvalidArgument):
         raise HTTPException(404) from None
     info = job.info()

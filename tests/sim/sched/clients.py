@@ -21,8 +21,9 @@ from tiflow.master.views.jobs import job_state
 from tiflow.master.work.options import with_values
 from tiflow.sched.actions import archive, executors, jobs, limits, maps, retries, submissions, templates, workflows
 from tiflow.sched.actions.admin import projects
+from tiflow.sched.actions.calls import is_given_up
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.actions.lookup import duplicates_of, find_job
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.repairs import retrying, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
@@ -497,7 +498,13 @@ def setting_project(project):
 def _start_and_check_join(state, request, token, sources):
     """A job may begin or be canceled right after it was joined, so only the action itself can tell."""
     earlier = state.receipts.get(token.client)
+    before = duplicates_of(state, request)
     receipt = jobs.start(state, request, token, sources)
+    for old in before:
+        job = state.calls[old.uid]
+        if job.request.arguments != old.request.arguments:
+            require(receipt is not earlier and not old.attempt, request.id, f"has changed the arguments of {old}")
+            require(job.start_at_ms == old.start_at_ms, request.id, f"has postponed {old}")
     if receipt is not earlier and not receipt.is_new:
         job, if_exists = state.calls[receipt.uid], request.overrides.values.if_exists
         require(
@@ -506,6 +513,9 @@ def _start_and_check_join(state, request, token, sources):
             f"has joined {job}",
         )
         require(if_exists == "join" or (if_exists == "queue" and not job.attempt), request.id, f"has joined {job}")
+        if if_exists == "queue":
+            last = [one for one in duplicates_of(state, request) if not is_given_up(one)][-1]
+            require(last.request.arguments == request.arguments, request.id, "has lost the newest arguments")
     return receipt
 
 

@@ -314,6 +314,8 @@ class Oracle:
         for old, call in changed:
             if old is None and call.kind is not Kind.ITEMS and call.uid not in self.archive:
                 self._observe_creation(call)
+            if call.request.unique:  # it may have taken the arguments of a newer call
+                self._by_uid[call.uid].customers = self.works[call.request.arguments.decode()].customers
         for _, old, step in applied.changes.get("steps", ()):
             self._observe_step(state, old, step)
         for old, call in changed:
@@ -336,7 +338,7 @@ class Oracle:
         if request.schedule:
             work = self._observe_run(request, call.role)
         elif request.cause is None:
-            work = self.works[request.arguments.decode()]
+            work = self.works[request.id if request.unique else request.arguments.decode()]
         else:
             self.world.note("follow-ups", request.id)
             work = self.add_work(request.id, request.project, request.function, is_job=True)

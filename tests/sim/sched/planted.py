@@ -5,7 +5,7 @@ from tests.sim.sched import catalog
 from tiflow.master.sessions.leases import Leases
 from tiflow.sched import entries
 from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, retries, settling
-from tiflow.sched.actions.busy import grace, holding, spare_turns
+from tiflow.sched.actions.busy import grace, holding, newest_arguments, spare_turns
 from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
@@ -77,7 +77,11 @@ PLANTS = {
         seeds=(3,),
     ),
     "queue-joins-a-running-job": Plant(
-        (Edit(jobs, "join_or_make_way", "or not job.started_at_ms", "or True"),),
+        (Edit(newest_arguments, "update", "if job.started_at_ms:", "if False:"),),
+        changes={"activities": ("start_duplicates",)},
+    ),
+    "queue-keeps-old-arguments": Plant(
+        (Edit(newest_arguments, "update", "state.calls.put(updated)", "job"),),
         changes={"activities": ("start_duplicates",)},
     ),
     "joins-another-function": Plant(

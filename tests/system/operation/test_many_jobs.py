@@ -116,7 +116,7 @@ def read(ask: Ask) -> None:
             ask(kind(id))
         ask(api.ListTasks(id, limit=1_000))
         ask(api.ListTasks(id, states=("failed",)))
-        for request in (api.GetErrors(id), api.GetTimeline(id), api.GetAttempts(id, 0)):
+        for request in (api.GetErrors(id), api.GetSignalTypes(id), api.GetTimeline(id), api.GetAttempts(id, 0)):
             ask(request)
     ask(api.GetOverview())
     ask(api.GetStatus())

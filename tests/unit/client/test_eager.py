@@ -356,3 +356,49 @@ def test_a_function_follows_a_job_and_receives_its_arguments(decorator):
             ("", type(None), (1, 1), {}),
             ("exception", ZeroDivisionError, (1,), {"b": 0}),
         ]
+
+
+def test_a_queued_job_runs_with_the_newest_arguments(tiflow_eager):
+    debounced = echo.options(unique="key", if_exists="queue", delay="1m")
+
+    @tiflow.workflow
+    def indirectly():
+        return tiflow.gather([debounced.start(3), debounced.start(4)])
+
+    assert tiflow.gather([debounced.start(1), debounced.start(2)]) == [2, 2]
+    assert indirectly.start().result() == [4, 4]
+
+
+def test_a_job_is_found_in_the_current_block():
+    for value in (1, 2):
+        with tiflow.testing.eager():
+            echo.options(id="report").start(value)
+            assert tiflow.job("report").result() == value
+
+
+def test_a_call_by_name_and_a_call_without_its_scheduled_time_are_refused(tiflow_eager):
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="shop/mail by its name"):
+        tiflow_eager.function("shop/mail").start()
+    with pytest.raises(tiflow.errors.InvalidArgument, match="pass day"):
+        tiflow.task(lambda day=tiflow.SCHEDULED: day).start()
+
+
+def test_a_workflow_receives_only_values_of_the_type_of_its_signal(tiflow_eager):
+    seats = tiflow.Signal("seats", set[int])
+
+    @tiflow.workflow
+    async def book():
+        with pytest.raises(tiflow.errors.InvalidArgument, match="must be an array"):
+            await tiflow.signal(seats)
+        request = await tiflow.request(seats)
+        request.reply(request.value)
+        await echo(tiflow.signal(seats))
+
+    job = book.start()
+    for wrong in ([True], object(), (1, 1)):
+        with pytest.raises(tiflow.errors.InvalidArgument, match="signal seats"):
+            job.signal(seats, wrong)
+    job.signal("seats", "all")
+    assert job.ask(seats, [1, 2]) == {1, 2}
+    with pytest.raises(Exception, match="pass the future's result"):
+        job.result()

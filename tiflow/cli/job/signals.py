@@ -12,6 +12,10 @@ from tiflow.cli.common.output import print_outcome
 from tiflow.cli.job.records import AnsweredRequest, SentSignal
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.encoding import NoJson, decode_plain
+from tiflow.rpc import api
+from tiflow.views.apps import ParameterInfo
+
+_PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
 
 
 @command()
@@ -24,7 +28,7 @@ def signal(job_id: str, name: str, text: str | None, key: str | None, ask: bool)
     """Send a signal to a workflow.
 
     A workflow receives VALUE from tiflow.signal(NAME), now or later. VALUE is parsed as JSON, or else taken as a
-    string. It defaults to null.
+    string. It defaults to null. If the app declares NAME with tiflow.Signal, VALUE must fit that type.
 
     \b
     Examples:
@@ -32,8 +36,12 @@ def signal(job_id: str, name: str, text: str | None, key: str | None, ask: bool)
       tiflow job signal order-42 paid 1999 --key payment-7
       tiflow job signal order-42 coupon XMAS --ask
     """
-    value = None if text is None else parse_value(text)
-    job = connect().job(job_id)
+    client = connect()
+    job = client.job(job_id)
+    value = None
+    if text is not None:
+        types = client._masters.call(api.GetSignalTypes(job.id, job.uid))
+        value = parse_value(text, next((one.value for one in types.signals if one.name == name), None))
     if not ask:
         job.signal(name, value, key=key)
         print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")
@@ -45,8 +53,21 @@ def signal(job_id: str, name: str, text: str | None, key: str | None, ask: bool)
     print_outcome(AnsweredRequest(job_id, name, reply), json.encode(reply).decode())
 
 
-def parse_value(text: str) -> Any:
-    """Parse a command-line value as JSON, or else return the string itself."""
+def _is_string(text: str, declared: ParameterInfo) -> bool:
+    """Whether the type of a signal needs a word as it was typed, even if the word is valid JSON, such as 1.10."""
+    if text.startswith('"') or (text == "null" and declared.takes_none):
+        return False
+    return declared.type in ("str", "path", "decimal") or f'"{text}"' in declared.choices
+
+
+def parse_value(text: str, declared: ParameterInfo | None) -> Any:
+    """Parse a command-line value as JSON, or else return the string itself. Raises InvalidArgument."""
+    if declared is not None and _is_string(text, declared):
+        return text
+    if text in _PYTHON_WORDS:
+        raise InvalidArgument(
+            f"VALUE = {text}: is not JSON; write {_PYTHON_WORDS[text]}, or '\"{text}\"' for a string"
+        )
     try:
         return json.decode(text)
     except (DecodeError, RecursionError) as error:

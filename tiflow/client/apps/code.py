@@ -98,7 +98,7 @@ def with_findings(version: AppVersion, found: Description) -> AppVersion:
     qualified = [name for name, function in found.functions.items() if "." in name and "name" not in function.options]
     lists = {QUALIFIED_VARIABLE: qualified, MIDDLEWARE_VARIABLE: found.middleware_modules}
     env = version.code.env | {variable: " ".join(words) for variable, words in lists.items() if words}
-    return replace(version, code=replace(version.code, env=env), catalog=found.catalog)
+    return replace(version, code=replace(version.code, env=env), catalog=found.catalog, signals=found.signals)
 
 
 def with_packages(

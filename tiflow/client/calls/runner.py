@@ -29,6 +29,7 @@ from tiflow.python.identity import with_filled_key
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import culprits, pickler
 from tiflow.python.runner import Arguments, Function, callable_of, options_for, refuse_submit_in_app
+from tiflow.python.scheduled import check_has_times
 from tiflow.python.workflows import follow_ups_of
 from tiflow.spec.deployed.call_options import traveling
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -259,6 +260,7 @@ class ClusterRunner:
         if named is not None:
             named._add(batch, args, kwargs)
             return
+        check_has_times(function.function, args, kwargs)
         if middleware.installed:
             function = middleware.prepared(function, "start", (args, kwargs))
         if function.is_workflow:
@@ -278,6 +280,7 @@ class ClusterRunner:
         named = self._deployed.find(function)
         if named is not None:
             return named.start_map(*iterables, **kwargs)
+        check_has_times(function.function, iterables, kwargs)
         if middleware.installed:
             function = middleware.prepared(function, "start_map")
         options, of_caller = options_for(function, START), function._caller_options

@@ -156,7 +156,7 @@ class AppService:
         if request.errors:
             errors, warning = await self._errors(state, app, key, caller)
         sees_input = caller.principal.has_role(SUBMITTER)
-        parameters = await offload(lambda: views.parameter_infos(function, sees_input=sees_input))
+        parameters = await offload(lambda: views.parameter_infos(function.parameters, sees_input=sees_input))
 
         now_ms = self._proposer.wall_ms()
         deploys = templates.deploys_of(state, app)

@@ -11,7 +11,7 @@ from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
 from tiflow.errors import InvalidArgument
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
-from tiflow.master.work.named_calls import admit_call, find_function
+from tiflow.master.work.named_calls import admit_call, check_has_times, find_function
 from tiflow.python import texts
 from tiflow.python.encoding import json_item
 from tiflow.rpc import api
@@ -38,7 +38,7 @@ async def scheduled_call(state: State, request: api.CreateSchedule, by: str) -> 
         )
     function = names.key_of(project, names.bare(request.function))
     call = api.StartCall(function, request.arguments, request.name, request.token, 0, is_id_generated=True)
-    admitted = await admit_by_name(state, call, by)
+    admitted = await admit_by_name(state, call, by, is_scheduled=True)
     run = admitted.request
     if run.unique or run.delay_ms or run.start_at_ms:
         option = "unique" if run.unique else "delay"
@@ -48,12 +48,12 @@ async def scheduled_call(state: State, request: api.CreateSchedule, by: str) -> 
     return replace(admitted, request=replace(run, id=""))
 
 
-async def admit_by_name(state: State, request: api.StartCall, by: str) -> Admitted:
+async def admit_by_name(state: State, request: api.StartCall, by: str, *, is_scheduled: bool = False) -> Admitted:
     """Admit a call by name: in the event loop if the call is small, and otherwise in the offload thread."""
     if not request.new_id:
         raise InvalidArgument("id: must not be empty")
     template = find_function(state, request.function, request.target)
-    build = partial(_admit, state, template, request, by)
+    build = partial(_admit, state, template, request, by, is_scheduled)
     arguments, text_bytes = request.arguments, 0
     if isinstance(arguments, api.JsonArguments):
         text_bytes = len(arguments.text)
@@ -73,11 +73,15 @@ def _has_large_options(request: api.StartCall) -> bool:
     return len(encoded) > INLINE_TEXT_BYTES_MAX or has_more_values(encoded, INLINE_OPTION_VALUES_MAX)
 
 
-def _admit(state: State, template: Template, request: api.StartCall, by: str, steps_max: int) -> Admitted:
+def _admit(
+    state: State, template: Template, request: api.StartCall, by: str, is_scheduled: bool, steps_max: int
+) -> Admitted:
     arguments, is_id_generated = request.arguments, request.is_id_generated
     if isinstance(arguments, api.JsonArguments):
         arguments = _from_json(template, arguments.text, steps_max, needs_digest=not is_id_generated)
     admitted = admit_call(state, template.name, arguments, request.options, by, request.new_id, is_id_generated)
+    if template.version and not (is_scheduled or template.ignores_time):
+        check_has_times(template, arguments)
     if request.waited_ms:
         return replace(admitted, waited_ms=request.waited_ms)
     return admitted

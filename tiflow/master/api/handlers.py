@@ -104,6 +104,7 @@ class Services:
             api.ChangeJobs: self.bulk.change_jobs,
             api.RerunLost: self.jobs.rerun_lost,
             api.GetGrid: self.jobs.get_grid,
+            api.GetSignalTypes: self.jobs.get_signal_types,
             api.SendSignal: self.jobs.send_signal,
             api.WatchReply: self.jobs.watch_reply,
             api.GetArguments: self.arguments.get_arguments,

@@ -26,16 +26,16 @@ from tiflow.master.sessions.session import preparations
 from tiflow.master.views import history, usage
 from tiflow.master.views import jobs as views
 from tiflow.master.views.explanations import explain_job, explain_silence
+from tiflow.master.views.functions import signal_type
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.published import with_previews
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_outcome
-from tiflow.master.work import admission, payloads
+from tiflow.master.work import admission, payloads, signals
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.outcomes import plain_result
-from tiflow.master.work.steps import signal_value
 from tiflow.rpc import api
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs, retries, workflows
@@ -51,6 +51,7 @@ from tiflow.spec import names
 from tiflow.spec.model import INLINE_BYTES_MAX, NOTIFICATION, TOKEN_CHARS_MAX
 from tiflow.spec.rules import Length
 from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.views.apps import SignalTypes
 from tiflow.views.records import EventPage, FollowUpInfo, JobInfo, JobPage, JobStory, JobUpdate
 
 
@@ -320,15 +321,18 @@ class JobService:
         Length(1, INLINE_BYTES_MAX).check("data", request.data)
         if "\0" in request.name:
             raise InvalidArgument("name: contains a NUL character; remove it")
-        value = signal_value(request.data)
         try:
             await self._proposer.propose(
-                workflows.send_signal, request.id, request.uid, request.token, request.name, value
+                signals.send, request.id, request.uid, request.token, request.name, request.data
             )
         except NotFound:  # the job may be archived
             state, job = await self._context.find(await self._context.read(), request.id, request.uid)
             if (job.uid, request.token) not in state.signals:
                 raise FailedPrecondition(f"job {request.id} has ended and no longer accepts signals") from None
+
+    async def get_signal_types(self, request: api.GetSignalTypes, caller: Caller) -> SignalTypes:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        return SignalTypes(tuple(map(signal_type, signals.declared_for(state, job))))
 
     async def watch_reply(self, request: api.WatchReply, caller: Caller) -> AsyncIterator[bytes]:
         context, loop = self._context, asyncio.get_running_loop()

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import next_turn
-from tiflow.errors import OutcomeUnknown, PermissionDenied, Rejected, TiflowError, Unavailable
+from tiflow.errors import NotFound, OutcomeUnknown, PermissionDenied, Rejected, TiflowError, Unavailable
 from tiflow.master.api.authorization import authorized
 from tiflow.master.api.calls import admit_by_name
 from tiflow.master.auth.audit import UNKNOWN
@@ -130,6 +130,7 @@ class _Batch:
             outcome = start.outcome
             if isinstance(outcome, Rejected):
                 restore_name(outcome, start.given, start.request, self._caller.current_project)
+                _explain_colon(outcome, start.given)
             elif not isinstance(outcome, Receipt):
                 assert outcome is not None
                 if all(isinstance(other.outcome, Rejected | Unavailable) for other in self._starts):
@@ -156,6 +157,15 @@ class _Batch:
                 elif code != PermissionDenied.code:
                     subject = f"{request.new_id} from {subject}"
             self._context.audit.record(caller.principal, caller.peer, type(request).__name__, code, subject, project)
+
+
+def _explain_colon(error: Rejected, given: api.Start) -> None:
+    """An id such as "export:42" names a project, which its author may not have intended."""
+    if isinstance(error, NotFound | PermissionDenied) and isinstance(given, api.StartCall) and ":" in given.new_id:
+        error.args = (
+            f"{error} (id = {given.new_id[:200]}: the part before the colon selects the project; if you did not "
+            'mean a project, use another separator, such as "-")',
+        )
 
 
 async def admit_spec(spec: JobSpec, caller: Caller) -> Admitted:

@@ -5,7 +5,7 @@ of a map, a step of one of the app's workflows, or a future of one of its tasks.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import NamedTuple
 
@@ -22,11 +22,10 @@ from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
 from tiflow.sched.state.parts import Rewind, Step
 from tiflow.sched.state.state import State
 from tiflow.spec import names
-from tiflow.spec.deployed.apps import AppFunction
-from tiflow.spec.deployed.signatures import Hint
+from tiflow.spec.deployed.signatures import Hint, Parameter
 from tiflow.spec.model import Millis, Python
 from tiflow.spec.steps import CALL
-from tiflow.views.apps import FunctionError, ParameterInfo
+from tiflow.views.apps import FunctionError, ParameterInfo, SignalType
 from tiflow.views.records import EndedTasks, JobInfo
 
 LANES_MAX = 1_000  #: lanes that are searched for the steps and the futures of functions
@@ -183,10 +182,18 @@ def _retry_note(left_out: int) -> str:
     )
 
 
-def parameter_infos(function: AppFunction, *, sees_input: bool) -> tuple[ParameterInfo, ...]:
+def signal_type(signal: Parameter) -> SignalType:
+    parameters = [Parameter("value", is_required=True, hint=signal.hint)]
+    record = signal.records.get(signal.hint.name, ())
+    parameters += [Parameter(field.name, is_required=field.is_required, hint=field.hint) for field in record]
+    value, *fields = parameter_infos(parameters, sees_input=False)
+    return SignalType(signal.name, value, tuple(fields))
+
+
+def parameter_infos(parameters: Iterable[Parameter], *, sees_input: bool) -> tuple[ParameterInfo, ...]:
     """Describe the parameters of a function. Their defaults are input, which viewers do not see."""
     infos = []
-    for parameter in function.parameters:
+    for parameter in parameters:
         name, hint = parameter.name, parameter.hint
         parts = _alternatives(hint)
         others = list(dict.fromkeys(part for part in parts if part != _NONE)) or parts

@@ -19,10 +19,10 @@ from msgspec.structs import replace
 from tiflow.base.ids import is_new_id
 from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
-from tiflow.master.work import options, payloads, steps
+from tiflow.master.work import options, payloads, signals
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.input_jobs import check_command_has_results
-from tiflow.sched.actions import calls, jobs, limits, workflows
+from tiflow.sched.actions import calls, jobs, limits
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.jobs import Token
@@ -572,8 +572,7 @@ def send_signal(state: State, signal: StartSignal, job: Call, start_id: str) -> 
             f"signal: job {job.request.id} has already ended, so it cannot receive the signal; if this repeats an "
             "earlier start, that start has delivered the signal; otherwise, use a new id for each signal"
         )
-    value = steps.signal_value(signal.data)
-    workflows.send_signal(state, job.request.id, job.uid, token, signal.name, value, is_of_start=True)
+    signals.send(state, job.request.id, job.uid, token, signal.name, signal.data, is_of_start=True)
 
 
 def _has_started(state: State, token: Token, job: Call) -> bool:

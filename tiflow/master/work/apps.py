@@ -181,6 +181,8 @@ def _check_version(app: str, version: AppVersion) -> None:
         raise InvalidField("app", f"{reason}; split it into several apps", names.bare(app))
     if not isinstance(version.code.work, Python):
         raise InvalidField("version.code", "must be Python code")
+    for signal in version.signals:
+        check_hints(signal, f"signal {signal.name[:100]}")
     defined: dict[str, object] = {}
     for limit in version.limits():
         if defined.setdefault(limit.name, limit) != limit:

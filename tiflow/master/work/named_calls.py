@@ -27,8 +27,8 @@ from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import check_items, items_encode
 from tiflow.spec.deployed.call_options import with_caller_options
-from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD, match_arguments
-from tiflow.spec.deployed.unique_keys import KeyPattern
+from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD, lacks_scheduled_time, match_arguments
+from tiflow.spec.deployed.unique_keys import DIRECT, KeyPattern
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JOB_FIELDS
 from tiflow.spec.limits import LimitSpec, check_keys
@@ -175,6 +175,18 @@ def admit_call(
     if arguments.input_jobs:
         return replace(admitted, sources=admission.sources_of(arguments.input_jobs))
     return admitted
+
+
+def check_has_times(template: Template, arguments: EncodedArguments) -> None:
+    """Raise InvalidArgument if an admitted call of a deployed function needs the time of a scheduled run."""
+    function = payloads.function_of(template)
+    if function.passing != DIRECT:  # a decorator may add arguments
+        return
+    parameters = function.parameters
+    given = {one.name for one in match_arguments(parameters, arguments.positional, arguments.keywords)}
+    for parameter in parameters:
+        if parameter.is_scheduled and parameter.name not in given:
+            raise InvalidArgument(lacks_scheduled_time(parameter.name))
 
 
 def _check_id(job_id: str, project: str) -> None:

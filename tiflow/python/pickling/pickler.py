@@ -566,9 +566,11 @@ def describe_problem_globals(value: object) -> list[str]:
     pickler = Pickler(io.BytesIO())
     with suppress(Exception):
         pickler.dump(value)
-    found = []
+    found, script_classes = [], {}
     for name, used in pickler.used.items():
         if issubclass(type(used), script.Definition):
+            if isinstance(used, type):
+                script_classes[name] = used
             continue  # the globals that it uses are in `used`, too
         try:
             size = len(dumps(used))
@@ -579,6 +581,18 @@ def describe_problem_globals(value: object) -> list[str]:
         else:
             if size > LARGE_GLOBAL_BYTES:
                 found.append(f"the global {name} of the script has {size} bytes{singletons.advice(name, used)}")
+    return found or _describe_problem_classes(script_classes)
+
+
+def _describe_problem_classes(by_name: dict[str, type]) -> list[str]:
+    found = []
+    for name, kind in by_name.items():
+        try:
+            dumps(kind)
+        except packing.NeedsPackage:
+            continue
+        except Exception:  # noqa: BLE001  whatever a __reduce__ raises
+            found.append(f"the class {name} of the script cannot be pickled; move it into a module, and import it")
     return found
 
 

@@ -362,8 +362,10 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
             call = replace(call, failed_revision=state.revision + 1)
         if outcome.is_final or (is_limited and call.failures > options.retries):
             calls.close(state, call, outcome)
+        elif outcome.retry_after_ms:
+            _wait_again(state, replace(call, excused_failures=call.excused_failures + 1), outcome.retry_after_ms)
         else:
-            _wait_again(state, call, outcome.retry_after_ms or backoff_ms(call, options, call.failures))
+            _wait_again(state, call, backoff_ms(call, options, call.failures - call.excused_failures))
     else:
         _wait_again(state, replace(call, is_alone=call.is_alone or code is Code.RUN_ALONE), 0)
 
@@ -376,7 +378,7 @@ def _retry_lost(state: State, call: Call, outcome: Outcome, options: CallOptions
         calls.close(state, replace(call, lost_on=lost_on), outcome)
     else:  # each further loss counts as a failure, so that the backoff keeps growing
         call = replace(call, failures=call.failures + 1, lost_on=call.lost_on[-LOSSES_MAX:])
-        _retry_elsewhere(state, call, backoff_ms(call, options, call.failures))
+        _retry_elsewhere(state, call, backoff_ms(call, options, call.failures - call.excused_failures))
 
 
 def _retry_elsewhere(state: State, call: Call, wait_ms: Millis) -> None:

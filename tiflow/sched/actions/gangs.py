@@ -67,6 +67,7 @@ def review(state: State, uid: int) -> None:
         count=len(members),
         attempt=max(member.attempt for member in members),
         lost_on=min((member.lost_on for member in members), key=len),  # often only one member saves checkpoints
+        excused_failures=max(member.excused_failures for member in members),
         gang_outcome=None,
     )
     attempts.retry_or_close(state, whole, replace(_outcome_of(cause), rank=cause.position))

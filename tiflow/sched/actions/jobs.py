@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.sched.actions import calls, inputs, limits, ordering
-from tiflow.sched.actions.busy import grace
+from tiflow.sched.actions.busy import grace, newest_arguments
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import duplicates_of, find_job, find_template, handlers_above, options_of
 from tiflow.sched.actions.quotas import Level, check_quota, is_only_call
@@ -67,7 +67,7 @@ def start(
     check_not_forgotten(state, request, token, receipt)
     if starter and starter in state.calls:
         request = replace(request, handlers=handlers_above(state, state.calls[starter].request))
-    job = join_or_make_way(state, request, starter)
+    job = join_or_make_way(state, request, starter, level, has_inputs=bool(sources))
     is_new = job is None
     if job is None:
         if token.is_idempotency_key:  # its sender may repeat it to a restored cluster, where it gets another uid
@@ -117,7 +117,9 @@ def _drop_oldest_receipt(state: State) -> None:
         state.cluster.put(replace(state.cluster_row, receipts_from_ms=written_before_ms))
 
 
-def join_or_make_way(state: State, request: CallRequest, starter: int) -> Call | None:
+def join_or_make_way(
+    state: State, request: CallRequest, starter: int, level: Level, *, has_inputs: bool = False
+) -> Call | None:
     """Return the existing job that does the work of a request, or None if the request needs a new job.
 
     That job has the id and the arguments of the request, or it has the function and the `unique` key, and
@@ -126,6 +128,7 @@ def join_or_make_way(state: State, request: CallRequest, starter: int) -> Call |
 
     Args:
         starter: The uid of the job that makes the request, or 0. It neither joins nor replaces itself or its parents.
+        has_inputs: Whether jobs are among the arguments of the request.
     """
     if request.digest and request.id in state.index.jobs:
         job = state.calls[state.index.jobs[request.id]]
@@ -139,8 +142,15 @@ def join_or_make_way(state: State, request: CallRequest, starter: int) -> Call |
     for job in reversed(others):
         if if_exists == "replace":
             _replace(state, job, request)
-        elif not calls.is_given_up(job) and (if_exists == "join" or not job.started_at_ms):
+        elif calls.is_given_up(job):
+            continue
+        elif if_exists == "join":
             return _join(state, job, request)
+        else:  # only the last job in line may take the newest arguments
+            updated = newest_arguments.update(state, job, request, level, has_inputs=has_inputs)
+            if updated is None:
+                return None
+            return _join(state, updated, request)
     return None
 
 

@@ -98,7 +98,12 @@ def save(state: State, call: Call, row: Published) -> None:
         added_bytes -= sizes.published_bytes(old)
     check_quota(state, row.project, Level.DONE, added_bytes)
     state.published.put(row)
-    if call.lost_on and (old is None or old.values != row.values):  # it makes progress, so it may lose more executors
+    if old is not None and old.values == row.values:
+        return
+    # The call makes progress, so its backoff begins again, and it may lose more executors.
+    if call.failures > call.excused_failures:
+        call = state.calls.put(replace(call, excused_failures=call.failures))
+    if call.lost_on:
         state.calls.put(replace(call, lost_on=()))
         note_forgiven_losses(state, call, len(call.lost_on))
 

@@ -207,6 +207,7 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
         ended_at_ms=0,
         archive_at_ms=0,
         failures=0,
+        excused_failures=0,
         lost_on=(),
         is_alone=False,
         cleanup_from=0,

@@ -167,7 +167,7 @@ class Cause(Record, frozen=True):
 
 
 class CallRequest(Record, frozen=True):
-    """What the caller has asked for. It never changes, so it enters the log only once."""
+    """What the caller has asked for. It changes only when another call joins it, so it is usually logged once."""
 
     function: str  #: the name of a template
     arguments: bytes = b""  #: for a map, all its items; only clients and workers decode them
@@ -409,6 +409,8 @@ class Call(Record, frozen=True):
     #: While a workflow is queued, the log time from which it may use a spare process; 0 if it must wait for a slot.
     spare_at_ms: Annotated[Millis, Since(2)] = 0
     hold: Annotated[Hold, Since(2)] = Hold.NONE
+    #: The `failures` that do not lengthen the backoff: they came before a new checkpoint, or chose their own delay.
+    excused_failures: Annotated[int, Since(2)] = 0
 
     @property
     def is_prefetched(self) -> bool:

@@ -37,6 +37,7 @@ MODULES_VARIABLE = "TIFLOW_APP_MODULES"  #: the modules with the functions of an
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version
+SIGNALS_MAX = 1_000  #: per version
 CLASSES_MAX = 10_000  #: per version
 PARAMETERS_MAX = 255
 SUMMARY_CHARS_MAX = 300
@@ -134,6 +135,8 @@ class AppVersion(Record, frozen=True):
     classes: Annotated[dict[str, int], Length(0, CLASSES_MAX)] = {}
     #: What the callers of an integration must know about this version. The masters only store it and hand it out.
     catalog: Annotated[bytes, Since(2)] = b""
+    #: the name and the type of each `tiflow.Signal`
+    signals: Annotated[tuple[Parameter, ...], Length(0, SIGNALS_MAX), Since(2)] = ()
 
     @property
     def program(self) -> Program:

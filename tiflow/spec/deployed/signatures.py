@@ -112,6 +112,14 @@ def check_fit(name: str, parameters: Sequence[Parameter], positional: int, keywo
         raise InvalidArgument(f"{name}{signature_text(parameters)[:300]}: {error}") from None
 
 
+def lacks_scheduled_time(name: str) -> str:
+    """Return the error for a parameter whose default is `tiflow.SCHEDULED`, and that gets no value."""
+    return (
+        f"{name} = tiflow.SCHEDULED: this call is not part of a scheduled run; pass {name}, or use "
+        "`tiflow backfill` or `tiflow job run --schedule`"
+    )
+
+
 def signature_text(parameters: Sequence[Parameter]) -> str:
     """Return the parameters as in a definition, for example ``(customer, order, *, copy=...)``."""
     parts = []

@@ -148,10 +148,10 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
     job = children.find_earlier(state, request)
     if job is not None and calls.is_given_up(job):
         raise id_was_canceled(request.id)
+    level = level_of_start(state.workflows[workflow.uid].order)
     if job is None:
-        job = jobs.join_or_make_way(state, request, workflow.uid)
+        job = jobs.join_or_make_way(state, request, workflow.uid, level)
     if job is None:
-        level = level_of_start(state.workflows[workflow.uid].order)
         job = jobs.create(state, replace(request, is_replayed=True), level=level)
     outcome = Outcome()
     if job.request.key != request.key:

@@ -29,7 +29,7 @@ def add_step(state: State, step: Step, level: Level) -> Step:
         step = replace(step, ended_at_ms=state.clock.wall_ms)
     workflow = state.calls[step.uid]
     if workflow.failures or workflow.lost_on:  # a workflow that makes progress may survive any number of crashes
-        state.calls.put(replace(workflow, failures=0, lost_on=()))
+        state.calls.put(replace(workflow, failures=0, excused_failures=0, lost_on=()))
     return put_step(state, step)
 
 

@@ -47,7 +47,7 @@ function parsed(json) {
 }
 
 /** Return the argument of a parameter as JSON, or "" if it keeps its default. Throws if the text is not JSON. */
-function argumentOf(parameter, values) {
+export function argumentOf(parameter, values) {
   const { name, kind, type, is_required } = parameter;
   if (values[`none ${name}`]) return "null";
   const value = values[`value ${name}`] ?? "";
@@ -124,7 +124,7 @@ function Input({ parameter, ...common }) {
   </select>`;
 }
 
-function Parameter({ parameter, values }) {
+export function Parameter({ parameter, values }) {
   const { name, kind, type, is_required, takes_none } = parameter;
   const id = `parameter-${name}`;
   const stars = { var_positional: "*", var_keyword: "**" }[kind] ?? "";

@@ -1,0 +1,84 @@
+"""Typed signals, and other mistakes that the cluster refuses before they cause harm."""
+
+import subprocess
+import sys
+
+import pytest
+
+import tiflow
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster
+from tests.support.rest import Http
+from tiflow.cli.job.signals import parse_value
+from tiflow.errors import InvalidArgument
+
+pytestmark = pytest.mark.tier(2)
+
+APP = """
+import dataclasses, datetime
+
+@dataclasses.dataclass
+class Decision:
+    approved: bool
+    day: datetime.date
+
+decision, version = tiflow.Signal("decision", Decision), tiflow.Signal("version", str)
+
+@tiflow.workflow
+def expense():
+    request = tiflow.request(decision).result()
+    request.reply(request.value.day.year)
+    return request.value.approved, tiflow.signal(version).result()
+
+@tiflow.task
+def nightly(day=tiflow.SCHEDULED): ...
+"""
+SCRIPT = """
+import sys, weakref, tiflow
+
+class Customer:
+    registry = weakref.ref(int)
+
+with tiflow.connect(sys.argv[1]):
+    tiflow.task(lambda: Customer.__name__).submit().result()
+"""
+
+
+def test_signals_and_starts_are_checked_against_the_deployed_app(client: tiflow.Client, cluster: Cluster, tmp_path):
+    client.apps.deploy(write_app(tmp_path, APP, app="typed"))
+    expense, http = client.function("typed/expense"), Http.of(cluster)
+    job = expense.start()
+    wrong = {"approved": "False", "day": "2026-03-01"}
+
+    with pytest.raises(InvalidArgument, match=r"signal decision.approved = .*must be true or false"):
+        job.signal("decision", wrong)
+    with pytest.raises(InvalidArgument, match="must be true or false"):
+        expense.options(unique="typed", signal=("decision", wrong)).start()
+    assert http.send("POST", f"jobs/{job.id}/signal", {"name": "decision", "value": wrong})[0] == 400
+    right = wrong | {"approved": False}
+    assert http("POST", f"jobs/{job.id}/ask", {"name": "decision", "value": right})["value"] == 2026
+    cluster.cli("job", "signal", job.id, "version", "1.10", check=True)
+    assert job.result(timeout=60) == (False, "1.10")
+
+    for nightly in (client.function("typed/nightly"), tiflow.task(lambda day=tiflow.SCHEDULED: day)):
+        with pytest.raises(InvalidArgument, match="pass day"):
+            nightly.start()
+    with pytest.raises(tiflow.TiflowError, match="id = export:42"):
+        expense.options(id="export:42").start()
+
+
+def test_a_name_has_one_type(client: tiflow.Client, tmp_path):
+    with pytest.raises(tiflow.TiflowError, match="with another type"):
+        client.apps.deploy(write_app(tmp_path, APP + "other = tiflow.Signal('version', int)", app="mistyped"))
+
+
+def test_the_command_line_refuses_the_constants_of_python():
+    with pytest.raises(InvalidArgument, match="write false"):
+        parse_value("False", None)
+
+
+def test_a_class_that_cannot_be_pickled_is_named(cluster: Cluster):
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT, cluster.master_addrs], capture_output=True, text=True, check=False
+    )
+    assert "the class Customer of the script cannot be pickled; move it" in done.stderr

@@ -1,0 +1,48 @@
+"""The form for a typed signal."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster
+from tests.system.dashboard.browser import Person
+
+APP = """
+import dataclasses, decimal
+
+@dataclasses.dataclass
+class Decision:
+    approved: bool
+    amount: decimal.Decimal
+    note: str = "none"
+
+decision = tiflow.Signal("decision", Decision)
+
+@tiflow.workflow
+def expense():
+    return repr(tiflow.signal(decision).result())
+"""
+
+
+@pytest.mark.tier(3)
+def test_a_typed_signal_has_an_input_for_each_field(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, APP))
+    job = client.function("shop/expense").start()
+    person.opens(f"jobs/{job.id}", "Waits for step 1")
+    person.chooses("Signal…")
+    person.page.get_by_label("approved").select_option("false")
+    person.page.get_by_label("amount").fill("much")
+    person.presses("Enter")
+    person.sees("must be a number")
+    assert "400" in person.faults.pop()
+    person.finds_it_accessible()
+    person.page.screenshot(path="/tmp/traps/a.png")  # X
+    person.page.emulate_media(color_scheme="dark")  # X
+    person.page.set_viewport_size({"width": 390, "height": 760})  # X
+    person.page.screenshot(path="/tmp/traps/b.png")  # X
+
+    person.page.get_by_label("amount").fill("19.90")
+    person.presses("Enter")
+    assert job.result(timeout=60) == "Decision(approved=False, amount=Decimal('19.90'), note='none')"

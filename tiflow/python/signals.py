@@ -1,0 +1,82 @@
+"""`tiflow.Signal`: the name of a signal or a request, with the type of its value.
+
+A value is stored as its sender has passed it. The sender and the leader check it as far as they can, and the workflow
+converts it. So a workflow never receives a value of another type, whichever way the value has come.
+"""
+
+import inspect
+from typing import Any, Generic, TypeVar, overload
+from weakref import WeakSet
+
+from msgspec import json
+
+from tiflow.errors import InvalidArgument
+from tiflow.python.encoding import NoJson
+from tiflow.spec.model import INLINE_BYTES_MAX
+from tiflow.spec.steps import check_name
+
+T = TypeVar("T")
+
+declared: "WeakSet[Signal[Any]]" = WeakSet()  #: a deploy reads this after it has imported the app
+
+
+class Signal(Generic[T]):
+    """Declares the type of a signal or a request. Pass it wherever the name of a signal or a request is expected.
+
+    Define it at the top of a module. After a deploy, the cluster then refuses JSON values that do not fit, and the
+    dashboard shows a form. A name has one type in the whole app.
+
+    Example::
+
+        approved = tiflow.Signal("approved", bool)
+
+        @tiflow.workflow
+        def expense(amount):
+            if tiflow.signal(approved).result():
+                pay(amount)
+
+    Args:
+        name: Name of the signal.
+        type: Any type hint that a JSON argument can have, such as `bool`, ``list[int]`` or a dataclass.
+
+    Raises:
+        InvalidArgument: The name is invalid.
+    """
+
+    @overload
+    def __init__(self, name: str, type: type[T]) -> None: ...
+    @overload
+    def __init__(self: "Signal[Any]", name: str, type: object) -> None: ...
+    def __init__(self, name: str, type: object) -> None:
+        check_name(name)
+        self.name = name
+        self._type = type
+        declared.add(self)
+
+    def __repr__(self) -> str:
+        return f"tiflow.Signal({self.name!r}, {inspect.formatannotation(self._type)})"
+
+    def _convert(self, value: object) -> Any:
+        """Return a value as the declared type. Raises InvalidArgument."""
+        from tiflow.python import json_copy, signatures  # most worker processes never need these
+
+        if self._type in type(value).__mro__ and type(value) is not bool:  # True must not pass as an integer
+            return value
+        wanted = f"signal {self.name}: needs a value of type {inspect.formatannotation(self._type)}"
+        try:
+            text = json_copy.of_pickled(value, INLINE_BYTES_MAX)
+        except NoJson as error:
+            raise InvalidArgument(f"{wanted}, and cannot convert this value: {error}") from None
+        converted = signatures.value_from_json(f"signal {self.name}", self._type, text)
+        if value not in (converted, json.decode(text)):  # for example, the JSON of a model may hide its secrets
+            raise InvalidArgument(f"{wanted}, and a conversion would change this value; pass that type, or JSON data")
+        return converted
+
+
+def checked_name(signal: "str | Signal[Any]", value: object) -> str:
+    """Return the name under which a value is sent. Raises InvalidArgument if the name or the value is invalid."""
+    if isinstance(signal, Signal):
+        signal._convert(value)
+        return signal.name
+    check_name(signal)
+    return signal

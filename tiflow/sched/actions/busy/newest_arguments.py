@@ -1,0 +1,59 @@
+"""With `if_exists="queue"`, the job that waits takes the arguments of the newest call.
+
+The job keeps its id, its times, its options and its digest, by which a repeat of its own start still finds it.
+"""
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.sched.actions import calls, inputs, limits
+from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.actions.quotas import Level, check_quota
+from tiflow.sched.state.calls import Call, CallRequest, Event, Phase
+from tiflow.sched.state.state import State
+
+
+def update(state: State, job: Call, request: CallRequest, level: Level, *, has_inputs: bool) -> Call | None:
+    """Return the job with the arguments of a request, or None if the request needs a job of its own.
+
+    Raises:
+        QuotaExceeded: The project has no room for the larger arguments.
+    """
+    if job.started_at_ms:
+        return None
+    if (job.request.arguments, job.request.items) == (request.arguments, request.items):
+        return job
+    template = template_of(state, job)
+    if template is None or has_inputs or not _can_change(state, job, request):
+        return None
+
+    newest = replace(
+        job.request,
+        arguments=request.arguments,
+        preview=request.preview,
+        limit_keys=request.limit_keys,
+        blobs=request.blobs,
+    )
+    updated = replace(job, request=newest, request_bytes=len(msgpack.encode(newest)))
+    options = options_of(state, job)
+    keys = limits.keys_of(state, updated, template, options)
+    has_other_keys = keys != limits.keys_of(state, job, template, options)
+    if keys is None or (has_other_keys and job.uid in state.places):
+        return None
+    if updated.request_bytes > job.request_bytes:
+        check_quota(state, request.project, min(level, Level.RUNNING), updated.request_bytes - job.request_bytes)
+    if has_other_keys and job.phase is Phase.QUEUED:
+        return calls.wait(state, updated)
+    return state.calls.put(updated)
+
+
+def _can_change(state: State, job: Call, request: CallRequest) -> bool:
+    """Whether nothing else depends on the job's arguments, and the new arguments mean the same in this job."""
+    old = job.request
+    if old.function != request.function:  # a script has changed, and its pickles belong to its code
+        return False
+    if old.items is not None or request.items is not None or inputs.inputs_of(state, job.uid):
+        return False
+    if job.owner or old.cause is not None or old.scheduled != request.scheduled:
+        return False
+    return not any(note.event is Event.STARTED for note in job.notes)  # it has run before a restore
