@@ -38,10 +38,6 @@ def test_a_typed_signal_has_an_input_for_each_field(person: Person, cluster: Clu
     person.sees("must be a number")
     assert "400" in person.faults.pop()
     person.finds_it_accessible()
-    person.page.screenshot(path="/tmp/traps/a.png")  # X
-    person.page.emulate_media(color_scheme="dark")  # X
-    person.page.set_viewport_size({"width": 390, "height": 760})  # X
-    person.page.screenshot(path="/tmp/traps/b.png")  # X
 
     person.page.get_by_label("amount").fill("19.90")
     person.presses("Enter")
