@@ -469,7 +469,7 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
     by_hand = json.loads(cluster.cli("job", "run", "etl/nightly", "--json", check=True).stdout)
     assert client.schedules.get("etl.nightly").runs[0].id == by_hand["id"]
     with pytest.raises(FailedPrecondition, match="pass at"):  # a warm process must not keep the time
-        client.function("etl/transform").start().result()
+        client.function("etl/nightly").start("2025-11-01").result()
 
 
 def test_children_and_started_jobs_inherit_the_scheduled_time(cluster: Cluster, tmp_path: Path):

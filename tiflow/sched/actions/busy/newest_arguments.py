@@ -7,9 +7,10 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.sched.actions import calls, inputs, limits
-from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.actions.lookup import find_template, options_of, template_of
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.state.calls import Call, CallRequest, Event, Phase
+from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
 
 
@@ -26,9 +27,12 @@ def update(state: State, job: Call, request: CallRequest, level: Level, *, has_i
     template = template_of(state, job)
     if template is None or has_inputs or not _can_change(state, job, request):
         return None
+    if template.name != request.function and not _are_exchangeable(template, find_template(state, request)):
+        return None
 
     newest = replace(
         job.request,
+        function=request.function,  # the pickles of a script belong to the code that was sent with them
         arguments=request.arguments,
         preview=request.preview,
         limit_keys=request.limit_keys,
@@ -47,11 +51,16 @@ def update(state: State, job: Call, request: CallRequest, level: Level, *, has_i
     return state.calls.put(updated)
 
 
+def _are_exchangeable(old: Template, new: Template) -> bool:
+    """Whether a waiting job can move between two templates of one function. A deployed job never leaves its app."""
+    if old.version or new.version:
+        return False
+    return old.is_workflow == new.is_workflow and old.options.limits == new.options.limits
+
+
 def _can_change(state: State, job: Call, request: CallRequest) -> bool:
     """Whether nothing else depends on the job's arguments, and the new arguments mean the same in this job."""
     old = job.request
-    if old.function != request.function:  # a script has changed, and its pickles belong to its code
-        return False
     if old.items is not None or request.items is not None or inputs.inputs_of(state, job.uid):
         return False
     if job.owner or old.cause is not None or old.scheduled != request.scheduled:
