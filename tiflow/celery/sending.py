@@ -17,8 +17,8 @@ from tiflow.celery.messages import ID_LABEL, QUEUE_LABEL, Message
 from tiflow.celery.previews import arguments_preview
 from tiflow.errors import NotFound
 
-#: When kombu or Celery publish a message again, only the dictionary of its headers is still the same object. So the
-#: id of the job is noted there. It is not sent, because `Task.retry` would copy it into another message.
+#: When kombu or Celery publish a message again after an error, only the dictionary of its headers is still the same
+#: object. So the id of the job is noted there until the job has started. The note itself is never sent.
 _JOB_HEADER = "tiflow_job"
 
 
@@ -49,15 +49,16 @@ def sending_for(origin: Origin) -> Iterator[None]:
 def publish(broker: Broker, message: Message) -> None:
     """Send a message that Celery has built. Raises NotFound for an unknown task, and the errors of `start`."""
     origin = _origin
-    job_ids = message.headers.setdefault(_JOB_HEADER, {})
-    # An application may reuse the headers for another task, id or queue, which makes it another message.
-    key = repr((message.task, message.id, message.retries, message.queue))
-    if key not in job_ids:
-        job_ids[key] = _new_job_id(message, origin)
-    headers = dict(message.headers)
-    del headers[_JOB_HEADER]
+    identity = (message.task, message.id, message.retries, message.queue)
+    noted_identity, job_id = message.headers.pop(_JOB_HEADER, (None, ""))
+    if noted_identity != identity:  # an application may reuse the headers for another message
+        job_id = _new_job_id(message, origin)
     may_be_revoked = origin is not None and (origin.has_canvas or origin.celery_id == message.id)
-    start(broker, replace(message, headers=headers, may_be_revoked=may_be_revoked), job_ids[key])
+    try:
+        start(broker, replace(message, may_be_revoked=may_be_revoked), job_id)
+    except BaseException:
+        message.headers[_JOB_HEADER] = identity, job_id
+        raise
 
 
 def _new_job_id(message: Message, origin: Origin | None) -> str:

@@ -240,6 +240,13 @@ def test_publishing_again_creates_no_second_job(shop, monkeypatch):
     assert len(tries) > 1
     assert shop.notes("republished") == [1]
 
+    message = shop.app.amqp.as_task_v2("unanswered", "shop.record", (1, "rerouted"))
+    for queue in ("celery", "celery", "serial"):  # another queue makes it another message
+        with shop.app.producer_or_acquire() as producer, pytest.raises(OutcomeUnknown):
+            producer.publish(message.body, routing_key=queue, headers=message.headers)
+    shop.settle()
+    assert shop.notes("rerouted") == [1, 1]
+
 
 def test_a_sender_does_not_wait_during_a_known_outage(shop, monkeypatch):
     pauses = []
@@ -249,14 +256,15 @@ def test_a_sender_does_not_wait_during_a_known_outage(shop, monkeypatch):
     assert sum(pauses) < 2
 
 
-def test_reused_headers_with_another_queue_or_id_are_another_message(shop):
-    message = shop.app.amqp.as_task_v2("original", "shop.record", (1, "copied"))
+def test_reused_headers_and_signatures_lose_no_task(shop):
+    message = shop.app.amqp.as_task_v2("original", "shop.record")
+    signature = shop.s("record", 3, "copied").set(task_id="frozen", headers={"tenant": "a"})
     with shop.app.producer_or_acquire() as producer:
-        for celery_id, queue in [("original", "celery"), ("original", "serial"), ("copy", "celery")] * 2:
-            message.headers["id"] = celery_id
-            producer.publish(message.body, routing_key=queue, headers=message.headers)
+        for value in (1, 2):
+            producer.publish([(value, "copied"), {}, None], routing_key="celery", headers=message.headers)
+            signature.delay()
     shop.settle()
-    assert shop.notes("copied") == [1, 1, 1]
+    assert sorted(shop.notes("copied")) == [1, 2, 3, 3]
 
 
 def test_the_log_has_the_records_of_a_celery_worker(shop):
