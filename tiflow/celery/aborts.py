@@ -12,9 +12,8 @@ from celery.worker import state
 from tiflow.celery.attempts import continuation_of, delivered
 from tiflow.celery.messages import ID_LABEL, Message
 from tiflow.celery.pool import InlinePool, info_of
-from tiflow.celery.worker import CeleryWorker
+from tiflow.celery.worker import CeleryWorker, report_failure
 from tiflow.errors import FailedPrecondition, NotFound
-from tiflow.python import middleware
 
 
 def record_abort(worker: CeleryWorker, event: dict[str, Any]) -> None:
@@ -39,7 +38,7 @@ def record_abort(worker: CeleryWorker, event: dict[str, Any]) -> None:
         else:
             error = WorkerLostError(event["error"])
             request.on_failure(info_of(error))
-    middleware.log_failure(message.task, error, job_id=job_id)
+    report_failure(message.task, error, job_id)
 
 
 def _was_retried(worker: CeleryWorker, event: dict[str, Any]) -> bool:

@@ -17,7 +17,7 @@ from tiflow.celery import control, sending
 from tiflow.celery.messages import Message
 from tiflow.celery.pool import InlinePool
 from tiflow.celery.previews import result_preview
-from tiflow.celery.worker import CeleryWorker
+from tiflow.celery.worker import CeleryWorker, report_failure
 from tiflow.errors import ResourceExhausted, TaskStopped
 from tiflow.python import middleware
 from tiflow.sdk.current import current
@@ -60,8 +60,9 @@ def _run(worker: CeleryWorker, message: Message) -> str:
     if origin.continued_as and isinstance(pool.error, Retry | Reject | WorkerLostError):
         with suppress(ResourceExhausted):  # the task's own error matters more
             attempt.save({_CONTINUED_AS: origin.continued_as})
-    if pool.is_traced:
-        _fail_quietly(pool.error)
+    if not pool.is_traced:
+        report_failure(message.task, pool.error, attempt.job_id)
+    middleware.skip_report(pool.error)
     raise pool.error
 
 

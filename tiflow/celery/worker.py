@@ -15,7 +15,7 @@ from celery.app.utils import find_app
 from celery.utils.log import LoggingProxy, get_logger
 
 from tiflow.celery.broker import Broker, broker_for
-from tiflow.python import running
+from tiflow.python import middleware, running
 
 
 class CeleryWorker:
@@ -57,10 +57,6 @@ class CeleryWorker:
         if self.app.conf.worker_redirect_stdouts and not is_custom:
             self._output = LoggingProxy(get_logger("celery.redirected"), self.app.conf.worker_redirect_stdouts_level)
         logging.getLogger("celery.worker.request").addFilter(_as_warning)
-        if running.has_django():
-            from tiflow.django.workers import mail_errors_of
-
-            mail_errors_of(trace.logger)
 
     @contextmanager
     def redirected_output(self) -> Iterator[None]:
@@ -93,8 +89,16 @@ class CeleryWorker:
         return task
 
 
+def report_failure(task: str, error: BaseException, job_id: str) -> None:
+    """Report an error that Celery's tracer has not seen.
+
+    This uses Celery's logger, so the admins get a mail only if a Celery worker would send one.
+    """
+    middleware.log_failure(task, error, job_id=job_id, logger_name="celery.worker")
+
+
 def _as_warning(record: logging.LogRecord) -> bool:
-    """tiflow reports lost tasks and hard time limits itself, so Celery's record must not alert anybody again."""
+    """`report_failure` covers lost tasks and hard time limits, so Celery's record must not cause a second alert."""
     if record.levelno > logging.WARNING:
         record.levelno, record.levelname = logging.WARNING, "WARNING"
     return True

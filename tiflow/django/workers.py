@@ -28,11 +28,7 @@ _CHANGES_SESSION = re.compile(
 def install() -> None:
     """Manage the database connections, and send final failures to the admins like the errors of views."""
     installed.insert(0, DatabaseConnections())  # the outermost, because other middleware may query the database
-    mail_errors_of(logging.getLogger(LOGGER))
-
-
-def mail_errors_of(logger: logging.Logger) -> None:
-    """Send the errors of a logger to the admins like the errors of views, unless they reach the admins already."""
+    logger = logging.getLogger(LOGGER)
     if not _reaches_admins(logger):
         for handler in logging.getLogger("django").handlers:
             if isinstance(handler, AdminEmailHandler):

@@ -353,12 +353,18 @@ def skip_report(error: BaseException) -> None:
 
 
 def log_failure(
-    name: str, error: BaseException, *, will_retry: bool = False, verb: str = "failed", job_id: str = ""
+    name: str,
+    error: BaseException,
+    *,
+    will_retry: bool = False,
+    verb: str = "failed",
+    job_id: str = "",
+    logger_name: str = LOGGER,
 ) -> None:
     """Pass an exception to `logging` and Sentry. Only a final failure is an error, which alerts people."""
     context = vars(error).pop(_CONTEXT, None) or copy_context()
     if not vars(error).pop(_REPORTED, False):
-        context.run(_log_failure, name, error, will_retry, verb, job_id)
+        context.run(_log_failure, name, error, will_retry, verb, job_id, logger_name)
 
 
 def was_killed(event: Mapping[str, Any]) -> bool:
@@ -372,8 +378,8 @@ def log_kill(name: str, error: BaseException, event: Mapping[str, Any]) -> None:
     log_failure(name, error, verb=verb, job_id=event["job_id"])
 
 
-def _log_failure(name: str, error: BaseException, will_retry: bool, verb: str, job_id: str) -> None:
-    logger = logging.getLogger(LOGGER)
+def _log_failure(name: str, error: BaseException, will_retry: bool, verb: str, job_id: str, logger_name: str) -> None:
+    logger = logging.getLogger(logger_name)
     if not logger.handlers:
         logger.addHandler(logging.NullHandler())  # the job's log has the traceback already
     job_id = job_id or task_variables().get("TIFLOW_JOB_ID", "")

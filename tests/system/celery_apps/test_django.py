@@ -7,15 +7,19 @@ import sys
 import tempfile
 from pathlib import Path
 
+import pytest
+
 from tests.support.cluster import eventually
 
 
-def test_only_the_broker_url_changes_and_each_error_is_reported_once(new_cluster, tmp_path):
+@pytest.mark.parametrize("mail_from", ["signal", pytest.param("logging", marks=pytest.mark.tier(3))])
+def test_only_the_broker_url_changes_and_each_error_is_reported_once(new_cluster, tmp_path, mail_from):
     cluster = new_cluster(masters=1, executors=1)
     client = cluster.client()
     root = shutil.copytree(Path(__file__).parent / "django_site", tmp_path / "site")
     with tempfile.TemporaryDirectory(dir="/var/tmp") as data:
         settings = f'[tool.tiflow]\napp = "site"\ncelery = "celery_app"\nbeat = true\nenv.DATA = "{data}"\n'
+        settings += f'env.MAIL_FROM = "{mail_from}"\n'
         (root / "pyproject.toml").write_text(settings)
         client.apps.deploy(root)
         assert client.apps.function("site/beat.celery.backend_cleanup").cron == "0 4 * * *"
