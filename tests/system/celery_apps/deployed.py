@@ -52,4 +52,4 @@ class Shop:
 
     def settle(self) -> None:
         """Wait until all jobs have ended, so that nothing can happen a second time afterwards."""
-        eventually(lambda: not self.client.jobs(state=["waiting", "running", "canceling"]), within_s=60)
+        eventually(lambda: not self.client.jobs(state=["waiting", "running", "retrying", "canceling"]), within_s=60)

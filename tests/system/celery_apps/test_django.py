@@ -28,7 +28,7 @@ def test_only_the_broker_url_changes_and_each_error_is_reported_once(new_cluster
         output = subprocess.check_output([sys.executable, "web.py"], cwd=root, env=env, text=True, timeout=180)
         assert output.split() == ["6", "ValueError", "KeyError", "WorkerLostError", "TimeLimitExceeded"]
 
-        eventually(lambda: not client.jobs(state=["waiting", "running"]))
+        eventually(lambda: not client.jobs(state=["waiting", "running", "retrying"]))
         assert Path(data, "sentry").read_text().split() == ["ValueError", "WorkerLostError", "TimeLimitExceeded"]
         mails = "".join(file.read_text() for file in Path(data, "mail").iterdir())
         assert mails.count("\nSubject: ") == 3

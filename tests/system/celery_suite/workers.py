@@ -51,7 +51,7 @@ def tiflow_cluster(directory: Path) -> Iterator[Callable[[], None]]:
         def is_idle() -> bool:
             for job in client.jobs(state="waiting", labels={QUEUE_LABEL: "celery"}):
                 client.job(job.id).cancel(running=False)
-            return not client.jobs(state=["waiting", "running", "canceling"])
+            return not client.jobs(state=["waiting", "running", "retrying", "canceling"])
 
         def clean_up() -> None:
             eventually(is_idle, within_s=60)

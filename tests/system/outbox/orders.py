@@ -101,7 +101,7 @@ def check_orders(cluster: Cluster, directory: Path, url: str, count: int) -> Non
         shop.place_orders(count * 3 // 10)
     sweep()
     eventually(lambda: not any(shop.backlogs()), 180, 0.5)
-    eventually(lambda: not client.jobs(state=["waiting", "running"], limit=1), 180, 0.5)
+    eventually(lambda: not client.jobs(state=["waiting", "running", "retrying"], limit=1), 180, 0.5)
 
     committed = set(shop.query("SELECT number FROM orders"))
     jobs = [
