@@ -5,7 +5,7 @@ classes are Celery's own code. This package replaces the broker, the worker's pr
 Celery task is a function of the app, and each message is a job.
 
 In a process that sends tasks, `transport` is the kombu transport behind ``tiflow://APP``. It passes tasks to
-`sending`, and `revoke` and `ping` to `control`. `broker` holds the connection and the app's `catalog`, from which a
+`sending`, and remote commands to `control`. `broker` holds the connection and the app's `catalog`, from which a
 sender learns the deployed tasks and the options of their queues. `messages` encodes the argument of a job, and
 `previews` makes it readable.
 

@@ -18,7 +18,7 @@ _RATE_WINDOW_S_MIN = 0.1  #: the leader could not use up a shorter window
 
 class TaskEntry(Struct, frozen=True, omit_defaults=True):
     parameters: tuple[str, ...] = ()  #: the names of its positional parameters
-    limit: str = ""  #: the name of the limit that stands for its `rate_limit`
+    limit: str = ""  #: the name of the limit that enforces its `rate_limit`
 
 
 class Binding(Struct, frozen=True):

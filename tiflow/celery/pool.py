@@ -17,7 +17,7 @@ from tiflow.errors import TaskStopped
 
 
 class InlinePool:
-    """Runs one task, and keeps its outcome. The methods are those of Celery's `BasePool`."""
+    """Runs one task, and keeps its outcome. It has the methods of Celery's `BasePool`."""
 
     def __init__(self, soft_limit_s: float | None = None) -> None:
         self._soft_limit_s = soft_limit_s  #: for a task that has no limit of its own

@@ -72,7 +72,7 @@ class CeleryWorker:
         if running.has_django():
             from django.db import connections
 
-            connections.close_all()  # Celery would take those of a native task for inherited, and break them
+            connections.close_all()  # Celery would treat a native task's connections as inherited, and break them
         self.app.loader.init_worker_process()
         signals.worker_process_init.send(sender=self.hostname)
         signals.worker_ready.send(sender=self)

@@ -118,7 +118,7 @@ class Delivery:
         return _Loaded(row, call.target, options, pickle.loads(call.arguments), waited_ms)
 
     def _check_age(self, row: Row, call: StoredCall) -> None:
-        """Refuse a row that has outlived the memory of its job, such as a row that somebody has inserted again."""
+        """Refuse a row whose job the cluster may have forgotten, such as an old row that was inserted again."""
         if now_ms() - row.written_at_ms < (call.keep_ms or default_keep_ms()):
             return
         with suppress(NotFound):

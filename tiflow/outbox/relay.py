@@ -52,7 +52,7 @@ class Relay:
         self._is_finishing = False
 
     def add(self, ids: Sequence[str]) -> None:
-        """Deliver those of these rows that were committed. This neither waits nor raises."""
+        """Deliver each of these rows if it was committed. This neither waits nor raises."""
         from tiflow.client.connection import current_connection
 
         client = cast("Client | None", current_connection(is_for_call=False))
