@@ -12,6 +12,7 @@ from tests.support.apps import commit_all, write_app
 from tests.support.cluster import Cluster
 from tests.support.rest import Http
 from tests.system.dashboard.browser import PHONE, Person
+from tiflow.errors import InvalidArgument
 
 pytestmark = pytest.mark.tier(3)
 
@@ -111,6 +112,21 @@ def test_the_form_passes_an_empty_text_and_seconds(person: Person, cluster: Clus
     form.get_by_role("button", name="Start job").click()
     expect(person.page.locator("h1")).to_contain_text("echo-")
     assert list(cluster.client().job(person.page.locator("h1").inner_text()).result()) == ["", 90]
+
+
+def test_a_celery_app_leads_with_the_tasks_that_it_uses(person: Person, cluster: Cluster, tmp_path: Path):
+    (tmp_path / "mail.py").write_text("import celery\napp = celery.Celery()\n@app.task\ndef send(): ...")
+    (tmp_path / "pyproject.toml").write_text('[tool.tiflow]\napp = "mail"\ncelery = "mail:app"')
+    client = cluster.client()
+    client.apps.deploy(tmp_path)
+    with pytest.raises(InvalidArgument, match="not a Celery message"):
+        client.function("mail/mail.send").start(b"").result()
+
+    person.opens("apps/mail", "mail.send*celery.accumulate")
+    person.chooses("mail.send", "link")
+    person.sees("Task of mail")
+    expect(person.page.get_by_text("(message")).to_have_count(0)
+    expect(person.page.get_by_role("button", name="Start…")).to_have_count(0)
 
 
 def test_a_link_to_a_version_shows_what_its_deploy_changed(person: Person, cluster: Cluster, tmp_path: Path):

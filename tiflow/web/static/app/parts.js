@@ -49,6 +49,9 @@ export function Slowdowns({ functions, last = "hour", title = `Slower in the las
   <//>`;
 }
 
+/** Whether tiflow has defined the function, for its own use or to run a task of another framework. */
+export const isGenerated = ({ target }) => target.startsWith("tiflow.");
+
 export const functionsOf = ({ name, functions }) => functions.map((one) => ({ ...one, app: name }));
 
 export function stateOf({ paused, running }) {

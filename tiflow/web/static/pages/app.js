@@ -1,7 +1,7 @@
 // An app: how are its functions doing, what did each deploy change, and what still runs on older versions?
 import { html } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
-import { LIVE, Rules, Slowdowns, Spans, change, functionsOf, measured, stateOf } from "../app/parts.js";
+import { LIVE, Rules, Slowdowns, Spans, change, functionsOf, isGenerated, measured, stateOf } from "../app/parts.js";
 import { Action, confirm } from "../confirm.js";
 import { Select, paged, unseen } from "../controls.js";
 import { absolute, capital, number, plural, withOptions } from "../format.js";
@@ -126,7 +126,9 @@ function Functions({ app }) {
   ];
   const table = (rows) =>
     html`<${Table} label="Functions" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
-  return html`<${Section} title="Functions" aside=${html`<${Spans} />`}>${paged(app.functions, table)}<//>`;
+  const isUnused = (one) => isGenerated(one) && !(one.stats.succeeded || one.stats.failed || one.queued);
+  const functions = [...app.functions].sort((a, b) => isUnused(a) - isUnused(b));
+  return html`<${Section} title="Functions" aside=${html`<${Spans} />`}>${paged(functions, table)}<//>`;
 }
 
 function History({ app }) {

@@ -1,7 +1,7 @@
 // A function of an app: is it keeping up, why does it fail, and how do I start it?
 import { html } from "../vendor/preact.js";
 import { pathOf, useData } from "../api.js";
-import { LIVE, Rules, Slowdowns, Spans, measured } from "../app/parts.js";
+import { LIVE, Rules, Slowdowns, Spans, isGenerated, measured } from "../app/parts.js";
 import { start } from "../app/start.js";
 import { TimeChart } from "../chart.js";
 import { Action, confirm } from "../confirm.js";
@@ -137,7 +137,7 @@ function Details({ details, path, last }) {
       <span>Version <code>${version}</code></span>
       <${Rules} app=${app} of=${details} />
     </p>
-    <div><p>${summary}</p><code class="muted">${target}${signature}</code></div>
+    <div><p>${summary}</p>${!isGenerated(details) && html`<code class="muted">${target}${signature}</code>`}</div>
     <${Slowdowns} functions=${[details]} last=${last} />
     <${Calls} details=${details} />
     <${Failures} path=${path} />
@@ -150,9 +150,11 @@ export default function FunctionPage({ name, query }) {
   const path = pathOf("apps", app, pathOf("functions", rest.join("/")));
   const answer = useData(withQuery(path, { last: query.last, errors: false }), { ...LIVE, keeps: true });
   const details = answer.data;
+  // the required argument of a generated function is a message or an event, which cannot be typed into a form
+  const canStart = details && !(isGenerated(details) && details.parameters.some((one) => one.is_required));
   const command = withOptions(`tiflow app get ${name}`, { last: query.last });
   return html`<${Heading} parent="apps" title=${name} command=${command}>
-      ${details && html`<${Action} needs="submitter" text="Start" onClick=${() => start(details)} />`}
+      ${canStart && html`<${Action} needs="submitter" text="Start" onClick=${() => start(details)} />`}
     <//>
     ${loaded(answer, () => html`<${Details} details=${details} path=${path} last=${query.last} />`)}`;
 }
