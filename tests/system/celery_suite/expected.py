@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import celery
 import pytest
+from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 from tiflow.errors import NotFound
 
@@ -14,6 +15,11 @@ _NO_STAMPS = (NotImplementedError, "tiflow revokes tasks only by their ids")
 DIFFERENT: dict[str, tuple[type[Exception], str]] = {
     "test_revoked_by_headers_complex_canvas": _NO_STAMPS,
     "test_revoke_by_stamped_headers_no_match": _NO_STAMPS,
+    # With Redis as the broker, this test gives up before it sends anything.
+    "test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
+        CeleryTimeoutError,
+        "the test's copy of a message has a Signal among its properties, which must be JSON, as with Redis",
+    ),
 }
 if celery.VERSION < (5, 7):
     DIFFERENT["test_chain_of_chain_with_a_single_task"] = (NotFound, "sending an unknown task is an error on tiflow")
