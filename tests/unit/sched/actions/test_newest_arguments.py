@@ -5,6 +5,7 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.jobs import Token
+from tiflow.spec.model import ScheduledTime
 
 QUEUE = {"unique": "key", "overrides": own(if_exists="queue")}
 
@@ -37,3 +38,11 @@ def test_calls_with_inputs_keep_their_own_jobs_and_their_order(cluster: Cluster)
     cluster.start("f", InputSource(source), arguments=b"3", **QUEUE)
     cluster.start(arguments=b"4", **QUEUE)
     assert [call.request.arguments for call in cluster.drain_work()] == [b"1", b"2", b"3", b"4"]
+
+
+@pytest.mark.parametrize("arguments", [(b"1", b"1", b"1"), (b"1", b"2", b"3")])
+def test_the_inherited_time_of_a_scheduled_run_counts_as_an_argument(cluster: Cluster, arguments: tuple[bytes, ...]):
+    times = [ScheduledTime(f"2026-03-0{day}T00:00:00+00:00", "UTC") for day in (1, 2, 3)]
+    for argument, time in zip(arguments, times, strict=True):
+        cluster.start(arguments=argument, scheduled=time, **QUEUE)
+    assert [call.request.scheduled for call in cluster.drain_work()] == [times[0], times[2]]

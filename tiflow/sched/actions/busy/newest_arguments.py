@@ -3,6 +3,8 @@
 The job keeps its id, its times, its options and its digest, by which a repeat of its own start still finds it.
 """
 
+from operator import attrgetter
+
 from msgspec import msgpack
 from msgspec.structs import replace
 
@@ -13,6 +15,8 @@ from tiflow.sched.state.calls import Call, CallRequest, Event, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
 
+_input_of = attrgetter("arguments", "items", "scheduled")  #: the time becomes the argument for `tiflow.SCHEDULED`
+
 
 def update(state: State, job: Call, request: CallRequest, level: Level, *, has_inputs: bool) -> Call | None:
     """Return the job with the arguments of a request, or None if the request needs a job of its own.
@@ -22,7 +26,7 @@ def update(state: State, job: Call, request: CallRequest, level: Level, *, has_i
     """
     if job.started_at_ms:
         return None
-    if (job.request.arguments, job.request.items) == (request.arguments, request.items):
+    if _input_of(job.request) == _input_of(request):
         return job
     template = template_of(state, job)
     if template is None or has_inputs or not _can_change(state, job, request):
@@ -34,6 +38,7 @@ def update(state: State, job: Call, request: CallRequest, level: Level, *, has_i
         job.request,
         function=request.function,  # the pickles of a script belong to the code that was sent with them
         arguments=request.arguments,
+        scheduled=request.scheduled,
         preview=request.preview,
         limit_keys=request.limit_keys,
         blobs=request.blobs,
@@ -63,6 +68,6 @@ def _can_change(state: State, job: Call, request: CallRequest) -> bool:
     old = job.request
     if old.items is not None or request.items is not None or inputs.inputs_of(state, job.uid):
         return False
-    if job.owner or old.cause is not None or old.scheduled != request.scheduled:
+    if job.owner or old.cause is not None or (old.schedule and old.scheduled != request.scheduled):
         return False
     return not any(note.event is Event.STARTED for note in job.notes)  # it has run before a restore
