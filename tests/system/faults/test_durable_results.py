@@ -138,6 +138,9 @@ def test_a_result_waits_for_the_quota_of_its_project(new_cluster: NewCluster, tm
     for job in (second, canceled):
         eventually(lambda job=job: any("--data-max" in reason for reason in job.info().waiting), within_s=LONG_S)
     assert start_command(client, ["true"]).wait(timeout=LONG_S).state == "succeeded", "the slot is free"
+    client.projects.set("tiny", data_max="8KiB")
+    with tiflow.connect(cluster.master_addrs), pytest.raises(TypeError):  # the failure drops its long preview
+        tiflow.task("math:sqrt").options(project="tiny").start([False] * 2_000).result(timeout=LONG_S)
     canceled.cancel()
     assert canceled.wait(timeout=LONG_S).state == "canceled"
     cluster.restart("m1")

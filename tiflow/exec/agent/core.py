@@ -96,7 +96,6 @@ from tiflow.spec.model import (
     STOPPED_WITH_GANG,
     TIMED_OUT,
     Command,
-    KeptResult,
     Python,
     Result,
 )
@@ -744,7 +743,7 @@ class Agent:
         if batch is not None and batch.placement.assignment.spec.has_durable_result:
             batch.has_time_limit = False
 
-    def replicated(self, placement_id: int, result: KeptResult | None, error: str = "") -> None:
+    def replicated(self, placement_id: int, result: Result | None, error: str = "") -> None:
         """Report a task after `Replicate`. Without a result, the task fails with `error`, or is released."""
         placement = self._placements.get(placement_id)
         if placement is None or placement.unreported is None:

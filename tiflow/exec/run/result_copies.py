@@ -2,9 +2,11 @@
 
 The leader checks the quota of the project and keeps the blob for the placement. This executor then copies the result
 into its own store, and the leader requests the second copy. The task waits until all of these steps succeed.
+A failure does not wait for room if only the long preview of its arguments makes the exception large.
 """
 
 import asyncio
+import os
 from collections.abc import Callable
 
 from msgspec import msgpack
@@ -13,11 +15,13 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, InvalidArgument, NoSpace, NotFound, ResourceExhausted, TiflowError
 from tiflow.exec.agent.actions import Assignment, Perform
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import layout, outputs
 from tiflow.exec.run.step_calls import StepCalls
+from tiflow.python.raised import Raised
 from tiflow.rpc import api
-from tiflow.spec.data.blobs import ResultFile
+from tiflow.spec.data.blobs import PART_BYTES, ResultFile
 from tiflow.spec.failures import cut
-from tiflow.spec.model import KeptResult
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, KeptResult, Result
 from tiflow.spec.steps import StepRequest
 from tiflow.store.holder import Holder
 
@@ -48,8 +52,7 @@ class ResultCopies:
     async def _replicate(self, assignment: Assignment, result: KeptResult) -> None:
         agent, placement = self._context.agent, assignment.placement
         try:
-            await self._until_safe(assignment, result)
-            agent.replicated(placement, replace(result, is_blob=True))
+            agent.replicated(placement, await self._until_safe(assignment, result))
         except FailedPrecondition:  # the job takes no more results
             agent.replicated(placement, None)
         except (NotFound, InvalidArgument) as error:  # the task has changed the file, or lied about it
@@ -57,7 +60,7 @@ class ResultCopies:
         del self._running[placement]
         self._perform(())
 
-    async def _until_safe(self, assignment: Assignment, result: KeptResult) -> None:
+    async def _until_safe(self, assignment: Assignment, result: KeptResult) -> Result:
         uid = self._context.uid
         file = ResultFile(uid, assignment.job_uid, assignment.start, assignment.attempt)
         has_copied = False
@@ -65,20 +68,33 @@ class ResultCopies:
             try:
                 kept = await self._context.masters.call(api.KeepResult(assignment.placement, result.blob))
                 if kept.is_safe:
-                    return
+                    return replace(result, is_blob=True)
                 if kept.problem:
-                    await self._wait_for_room(assignment, kept.problem)
-                elif kept.missing:
+                    raise NoSpace(kept.problem)
+                if kept.missing:
                     if has_copied:  # the report of the holder has not reached the leader
                         await asyncio.sleep(RETRY_S)
                     await self._holder.copy_blobs(api.CopyBlobs(uid, assignment.project, (result.blob,), result=file))
                     has_copied = True
             except (ResourceExhausted, NoSpace) as error:
+                if exception := self._without_preview(file, result):
+                    return exception
                 await self._wait_for_room(assignment, str(error))
             except (FailedPrecondition, NotFound, InvalidArgument):
                 raise
             except TiflowError:
                 await asyncio.sleep(RETRY_S)
+
+    def _without_preview(self, file: ResultFile, result: KeptResult) -> bytes | None:
+        """Return an exception without its long preview, if it then needs no blob. Return None for a result."""
+        path = layout.result_path(self._context.data_dir, file.job_uid, file.index, file.attempt, result.sha256)
+        try:
+            with outputs.open_kept(*os.path.split(path)) as stored:
+                raised = Raised.decode(stored.read(PART_BYTES))
+        except (OSError, ValueError, RecursionError):  # the task may have written anything
+            return None
+        data = replace(raised, arguments="").encode()
+        return data if len(data) <= COLLECTED_INLINE_BYTES_MAX else None
 
     async def _wait_for_room(self, assignment: Assignment, reason: str) -> None:
         """Tell the leader why the task waits. The leader answers when it is time for another try."""
