@@ -30,7 +30,7 @@ from tiflow.python.identity import passing_of
 from tiflow.python.pickling.app_classes import classes_below
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, options_for
-from tiflow.python.signatures import describe_value, parameters_of, unchecked_constraints
+from tiflow.python.signatures import describe_signal, parameters_of, unchecked_constraints
 from tiflow.python.workflows import follow_ups_of
 from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX, qualified_name
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
@@ -137,7 +137,7 @@ def _describe_signals() -> tuple[Parameter, ...]:
     """Raises InvalidArgument."""
     by_name: dict[str, Parameter] = {}
     for signal in sorted(signals.declared, key=repr):
-        parameter, _ = describe_value(signal.name, signal._type)
+        parameter = describe_signal(signal.name, signal._type)
         if by_name.setdefault(signal.name, parameter) != parameter:
             raise InvalidArgument(f"{signal!r}: the app also declares this name with another type; rename one signal")
     return tuple(by_name.values())

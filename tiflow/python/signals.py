@@ -5,7 +5,8 @@ converts it. So a workflow never receives a value of another type, whichever way
 """
 
 import inspect
-from typing import Any, Generic, TypeVar, overload
+from types import UnionType
+from typing import Any, Generic, TypeVar, Union, get_args, get_origin, overload
 from weakref import WeakSet
 
 from msgspec import json
@@ -60,7 +61,9 @@ class Signal(Generic[T]):
         """Return a value as the declared type. Raises InvalidArgument."""
         from tiflow.python import json_copy, signatures  # most worker processes never need these
 
-        if self._type in type(value).__mro__ and type(value) is not bool:  # True must not pass as an integer
+        members = get_args(self._type) if get_origin(self._type) in (Union, UnionType) else (self._type,)
+        is_instance = any(member in type(value).__mro__ for member in members)
+        if is_instance and type(value) is not bool:  # True must not pass as an integer
             return value
         wanted = f"signal {self.name}: needs a value of type {inspect.formatannotation(self._type)}"
         try:

@@ -72,17 +72,15 @@ def from_json(function: Callable[..., Any], text: bytes) -> tuple[list[Any], dic
     return convert_arguments(parameters, *parse_arguments(text), constructors)
 
 
-def describe_value(name: str, annotation: object) -> tuple[Parameter, Constructors]:
-    """Describe a single value, such as a signal, as a required parameter."""
-    constructors: dict[str, Callable[[Any], Any]] = {}
-    hints = _Hints(constructors)
-    hint = hints.of(annotation, {})
-    return Parameter(name, is_required=True, hint=hint, records=hints.records), constructors
+def describe_signal(name: str, annotation: object) -> Parameter:
+    """Describe the value of a signal for the masters."""
+    return _SignalHints({}).parameter(name, annotation)
 
 
 def value_from_json(name: str, annotation: object, text: bytes) -> Any:
     """Convert a single JSON value like an argument. Raises InvalidArgument."""
-    parameter, constructors = describe_value(name, annotation)
+    constructors: dict[str, Callable[[Any], Any]] = {}
+    parameter = _Hints(constructors).parameter(name, annotation)
     (value,), _ = convert_arguments([parameter], [parse_json(text)], {}, constructors)
     return value
 
@@ -118,6 +116,10 @@ class _Hints:
         self.unchecked: list[str] = []  #: the kinds of metadata in `Annotated` that nothing here can check
         self._constructors = constructors
         self._expanding: list[Any] = []  #: the aliases and strings that are being resolved
+
+    def parameter(self, name: str, annotation: object) -> Parameter:
+        """Describe a single value as a required parameter."""
+        return Parameter(name, is_required=True, hint=self.of(annotation, {}), records=self.records)
 
     def of(self, annotation: Any, namespace: dict[str, Any]) -> Hint:
         """Convert an annotation. Quoted annotations are resolved in `namespace`."""
@@ -225,6 +227,55 @@ class _Hints:
         )
         self._expanding = outer
         return Hint("record", name)
+
+
+class _SignalHints(_Hints):
+    """Also describes the fields of plain pydantic models, so that a typo is refused before it fails a workflow."""
+
+    def _class(self, kind: Any) -> Hint:
+        hint = super()._class(kind)
+        if hint.kind != "model" or not _is_plain_model(kind):
+            return hint
+        if hint.name not in self.records:
+            self.records[hint.name] = ()  # a field may refer to its own class
+            self.records[hint.name] = tuple(
+                RecordField(name, self._field(field.annotation), field.is_required())
+                for name, field in kind.model_fields.items()
+            )
+        return Hint("record", hint.name)
+
+    def _field(self, annotation: Any) -> Hint:
+        """Accept any value for the types that pydantic may read differently, such as `EmailStr` or a dataclass."""
+        if _is_read_alike(_Hints({}).of(annotation, {})):
+            return self.of(annotation, {})
+        return Hint()
+
+
+def _is_read_alike(hint: Hint) -> bool:
+    if hint.constraint or hint.kind in ("unsupported", "record", "bytes"):
+        return False
+    return all(map(_is_read_alike, hint.parts))
+
+
+def _is_plain_model(kind: Any) -> bool:
+    """Whether the JSON of a pydantic model has exactly its fields, and no code changes them before they are read."""
+    if kind.__pydantic_root_model__ or kind.__pydantic_custom_init__ or not kind.__pydantic_complete__:
+        return False
+    if kind.model_config.get("extra") in ("allow", "ignore"):
+        return False
+    decorators = kind.__pydantic_decorators__
+    groups = (
+        decorators.model_validators,
+        decorators.field_validators,
+        decorators.root_validators,
+        decorators.validators,
+    )
+    if any(validator.info.mode != "after" for group in groups for validator in group.values()):
+        return False
+    return not any(
+        field.validation_alias or any(hasattr(one, "__get_pydantic_core_schema__") for one in field.metadata)
+        for field in kind.model_fields.values()
+    )
 
 
 def _check_with(library: str, annotation: Any) -> Callable[[Any], Any] | None:
