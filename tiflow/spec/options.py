@@ -213,7 +213,7 @@ class Options(TypedDict, total=False):
     #: returns that job, and discards the new arguments and options. ``"queue"`` joins only a job that is not on an
     #: executor yet, and otherwise starts a job that waits behind it, so one job runs and one waits. The waiting
     #: job takes the newest arguments, and keeps its own options and time; with `delay`, this debounces calls without
-    #: postponing them forever. Other arguments get a further job only for maps, scheduled runs, jobs among the
+    #: postponing them forever. Other arguments get another job only for maps, scheduled runs, jobs among the
     #: arguments, another key of an ordered limit, and a script's copy of a deployed function.
     #: ``"replace"`` cancels that job, and starts a job that runs once it has stopped; with `delay`, this debounces
     #: calls or moves a reminder. `Job.is_new` is False if the call has joined a job. A job that is being canceled is

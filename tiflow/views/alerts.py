@@ -32,7 +32,7 @@ _PROBLEMS = {
     "failed": ("failed", "job get", "job list --state failed"),
     "retrying": ("is retrying", "job get", "job list --state retrying"),
     "undelivered": ("needs attention", "job get", "job list --type notification"),
-    "failing": ("is failing", "job get", "job list --state running"),
+    "failing": ("is failing", "job get", "job list --state running,retrying"),
     "waiting": ("waits", "job get", "job list"),
 }
 
