@@ -1,7 +1,7 @@
 """Groups the jobs that wait for a retry, for the overview."""
 
 from contextlib import aclosing
-from itertools import islice
+from itertools import chain, islice
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.views.jobs import job_info, listed_info, next_retry
@@ -22,10 +22,11 @@ class RetryingJobs:
         self._known: dict[int, tuple[tuple[int, ...], Problem | None]] = {}  #: by uid, least recently used first
 
     async def problems(self, state: State, principal: Principal) -> list[Problem]:
-        """Return one problem for each group. If there are too many jobs, those that have failed last are counted."""
-        uids = list(islice(reversed(state.index.retrying_items), SEARCHED_MAX))
+        """Return one problem for each group. If there are too many jobs, only some of them are counted."""
+        candidates = chain(state.index.retrying_items, state.index.retrying_jobs)
+        uids = list(islice(candidates, SEARCHED_MAX))
         found: list[Problem | None] = []
-        async with aclosing(in_slices(uids)) as sliced:
+        async with aclosing(in_slices(list(dict.fromkeys(uids)))) as sliced:
             async for uid in sliced:
                 job = state.calls.get(uid)
                 if job is not None and job.request.id and principal.sees(job.request.project):

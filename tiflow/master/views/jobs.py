@@ -147,7 +147,7 @@ def job_state(state: State, job: Call) -> str:
         return "paused"
     if job.phase is Phase.SUSPENDED and not (state.index.owned_calls[job.uid] or state.index.open_children[job.uid]):
         return "waiting"  # for a signal, a timer or another job, while none of its own steps is at work
-    if job.uid in state.index.retrying_items and _is_idle(state, job):
+    if retrying_count(state, job) and _is_idle(state, job):
         return "retrying"
     if job.has_started:
         return "running"
@@ -206,8 +206,6 @@ def _step_counts(state: State, job: Call) -> StepCounts | None:
     ended = index.steps.count_between((uid, 0), (uid + 1, 0)) - unfinished
     running = running_items(state, uid) + index.open_children[uid] - index.running_children[uid]
     retrying = index.retrying_items[uid]
-    if job.is_retrying:  # the function itself is not a step
-        retrying -= 1
     waiting = max(0, unfinished - running - retrying)
     local = state.workflows[uid].local_step
     if local is not None and job.lease is not None and job.lease.fence == local.fence:
@@ -359,8 +357,15 @@ def last_failure(state: State, job: Call) -> str:
 # ---- calls that wait for their next attempt
 
 
+def retrying_count(state: State, job: Call) -> int:
+    """Return how many calls wait for their next attempt, among the job itself and its steps or items."""
+    return int(job.is_retrying) + state.index.retrying_items.get(job.uid, 0)
+
+
 def next_retry(state: State, job: Call) -> Call | None:
-    """Return the job itself, or its step or items, whichever is retried next."""
+    """Return the job if it is retrying itself, and otherwise the step or the items that are retried next."""
+    if job.is_retrying:
+        return job
     for _, _, uid in state.index.retrying.with_prefix((job.uid,), 1):
         return state.calls[uid]
     return None
@@ -388,7 +393,7 @@ def _retry_info(state: State, job: Call) -> RetryInfo | None:
         attempts_left=attempts_left,
         task=task,
         step=step,
-        count=state.index.retrying_items[job.uid],
+        count=retrying_count(state, job),
     )
 
 

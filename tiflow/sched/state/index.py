@@ -172,9 +172,10 @@ class Index:
         self.open_children = Counter[int]()  #: by owner, the number of its jobs that have not ended
         self.children: SortedSet[tuple[int, int]] = SortedSet()  #: owner and uid of these jobs
         self.running_children = Counter[int]()  #: the part of `open_children` that has a slot
-        #: Job, `retry_at_ms` and uid of each call that `is_retrying`. A call that is no job counts for its owner.
+        self.retrying_jobs: SortedSet[int] = SortedSet()  #: the uid of each job that `is_retrying` itself
+        #: Owner, `retry_at_ms` and uid of each other call that `is_retrying`
         self.retrying: SortedSet[tuple[int, Millis, int]] = SortedSet()
-        self.retrying_items = Counter[int]()  #: by job, the number of items of these calls
+        self.retrying_items = Counter[int]()  #: by owner, the number of items of these calls
         self.cleanups: dict[int, None] = {}  #: the uids of the canceled workflows that may still clean up
         self.owned_in_line = Counter[int]()  #: by workflow, the number of its steps and children that are IN_LINE
         self.owned_running = Counter[int]()  #: by owner, the number of its items that have a lease
@@ -364,9 +365,11 @@ class Index:
             if call.owner and request.key and phase in IN_LINE:  # items and submitted calls derive their keys
                 add_to(self.owned_in_line, call.owner, sign)
             if call.failures and call.is_retrying:
-                job_uid = call.uid if request.id else call.owner
-                self.retrying.update((job_uid, call.retry_at_ms, call.uid), sign)
-                add_to(self.retrying_items, job_uid, items)
+                if request.id:
+                    self.retrying_jobs.update(call.uid, sign)
+                else:
+                    self.retrying.update((call.owner, call.retry_at_ms, call.uid), sign)
+                    add_to(self.retrying_items, call.owner, items)
         if request.unique:
             self.unique.update((request.project, request.unique, call.uid), sign)
         if request.client:

@@ -162,7 +162,7 @@ def test_schedules_and_large_maps_refuse_an_ordered_limit(cluster: Cluster) -> N
 
 @pytest.mark.parametrize(
     ("answer", "state"),
-    [(Code.GIVEN_BACK, "canceled"), (None, "running"), (Code.SUCCEEDED, "succeeded"), (Code.RAISED, "running")],
+    [(Code.GIVEN_BACK, "canceled"), (None, "running"), (Code.SUCCEEDED, "succeeded"), (Code.RAISED, "retrying")],
 )
 def test_the_executor_decides_whether_a_job_is_withdrawn(cluster: Cluster, answer: Code | None, state: str) -> None:
     uid = cluster.start(unique="key")

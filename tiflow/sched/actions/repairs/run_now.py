@@ -40,6 +40,8 @@ def run_now(state: State, job_id: str, uid: int = 0, *, token: str, by: str = ""
     else:
         state.calls.put(job)
         state.chores.put(Chore(job.uid, Work.END_BACKOFFS, cursor=(state.next_uid, *_NOT_DUE)))
+        if _is_backing_off(job):
+            end_backoff(state, job.uid)
 
 
 def has_run_now(job: Call, token: str) -> bool:
@@ -47,7 +49,13 @@ def has_run_now(job: Call, token: str) -> bool:
 
 
 def can_run_now(state: State, job: Call) -> bool:
-    return job.phase is Phase.DELAYED or bool(state.index.retrying.with_prefix((job.uid,), 1, _NOT_DUE))
+    if job.phase is Phase.DELAYED or _is_backing_off(job):
+        return True
+    return bool(state.index.retrying.with_prefix((job.uid,), 1, _NOT_DUE))
+
+
+def _is_backing_off(job: Call) -> bool:
+    return job.is_retrying and job.retry_at_ms != 0
 
 
 def nothing_to_end(job: Call) -> FailedPrecondition:

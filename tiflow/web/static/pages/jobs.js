@@ -35,7 +35,7 @@ function filterOf(query) {
   const filter = {
     ...Object.fromEntries(TEXTS.map((name) => [name, query[name]])),
     ...Object.fromEntries(["project", "type", "label"].map((name) => [name, list(name)])),
-    state: STATES.get(query.state) ?? list("state"),
+    state: STATES.get(query.state) ?? (query.state && query.state.split(",")),
     notifications: query.notifications === "true",
     submitted_after_ms: countIn(query.submitted_after_ms),
     submitted_before_ms: countIn(query.until ?? query.submitted_before_ms),

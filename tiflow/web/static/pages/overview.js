@@ -97,7 +97,8 @@ function More({ state }) {
   }
   const ofData = { lost: "projects", degraded: "projects", full: "projects" };
   const page = { gone: "executors", unhealthy: "executors", blocked: "schedules", ...ofData }[state] ?? "jobs";
-  const target = href(page, "", { state: { failing: "running", stopped: "paused", blocked: "" }[state] ?? state });
+  const listed = { failing: "running,retrying", stopped: "paused", blocked: "" }[state] ?? state;
+  const target = href(page, "", { state: listed });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
 }
 
