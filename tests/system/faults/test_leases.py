@@ -47,10 +47,10 @@ def work(path: str, size: int = 1) -> bytes:
 
 
 @tiflow.task(calls_per_worker=4)
-async def shared_work(path: str) -> bytes:
+async def shared_work(path: str, size: int = 1) -> bytes:
     while beat(path):  # noqa: ASYNC110
         await asyncio.sleep(0.2)
-    return bytes(1)
+    return bytes(size)
 
 
 @tiflow.workflow
@@ -147,14 +147,18 @@ def test_results_and_timeouts_count_during_an_outage(connected: Callable[..., Cl
 
 
 def test_a_finished_step_does_not_time_out_while_its_result_waits(connected: Callable[..., Cluster], tmp_path: Path):
-    timed = work.options(timeout="15s")
+    steps = {
+        "local": work.options(timeout="15s"),
+        "remote": work.options(timeout="15s", lease="5m"),
+        "shared": shared_work.options(timeout="15s"),
+    }
 
     @tiflow.workflow
-    def run(path: str, size: int, is_local: bool) -> int:
-        return len(timed(path, size) if is_local else timed.options(lease="5m")(path, size))
+    def run(path: str, size: int, kind: str) -> int:
+        return len(steps[kind](path, size))
 
-    cluster = connected(masters=1, executors=1, slots=6, master_config=DEFAULTS)
-    cases = {tmp_path / "a": (1 << 20, True), tmp_path / "b": (1 << 20, False), tmp_path / "c": (30_000, False)}
+    cluster = connected(masters=1, executors=1, slots=8, master_config=DEFAULTS)
+    cases = {tmp_path / kind: (1 << 20, kind) for kind in steps} | {tmp_path / "inline": (30_000, "remote")}
     jobs = [run.start(str(path), *case) for path, case in cases.items()]
     eventually(lambda: all(map(processes, cases)), 60)
 

@@ -43,6 +43,18 @@ def test_a_call_that_times_out_while_the_loop_is_blocked_fails_instead_of_runnin
     assert ends(agent)[1] == ("failed", HUNG if is_killed else TIMED_OUT)
 
 
+def test_a_transfer_protects_only_its_own_call_and_only_while_it_lasts():
+    agent = leased(1)
+    runs = agent.assign([calls(1, 1, timeout_ms=500), calls(2, 1, timeout_ms=500)], now=0.0)
+    step, other = (call_id(run.number, 0) for run in runs)
+    slot = runs[0].slot
+
+    agent.mark_transfer(slot, step, is_active=True)
+    assert agent.tick({}, now=60.0) == [Cancel(slot, other, "timeout")]
+    agent.mark_transfer(slot, step, is_active=False)
+    assert agent.tick({}, now=60.5) == [Cancel(slot, step, "timeout")]
+
+
 def test_a_call_that_outlasts_its_grace_is_charged_and_repeats_no_other_call_forever():
     agent = leased(1)
     run, *_ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1), calls(3, 1, attempt=3)], now=0.0)

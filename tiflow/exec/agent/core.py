@@ -737,6 +737,12 @@ class Agent:
         elif slot >= 0 and (batch := self._batches[slot]) is not None:
             batch.resumed_at = max(batch.resumed_at, at)
 
+    def mark_transfer(self, slot: int, id: int, *, is_active: bool) -> None:
+        """Record whether a call in a shared process is in `Stage.TRANSFERRING`."""
+        process = self._shared.get(slot)
+        if process is not None and id in process.calls:
+            process.calls[id].is_transferring = is_active
+
     def end_time_limit(self, slot: int, number: int) -> None:
         """Record that a batch's only task has finished, and that its durable result is waiting for disk space."""
         batch = self._batch_in(slot, number)

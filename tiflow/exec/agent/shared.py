@@ -44,6 +44,7 @@ class SentCall(Struct):
     timeout_at: float = math.inf
     silent_at: float = math.inf  #: when it exceeds its `heartbeat`, unless it has sent a newer one
     is_stalled: bool = False  #: whether it waits for storage space, and so has no time limits
+    is_transferring: bool = False  #: see `Stage.TRANSFERRING`
     is_reported: bool = False  #: whether the leader was told that it has started
     reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its placement; "" if it is not
     kill_at: float = math.inf
@@ -182,6 +183,8 @@ class SharedProcess:
             outbox.started(placement, start, stop)
         for call in due:
             call.is_reported = True
+            if call.is_transferring and not call.is_stalled:
+                call.start_clocks(now)
         self._note_beats([call for call in due if call.silent_at <= now], read_beats, contact.missed_at(now))
         overdue = [call for call in due if min(call.timeout_at, call.silent_at) <= now]
         actions = self.stop(overdue, "timeout", "timeout", now)

@@ -255,6 +255,8 @@ class _Channel:
                 self._log(call, NAMES[message.is_error], message.data)
             case protocol.Ask():
                 self._ask(call, message)
+            case protocol.Transfer():
+                self._context.agent.mark_transfer(call.run.slot, message.call, is_active=message.is_active)
             case protocol.Failed():
                 call.failure = self._end_of(call, message)
                 self._failures.append(call.failure)

@@ -358,7 +358,8 @@ class _WorkerCall:
         """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
 
     def mark_transfer(self, *, is_active: bool) -> None:
-        """Do nothing: the calls of a shared process have no stages of their own."""
+        """See `running.WorkflowHost`."""
+        self._shared.send(protocol.Transfer(self.id, is_active))
 
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0) -> None:
         """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""

@@ -73,8 +73,15 @@ class Ask(WorkerMessage):
     request: bytes
 
 
+class Transfer(WorkerMessage):
+    """See `WorkflowHost.mark_transfer`."""
+
+    call: int
+    is_active: bool
+
+
 ToWorker: TypeAlias = Begin | StopCall | LeaderReply
-ToAgent: TypeAlias = Ended | Failed | Refused | Output | Ask
+ToAgent: TypeAlias = Ended | Failed | Refused | Output | Ask | Transfer
 
 
 def frame(message: WorkerMessage) -> bytes:
