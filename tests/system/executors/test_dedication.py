@@ -25,8 +25,10 @@ def test_a_job_says_why_it_is_kept_out(cluster: Cluster):
     plain = start_command(cluster.client(), ["true"])
     foreign = start_command(cluster.client(), ["true"], project="staging", selectors=["group=gpu"])
 
-    assert plain.info().explanations[0].reason == "1 of 1 are dedicated to tasks with the selector group=gpu"
-    assert foreign.info().explanations[0].reason == "1 of 1 are dedicated to other projects"
+    assert (
+        plain.info().explanations[0].reason == "1 of 1 executors are dedicated to tasks with the selector group=gpu"
+    )
+    assert foreign.info().explanations[0].reason == "1 of 1 executors are dedicated to other projects"
 
 
 def test_the_list_shows_the_dedication_but_no_foreign_project(cluster: Cluster):

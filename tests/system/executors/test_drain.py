@@ -54,7 +54,7 @@ def test_an_executor_stays_drained_under_a_new_leader_and_after_its_own_restart(
     eventually(lambda: tasks_per_executor(cluster, "long") == {"e2": 2})
     (reason,) = client.job("long").info().explanations
     assert (reason.waiting, reason.candidates) == (2, 0)
-    assert "1 of 2 are draining" in reason.summary
+    assert "1 of 2 executors are draining" in reason.summary
 
     def shown() -> str:
         return cluster.cli("job", "get", "long", check=True).stdout.replace("\n", " ")
@@ -131,7 +131,7 @@ def test_tasks_wait_for_the_resources_that_they_need(new_cluster: NewCluster):
 
     reasons = json.loads(cluster.cli("job", "get", "hungry", "--json", check=True).stdout)["explanations"]
     assert reasons[0]["summary"] == "8 of 8 tasks wait: needs gpu=3: 0 of 2 executors have it"
-    assert client.job("fitting").info().waiting == ("5 of 9 tasks wait: 2 of 2 have no gpu=1 free",)
+    assert client.job("fitting").info().waiting == ("5 of 9 tasks wait: 2 of 2 executors have no gpu=1 free",)
     capacity = listed(cluster, "e1")["capacity"]
     assert (capacity["cpu"], capacity["gpu"]) == (1_500, 2_000)
     assert capacity["memory"] > 1 << 20, "the default is the memory of this machine"

@@ -586,32 +586,31 @@ def _refusals(filters: tuple[Filter, ...], alive: int) -> str:
 
 def _sentence(one: Filter, alive: int) -> str:
     """Describe the effect of a filter, for example "needs gpu=1: 0 of 12 executors have it"."""
+    removed = f"{one.removes} of {alive} executors"
     match one.name:
         case "connected":
-            return f"{one.removes} of {alive} are not connected to the leader, are stopping, or keep failing"
+            return f"{removed} are not connected to the leader, are stopping, or keep failing"
         case "drain":
-            return f"{one.removes} of {alive} are draining"
+            return f"{removed} are draining"
         case "project":
-            return f"{one.removes} of {alive} are dedicated to other projects"
+            return f"{removed} are dedicated to other projects"
         case "dedicated":
             labels = one.wants.removeprefix(_NOT_DEDICATED)
-            return f"{one.removes} of {alive} are dedicated to tasks with the selector {labels}"
+            return f"{removed} are dedicated to tasks with the selector {labels}"
         case "disk":
-            return (
-                f"{one.removes} of {alive} have no {one.wants}; delete ended jobs of this project, or add disk space"
-            )
+            return f"{removed} have no {one.wants}; delete ended jobs of this project, or add disk space"
         case "slots":
-            return f"{one.removes} of {alive} have no free slot"
+            return f"{removed} have no free slot"
         case "max-per-executor":
-            return f"{alive - one.removes} of {alive} have {one.wants}"
+            return f"{alive - one.removes} of {alive} executors have {one.wants}"
         case "lost":
-            return f"{one.removes} of {alive} are avoided for now, because tasks were lost there or they keep failing"
+            return f"{removed} are avoided for now, because tasks were lost there or they keep failing"
         case "reserved":
             owner = one.wants.removeprefix(_NOT_RESERVED)
-            return f"{one.removes} of {alive} executors have reserved their room for {owner}"
+            return f"{removed} have reserved their room for {owner}"
         case "gang" | "gang-size":
             return f"the gang needs {one.wants}"
         case "resource":
-            return f"{one.removes} of {alive} have no {one.wants}"
+            return f"{removed} have no {one.wants}"
         case _:
             return f"needs {one.wants}: {alive - one.removes} of {alive} executors have it"

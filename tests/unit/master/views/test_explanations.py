@@ -27,10 +27,10 @@ def cluster() -> Viewed:
         (
             {"resources": (("gpu", 600),)},
             "executors",
-            "3 of 5 tasks wait: 1 of 1 have no gpu=0.6 free; it waits until a GPU",
+            "3 of 5 tasks wait: 1 of 1 executors have no gpu=0.6 free; it waits until a GPU",
         ),
-        ({}, "executors", "1 of 5 tasks wait: 1 of 1 have no free slot"),
-        ({"max_per_executor": 2}, "executors", "0 of 1 have fewer than 2 tasks of the job"),
+        ({}, "executors", "1 of 5 tasks wait: 1 of 1 executors have no free slot"),
+        ({"max_per_executor": 2}, "executors", "0 of 1 executors have fewer than 2 tasks of the job"),
         ({"gang": True}, "executors", "the gang needs room for 5 tasks at once (at most 4 fit, even when idle)"),
         ({"limits": (LimitSpec("default:db", 2),)}, "limit", "limit db: 2 running, and its concurrency is 2"),
         (
@@ -50,7 +50,7 @@ def test_a_draining_executor_does_not_hide_that_it_lacks_a_resource(cluster: Vie
     cluster.run(executors.drain, "e0")
     (reason,) = cluster.reasons(cluster.start(cluster.function(resources=(("gpu", 3_000),))))
 
-    assert reason.summary.endswith("1 of 1 are draining; needs gpu=3: 0 of 1 executors have it")
+    assert reason.summary.endswith("1 of 1 executors are draining; needs gpu=3: 0 of 1 executors have it")
     assert reason.waits_for == "an executor with gpu=3"
 
 

@@ -199,7 +199,9 @@ async def test_the_steps_of_a_workflow_are_its_tasks(cluster: Viewed):
     uid = cluster.start(cluster.function("flow", is_workflow=True))
     cluster.begin_step(cluster[uid], 1)
     cluster.begin_step(cluster[uid], 2)
-    assert [one.summary for one in cluster.reasons(uid)] == ["f: 2 of 2 tasks wait: 1 of 1 have no free slot"]
+    assert [one.summary for one in cluster.reasons(uid)] == [
+        "f: 2 of 2 tasks wait: 1 of 1 executors have no free slot"
+    ]
     cluster.run(workflows.suspend, workflows.LeaseHolder(uid, cluster[uid].lease.fence), 2)
     cluster.report(cluster.running()[0], Code.RAISED, message="KeyError")
 
