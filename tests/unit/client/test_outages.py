@@ -16,9 +16,12 @@ import pytest
 import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import eventually
+from tiflow.client.calls.future import CallFuture
 from tiflow.client.client import Client
 from tiflow.client.shipping.blobs import ClientBlobs
+from tiflow.client.shipping.refs import of_outcome
 from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
+from tiflow.python import calls
 from tiflow.python.future import JobFuture
 from tiflow.rpc import api, outage
 from tiflow.rpc.channel import Channel, ReplyStream
@@ -26,6 +29,7 @@ from tiflow.rpc.patience import UNREACHED_S_MAX
 from tiflow.rpc.status import UNSENT, CallError, StatusCode, no_answer, trailing_metadata
 from tiflow.sched.state.cluster import Bounds
 from tiflow.spec.data.blobs import Route, Sources
+from tiflow.spec.model import Blob
 
 HOUR_S = 3_600
 FAILURES = {
@@ -101,6 +105,27 @@ def test_waits_outlast_an_outage_with_one_warning(client: Client, network: Netwo
         network.down_s += 600
         wait()
         assert len(warnings) == count
+
+
+def test_reading_a_large_value_outlasts_an_outage(client: Client, master: Any, network: Network, monkeypatch):
+    monkeypatch.setattr("tiflow.client.calls.future.time", network)
+    master.find_blobs = lambda *_: Sources((Route("e", "e:1"),), ((0,),), False)
+    client._blobs._read = lambda route, project, blob, data: data.extend(calls.encode(7))
+    client.job("a")
+    ref = of_outcome(Blob(sha256="0" * 64, size_bytes=1), client._new_upload("p"))
+    plain, for_await, with_callback = (CallFuture(Mock(), Mock(), "f") for _ in range(3))
+    plain.resolve(ref)
+    for_await.resolve(ref)
+    with_callback.add_done_callback(Mock())
+
+    network.down_s = 600
+    with pytest.raises(Unavailable):
+        plain.result(100)
+    for read in (ref.get, plain.result, lambda: asyncio.run(awaited(for_await)), lambda: with_callback.resolve(ref)):
+        network.down_s += 600
+        read()
+
+    assert plain.result() == for_await.result() == with_callback.result() == 7
 
 
 def test_a_wait_ends_at_its_own_timeout(client: Client, network: Network):

@@ -21,6 +21,8 @@ from tiflow.errors import CallCanceled, TaskFailed, escape
 from tiflow.python import calls
 from tiflow.python.future import seconds_of, timed_out
 from tiflow.python.running import check_may_block
+from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.spec.failures import describe
 
 UNREAD_KINDS_MAX = 10  #: maximum number of exception types that are reported
@@ -133,11 +135,14 @@ class CallFuture(InputFuture):
         return self.is_started and not self.done()
 
     def result(self, timeout: Any = None) -> Any:
+        wait = UNLIMITED
+        if timeout is not None:  # the result of an ended call is read however short the timeout is
+            wait = Wait(time.monotonic() + (seconds_of(timeout) or 0), least_s=TIMEOUT_S)
         try:
             error = self.exception(timeout)
             if error is not None:  # the standard class ignores an exception whose truth value is false
                 raise error
-            self.fetch_deferred()
+            self.fetch_deferred(wait)
             return super().result(0)
         finally:
             self = error = None  # type: ignore[assignment]  # breaks a reference cycle with the raised exception
@@ -176,11 +181,13 @@ class CallFuture(InputFuture):
 
     async def _awaited(self) -> Any:
         """Canceling the coroutine also cancels the call, unless the call is known to be running."""
+        is_awaited = True
         try:
             if self.done() and isinstance(self.outcome, Ref):
-                await asyncio.to_thread(self.fetch_deferred)
+                await asyncio.to_thread(self.fetch_deferred, Wait(is_wanted=lambda: is_awaited))
             return await super()._awaited()
         except asyncio.CancelledError:
+            is_awaited = False
             self.abandon()
             raise
 
@@ -188,10 +195,11 @@ class CallFuture(InputFuture):
         """Callbacks expect a result unless there is an exception, so a result in the cluster is fetched first."""
         if getattr(fn, "__module__", "") == "asyncio.tasks":  # the callback of `asyncio.wait` is not thread-safe
             fn = partial(_call_in_loop, asyncio.get_running_loop(), fn)
+        wait = None if self.done() else UNLIMITED  # an outage must not hold up the caller, which may be an event loop
 
         def call(future: Any) -> None:
             try:
-                future.fetch_deferred()
+                future.fetch_deferred(wait)
             except Exception as error:  # noqa: BLE001  unpickling may raise anything
                 future._exception = error
             fn(future)
@@ -202,11 +210,11 @@ class CallFuture(InputFuture):
         """Exists for `asyncio.wait`, whose callback is harmless once the wait has returned."""
         return 0
 
-    def fetch_deferred(self) -> None:
+    def fetch_deferred(self, wait: Wait | None = None) -> None:
         """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
         left = self.outcome
         if isinstance(left, Ref):
-            encoded = left._read_outcome()
+            encoded = left._read_outcome(wait)
             with self._condition:
                 if self.outcome is left:  # otherwise another thread was faster
                     self._result = self._decode(encoded)

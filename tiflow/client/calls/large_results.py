@@ -16,6 +16,7 @@ from tiflow.client.fetch import Fetcher, StoredResult
 from tiflow.client.outcomes import FETCH_THREADS, OutcomeReader, TaskOutcome
 from tiflow.client.shipping.refs import Ref, of_outcome
 from tiflow.client.threads import OnDemandThreads
+from tiflow.rpc.patience import UNLIMITED
 from tiflow.spec.data.blobs import ResultFile
 
 FETCH_BYTES_MAX = 4 << 20  #: size of results that are fetched at the same time; a larger one is fetched alone
@@ -116,7 +117,8 @@ class LargeResults:
         kept = outcome.data
         if not (isinstance(kept, StoredResult) and kept.file.is_blob):
             return None
-        return replace(outcome, data=bytes(self._client._blobs.read(job.lane.spec.project, kept.file.blob)))
+        data = self._client._blobs.read(job.lane.spec.project, kept.file.blob, UNLIMITED)
+        return replace(outcome, data=bytes(data))
 
     def _leave(self, kept: StoredResult, future: CallFuture) -> Ref[Any] | None:
         """Turn a result that other calls wait for into a blob, so that it goes from executor to executor."""

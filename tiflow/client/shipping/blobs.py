@@ -192,14 +192,14 @@ class ClientBlobs:
                 offset = 0
             bar.show(done_bytes, total_bytes, f"sending {name}, {terminal.size(total_bytes)}")
 
-    def read(self, project: str, blob: Blob) -> bytearray:
+    def read(self, project: str, blob: Blob, wait: Wait | None = None) -> bytearray:
         """Return the content of a blob. Raises NotFound if no holder has it, and Unavailable."""
         data, failure = bytearray(), None
-        project = self.resolve(project)  # an executor knows only the project in the ticket
+        project = self.resolve(project, wait)  # an executor knows only the project in the ticket
         until_s = time.monotonic() + self._masters.timeout_s
         while time.monotonic() < until_s:
             left_s = until_s - time.monotonic()
-            sources = self._masters.call(api.FindBlobs(project, (blob,)))
+            sources = self._masters.call(api.FindBlobs(project, (blob,)), wait=wait)
             until_s = time.monotonic() + left_s  # after an outage, the holders must first report to the new leader
             for route in (sources.routes[at] for at in sources.holders[0]):
                 before = len(data)

@@ -18,6 +18,7 @@ from tiflow.python.pickling import culprits, packing, pickler
 from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.pickling.packing import Package
 from tiflow.python.texts import Summarized
+from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob, InputJob
 
@@ -53,18 +54,18 @@ class Ref(packing.Reference, Summarized, Generic[T]):
         return sum(inline) + sum(blob.size_bytes for blob in self._package.blobs())
 
     def get(self) -> T:
-        """Fetch a copy of the value.
+        """Fetch a copy of the value. During an outage of the masters, wait until they return.
 
         Raises:
             NotFound: The value is no longer in the cluster.
             Unavailable: The machines that store the value do not answer.
         """
-        value: T = calls.unpack(self._package, partial(self._upload.blobs.read, self._upload.project))
+        value: T = calls.unpack(self._package, partial(self._upload.blobs.read, self._upload.project, wait=UNLIMITED))
         return value
 
-    def _read_outcome(self) -> bytes:
+    def _read_outcome(self, wait: Wait | None) -> bytes:
         """Fetch the encoded outcome of a call. Only for handles that `of_outcome` created."""
-        return packing.content(self._package, partial(self._upload.blobs.read, self._upload.project))
+        return packing.content(self._package, partial(self._upload.blobs.read, self._upload.project, wait=wait))
 
     def __repr__(self) -> str:
         return f"<tiflow.Ref of {terminal.size(self.size_bytes)} in project {self._upload.project}>"
@@ -174,7 +175,7 @@ class Packed:
         if isinstance(outcome, Ref) and _is_same_place(outcome._upload, self.upload):
             return outcome
         if isinstance(outcome, Ref):
-            outcome = outcome._read_outcome()
+            outcome = outcome._read_outcome(self.upload.wait)
         if isinstance(outcome, bytes | bytearray):
             return of_outcome(outcome, self.upload)
         return self._put(source.result())
