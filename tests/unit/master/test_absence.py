@@ -49,3 +49,16 @@ def test_a_task_may_be_killed_in_any_number_of_outages_that_its_executor_survive
 
     assert not cluster.state.faults
     assert (cluster[uid].outcome, cluster[uid].lost_on) == (None, ())
+
+
+@pytest.mark.parametrize("ending", [Ending.LAPSED, Ending.MASTERS_ABSENT])
+def test_a_gang_is_excused_only_if_all_its_executors_have_survived(ending: Ending) -> None:
+    cluster = Cluster()
+    uid = cluster.start(cluster.function(gang=True), items=2)
+
+    for _ in range(attempts.LOSSES_MAX):
+        survivor, other = cluster.join("e0"), cluster.join("e1")
+        cluster.run(executors.expire, "e0", survivor.incarnation, Ending.LAPSED)
+        cluster.run(executors.expire, "e1", other.incarnation, ending)
+
+    assert (cluster[uid].outcome is None) == (ending is Ending.LAPSED)

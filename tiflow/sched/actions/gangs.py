@@ -15,6 +15,7 @@ from tiflow.base.values import parse_address
 from tiflow.sched.actions import attempts, calls
 from tiflow.sched.actions.lookup import leased_call
 from tiflow.sched.state.calls import Call, Code, Outcome, Phase
+from tiflow.sched.state.cluster import Ending
 from tiflow.sched.state.parts import Gang
 from tiflow.sched.state.state import State
 
@@ -78,10 +79,13 @@ def _outcome_of(member: Call) -> Outcome:
     return member.gang_outcome
 
 
-def _precedence(member: Call, breaker: int) -> tuple[int, bool]:
+def _precedence(member: Call, breaker: int) -> tuple[int, bool, bool]:
     """Return a sort key that is lowest for the member whose end best explains why the other members have ended."""
     is_breaker = member.position == breaker
-    match _outcome_of(member).code:
+    outcome = _outcome_of(member)
+    # A surviving executor reports first, but must not hide that another member has brought its machine down.
+    has_lapsed = outcome.code is Code.LOST and outcome.exit_code == Ending.LAPSED
+    match outcome.code:
         case Code.LOST:
             order = 0
         case Code.NOT_STARTED | Code.EXECUTOR_FAULT:
@@ -96,4 +100,4 @@ def _precedence(member: Call, breaker: int) -> tuple[int, bool]:
             order = 6
         case _:  # for example, the member was drained, preempted, or given back because of a deploy
             order = 1
-    return order, not is_breaker
+    return order, has_lapsed, not is_breaker
