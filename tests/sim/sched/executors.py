@@ -132,6 +132,20 @@ class Executor:
         self.world.after(RECONNECT_MS, self._connect, outage)
         if self.world.now_ms < self.unreachable_until_ms:
             return
+        if self._boot % 3 or not self.world.weather.has_lapses:
+            self._register(outage)
+        else:  # the promises must also hold if the leader blames the restart on an outage of the masters
+            self.masters.propose(partial(self._excuse, str(self._boot)), lambda _: self._register(outage))
+
+    def _excuse(self, boot_id, state):
+        old = state.executors.get(self.uid)
+        if old is not None and old.boot_id != boot_id:
+            executors.expire(state, self.uid, old.incarnation, cluster.Ending.LAPSED)
+            self.world.note("lapses", self.uid)
+
+    def _register(self, outage):
+        if not self._is_in_outage(outage):
+            return
         boot_id = str(self._boot)
         row = cluster.Executor(
             self.uid,

@@ -41,6 +41,7 @@ CROWDED_EVERY = 6  #: one of this many seeds has hardly any free slots
 ONCE_EVERY = 7  #: one of this many seeds has calls with `at_most_once`
 DEDICATED_EVERY = 5  #: one of this many seeds has dedicated executors
 LONG_LEASES_EVERY = 3  #: one of this many seeds has long leases
+LAPSES_EVERY = 11  #: one of this many seeds has lapses; it is coprime to the others, so all combinations occur
 #: by module, the sizes that a schedule would otherwise never reach
 SMALL_SIZES = {
     entries: {"SLICE_BYTES": 500, "_SLICE_ROWS": 3},
@@ -75,6 +76,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     if seed % 4 == 3 and "activities" not in changes:  # quotas must also work without a backlog
         weather = tight(weather)
     weather = replace(weather, **changes)
+    if not changes and seed % LAPSES_EVERY == 0:
+        weather = replace(weather, has_lapses=True)
     if weather.has_long_leases or (not changes and seed % LONG_LEASES_EVERY == 1):
         weather = with_long_leases(weather)
     with ExitStack() as patches:

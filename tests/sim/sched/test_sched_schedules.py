@@ -76,9 +76,11 @@ def test_attempts_with_different_leases_never_overlap():
 
 @pytest.mark.tier(2)
 def test_calls_with_at_most_once_are_never_repeated():
-    counts = sum((run(seed, changes=ONCE, steps=SHORT_STEPS) for seed in range(3)), Counter())
+    changes = ONCE | {"has_lapses": True}
+    counts = sum((run(seed, changes=changes, steps=SHORT_STEPS) for seed in range(3)), Counter())
 
     assert counts["ended: NOT_REPEATED"], counts
+    assert counts["lapses"], counts
 
 
 @pytest.mark.tier(3)

@@ -70,6 +70,7 @@ class Weather(Struct, frozen=True):
     bounds: Bounds
     has_dedications: bool = False
     has_long_leases: bool = False
+    has_lapses: bool = False  #: whether some restarts of executors count as `Ending.LAPSED`
     is_crowded: bool = False  #: whether long tasks keep the slots busy for longer than a grace period
     has_tight_quotas: bool = False  #: see `draining`
     is_busy: bool = False  #: whether clients keep a backlog of several projects, functions, keys and priorities
