@@ -153,7 +153,7 @@ PLANTS = {
     "backfill-ignores-other-runs": Plant(
         (Edit(backfills, "_has_room", "state.calls[uid].role is Role.BACKFILL", "True"),),
         changes=_SCHEDULES,
-        seeds=(123,),
+        seeds=(26,),
     ),
     "manual-run-replaced": Plant(
         (Edit(firing, "_overlapping_runs", "Role.REGULAR", "Role.MANUAL"),),
