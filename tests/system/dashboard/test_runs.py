@@ -271,3 +271,21 @@ def {0}_flow(): {0}_step.submit().result()
         person.opens(view)
         expect(person.main.locator(".empty")).to_be_visible()
         assert "theirs-error" not in person.main.inner_text(), view
+
+
+def test_links_to_an_app_stay_in_its_project(visit, cluster: Cluster, http: Http, tmp_path: Path):
+    http("PUT", "projects/staging", {})
+    app = write_app(tmp_path, '@tiflow.task(cron="0 0 1 1 *")\ndef yearly(): pass', app="staged")
+    version = cluster.client().apps.deploy(app, project="staging").version
+    job = cluster.client().schedules.trigger("staging:staged.yearly")
+    job.result()
+    person = visit(http)
+
+    for view, link, title in (
+        (f"jobs/{job.id}", "staged/yearly", "staging:staged/yearly"),
+        (f"jobs/{job.id}", version, "staging:staged"),
+        ("schedules/staging:staged.yearly", "staged/yearly", "staging:staged/yearly"),
+    ):
+        person.opens(view)
+        person.main.get_by_role("link", name=link, exact=True).click()
+        expect(person.main.locator("h1")).to_have_text(title)

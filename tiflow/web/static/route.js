@@ -32,6 +32,8 @@ export const withSession = (url) => withQuery(url, { session_key: sessionKey });
 export const href = (page, name = "", query = {}) =>
   withQuery(`#/${page}${name && `/${encodeURIComponent(name)}`}`, query);
 export const taskHref = (job, task, attempt = "") => href("jobs", job, { tab: "logs", task, attempt });
+/** Give `name` the project of `owner`, which is PROJECT:NAME or just NAME. */
+export const inProjectOf = (owner, name) => owner.slice(0, owner.indexOf(":") + 1) + name;
 
 /** Return the address of the current view with some other parameters. */
 export function here(changes) {

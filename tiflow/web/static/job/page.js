@@ -3,7 +3,7 @@ import { html, useEffect, useState } from "../vendor/preact.js";
 import { pathOf, untilEnd, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, bytes, capital, number } from "../format.js";
-import { href, withQuery } from "../route.js";
+import { href, inProjectOf, withQuery } from "../route.js";
 import {
   Command,
   Copy,
@@ -121,8 +121,9 @@ function Byline({ job, spec }) {
   const retried = events.findLastIndex((event) => event.kind === "retried");
   const earlierEnd = events.findLast((event, at) => at < retried && event.kind === "ended");
   const work = job.command || job.function;
-  const app = job.function.includes("/") && job.function.split("/")[0];
-  const code = html`<code title=${work}>${app ? html`<a href=${href("functions", work)}>${work}</a>` : work}</code>`;
+  const name = inProjectOf(job.id, job.function);
+  const app = name.includes("/") && name.split("/")[0];
+  const code = html`<code title=${work}>${app ? html`<a href=${href("functions", name)}>${work}</a>` : work}</code>`;
   const version = app ? html`<a href=${href("apps", app, { version: job.version })}>${job.version}</a>` : job.version;
   const usage = isSingleCall(job) && job.usage;
   const labels = Object.entries(job.labels).map((pair) => pair.join("="));

@@ -3,7 +3,7 @@ import { html, useEffect, useState } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
 import { Action, confirm } from "../confirm.js";
 import { capital, duration, now, number, plural } from "../format.js";
-import { here, href, withQuery } from "../route.js";
+import { here, href, inProjectOf, withQuery } from "../route.js";
 import { Chosen } from "../schedule/cell.js";
 import { Grid, inZone } from "../schedule/grid.js";
 import { Bar, Command, Empty, Heading, Note, Project, Section, Stat, State, Time, loaded, useStyle } from "../ui.js";
@@ -107,10 +107,10 @@ function BackfillProgress({ schedule: { name, timezone, backfill: progress } }) 
 
 const OVERLAP = { skip: "one run at a time", allow: "runs may overlap", replace: "a run cancels the previous one" };
 
-const Byline = ({ cron, timezone, overlap, app, function: called, project }) =>
+const Byline = ({ name, cron, timezone, overlap, app, function: called, project }) =>
   html`<p class="byline">
     <code>${cron}</code><span>${timezone}</span><span>${OVERLAP[overlap]}</span>
-    ${app && html`<span>calls <a href=${href("functions", called)}>${called}</a></span>`}
+    ${app && html`<span>calls <a href=${href("functions", inProjectOf(name, called))}>${called}</a></span>`}
     ${!app && called && html`<code>${called}</code>`}
     <${Project} name=${project} />
   </p>`;
