@@ -12,9 +12,12 @@ from tiflow.cli.dev import breakpoints
 from tiflow.cli.dev.calls import CallPrinter
 from tiflow.cli.dev.workspace import Workspace
 from tiflow.errors import InvalidArgument
+from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.dev.debugger import Debugger
+from tiflow.exec.dev.feed import Feed
 from tiflow.exec.dev.protocol import Ended, Printed
 from tiflow.python import running
+from tiflow.spec.model import Command, TaskSpec
 
 
 @pytest.fixture
@@ -49,6 +52,15 @@ def test_a_traceback_that_the_task_has_logged_is_not_repeated(workspace: Workspa
 
     text = capsys.readouterr().err
     assert text.count("line 1") == text.count("line 2") == 1
+
+
+def test_a_job_is_named_with_its_project():
+    lines: list[str] = []
+    task = Assignment(1, "staging:mail-1", 1, TaskSpec(work=Command(argv=("mail",))), 0, 1, 1)
+
+    Feed(lines.append).printed(task, 0, [b"hello"])
+
+    assert '"staging:mail-1"' in lines[0]
 
 
 def test_output_cannot_control_the_terminal(workspace: Workspace, capsys):

@@ -9,7 +9,6 @@ from msgspec import json, msgpack
 
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.dev.protocol import CallEvent, Dropped, Ended, Printed
-from tiflow.spec import names
 from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP
 from tiflow.spec.model import Command, Python
 from tiflow.spec.steps import StepRequest
@@ -69,7 +68,7 @@ def _origin(task: Assignment, index: int) -> tuple[float, str, str, int | None, 
     if spec.files is not None and APP_VARIABLE not in spec.env:
         source = spec.files.working_dir
     is_single = spec.is_workflow_or_step or (task.is_whole_job and task.stop == 1)
-    return time.time(), _function(task), names.bare(task.job_id), None if is_single else index, source
+    return time.time(), _function(task), task.job_id, None if is_single else index, source
 
 
 def _function(task: Assignment) -> str:
