@@ -32,7 +32,7 @@ class Workspace:
         self._copied_file = re.compile(rf"{re.escape(str(data_dir))}/e\d+/{WORK_DIR_PATTERN}/([^\"\n]+?\.py)\b")
 
     def print_environment(self) -> None:
-        text = f"tasks use the packages of {self.venv or sys.prefix} and the variables of this shell"
+        text = f"by default, tasks use the packages of {self.venv or sys.prefix} and the variables of this shell"
         if self.variables:
             text += f", plus {plural(len(self.variables), 'variable')} from {self.root / ENV_FILE}"
         echo(text, err=True)
