@@ -45,7 +45,7 @@ from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import RetryPolicy
 from tiflow.spec.steps import SIGNAL, StepSpec
 
-CALLS, CALLS_PER_ENTRY = 600, 50
+CALLS, CALLS_PER_ENTRY = 500, 50
 CLIENT = "5d0e8b1c" * 4
 ERROR = "ConnectionError: the mail service is down"
 

@@ -73,7 +73,7 @@ class JobIndex:
         #: By project, state, and whether the jobs sleep. "pausing" counts as "paused", because it depends on other
         #: rows. No set is empty.
         self._uids: dict[tuple[str, str, bool], SortedSet[int]] = {}
-        #: The jobs that are indexed as "running" or "retrying". Their steps and items can change that state.
+        #: The workflows and maps that are indexed as "running" or "retrying". Their calls can change that state.
         self._active_states: dict[int, str] = {}
         self._notifications: set[int] = set()
         self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
@@ -127,7 +127,8 @@ class JobIndex:
         name = job_state(state, job)
         if name == "pausing":
             name = "paused"
-        if job.kind is not Kind.SUBMISSIONS and name in ("waiting", "running", "retrying"):
+        depends_on_other_rows = job.kind is not Kind.CALL and job.kind is not Kind.SUBMISSIONS
+        if depends_on_other_rows and name in ("waiting", "running", "retrying"):
             if sign < 0:
                 name = self._active_states.pop(job.uid, "waiting")
             elif name != "waiting":
