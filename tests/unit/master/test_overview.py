@@ -53,12 +53,26 @@ async def test_pages_of_jobs_are_filtered_and_counted(cluster: Viewed, context: 
     assert not (await list_jobs(context, api.ListJobs(), projects=("other",))).jobs
 
 
-async def test_the_overview_shows_failures_until_they_are_acknowledged(cluster: Viewed, context: Context):
+def explaining_service(cluster: Viewed, context: Context) -> OverviewService:
     reads_stale.set(True)
     leader = Mock(conditions=cluster.conditions, waits=Mock(stalled_jobs=set, stall_reason=lambda uid: ""))
     leader.term.state, leader.term.proposer = cluster.state, Mock(now_ms=int, wall_ms=int)
     jobs = Mock(wait_reasons=lambda infos: WaitReasons().of(leader, infos))
-    service = OverviewService(context, jobs, Activity(), Mock(status=dict), Mock())
+    return OverviewService(context, jobs, Activity(), Mock(status=dict), Mock())
+
+
+async def test_a_job_in_its_backoff_is_listed_once(cluster: Viewed, context: Context):
+    service = explaining_service(cluster, context)
+    cluster.join()
+    cluster.report(cluster.start(cluster.function("flaky", retries=1), id="flaky"), Code.RAISED)
+
+    overview = await service.get_overview(api.GetOverview(), CALLER)
+
+    assert [(one.name, one.state) for one in overview.problems] == [("flaky", "retrying")]
+
+
+async def test_the_overview_shows_failures_until_they_are_acknowledged(cluster: Viewed, context: Context):
+    service = explaining_service(cluster, context)
     cluster.join()
     cluster.report(cluster.start(id="failed"), Code.RAISED, message="KeyError")
     cluster.start(id="failing", items=3)

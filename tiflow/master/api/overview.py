@@ -24,7 +24,7 @@ from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.views.executors import count_unhealthy, trouble_of
 from tiflow.master.views.failed_jobs import full_failure
 from tiflow.master.views.job_index import JobIndex
-from tiflow.master.views.jobs import job_info, rebuild_pause_reason, retrying_count
+from tiflow.master.views.jobs import job_info, rebuild_pause_reason
 from tiflow.master.views.problems import (
     ALL_EXECUTORS,
     ALL_PROJECTS,
@@ -242,7 +242,7 @@ class OverviewService:
             reason = reasons.get(job.uid)
             if not (reason and reason.explanation) or reason.explanation.awaits_step:
                 continue
-            if reason.explanation.cause == "backoff" and retrying_count(state, job):
+            if reason.explanation.cause == "backoff" and job.retrying is not None:
                 continue  # it is listed as retrying
             since_ms = _progress_ms(state, job)
             if now_ms - since_ms > LONG_WAIT_MS or reason.is_urgent:
