@@ -48,6 +48,7 @@ class Problem(Struct, frozen=True):
     acknowledged: Acknowledged | None = None  #: who acknowledged the problem, and when; None while it needs attention
     #: if `state` is "failed" or "retrying", the jobs with this problem. The other fields describe the newest one
     similar: SimilarFailures | None = None
+    is_kept: bool = True  #: False for a failed job with `keep=0`, which has expired at its end
 
 
 class Throughput(Struct, frozen=True):

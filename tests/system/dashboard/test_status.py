@@ -50,6 +50,15 @@ def test_the_sidebar_status_and_doctor_agree(visit, new_cluster):
 
 
 @pytest.mark.tier(3)
+def test_a_failed_job_that_is_not_kept_has_no_links(person: Person, http: Http):
+    http("POST", "jobs", {"function": "math:sqrt", "items": [-1], "retries": 0, "keep": "0s"})
+
+    person.opens("", "Failed math:sqrt ValueError*1 job, not kept")
+
+    expect(person.main.locator(".problems a")).to_have_count(0)
+
+
+@pytest.mark.tier(3)
 def test_failures_are_counted_and_lead_to_their_jobs(person: Person, http: Http, cluster: Cluster):
     calls = [("os:stat", f"/missing/{number}") for number in range(3)] + [("math:sqrt", -1), ("os:stat", None)]
     for number, (function, item) in enumerate(calls):

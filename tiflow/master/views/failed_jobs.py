@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from tiflow.master.views.jobs import full_error, job_info, job_state
 from tiflow.master.views.problems import failure_of, subject_of
+from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.machine import ArchiveUpdate
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Subject
@@ -37,7 +38,7 @@ class FailedJobs:
             return
         problem = full_failure(state, job)
         assert problem is not None
-        self.by_uid[job.uid] = problem
+        self.by_uid[job.uid] = replace(problem, is_kept=options_of(state, job).keep_ms != 0)
         if len(self.by_uid) >= 2 * KEPT_MAX:
             self._trim(state.clock.wall_ms)
 

@@ -111,7 +111,7 @@ export function Copy({ text, name = text }) {
 
 /** The link of a row, which j and k select. */
 /** On a small screen, a long name breaks between its words. */
-const breakable = (text) => text.split(/(?<=[/_])/).map((word) => html`${word}<wbr class="narrow" />`);
+export const breakable = (text) => text.split(/(?<=[/_])/).map((word) => html`${word}<wbr class="narrow" />`);
 export const Name = ({ href, text }) =>
   html`<span class="name">
     <a data-row href=${href} title=${text} aria-label=${text}>${breakable(text)}</a><${Copy} text=${text} />

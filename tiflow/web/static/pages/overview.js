@@ -19,6 +19,7 @@ import {
   Table,
   Time,
   Took,
+  breakable,
   isWorkflow,
   loaded,
   shortReason,
@@ -80,11 +81,17 @@ function Problem(problem) {
   const inspect = html`<a class="wide" href=${notification ? href("jobs", notification, { tab: "logs" }) : target}>
     ${hasErrors ? "Errors" : verb}<${Icon} name="next" />
   </a>`;
+  let title = html`<${Name} href=${target} text=${titleOf(problem)} />`;
+  let details = similar ? links : inspect;
+  if (similar && !problem.is_kept) {
+    title = html`<span class="name">${breakable(titleOf(problem))}</span>`;
+    details = html`<span class="links muted">${plural(similar.count, "job")}, not kept</span>`;
+  }
   return html`<li>
-    <${State} of=${state} /><${Name} href=${target} text=${titleOf(problem)} />
+    <${State} of=${state} />${title}
     <${Reason} ...${{ kind, reason, explanation }} project=${similar?.project} error=${answer.data?.errors[0]} />
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
-    ${similar ? links : inspect}
+    ${details}
     <span class="seen">${mayAcknowledge(problem) && button}</span>
   </li>`;
 }
