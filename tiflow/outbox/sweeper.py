@@ -112,7 +112,7 @@ def _is_temporary(row: Row, error: Exception) -> bool:
 @task(retries=None, keep=None, expires=None)
 def tiflow_outbox_report(event: dict[str, Any]) -> None:
     """Fail with the error of a sweep of the outbox, because the sweep itself is not kept."""
-    raise OutboxError(event["error"])
+    raise OutboxError(event["error"].removeprefix(f"{OutboxError.__name__}: "))
 
 
 def sweep_name(table_name: str) -> str:

@@ -124,6 +124,7 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
 
     (report,) = eventually(lambda: app.client.jobs(function="tiflow_outbox_report", state="failed"), 60)
     assert "refused rows: 2" in report.error
+    assert report.error.count("OutboxError") == 1
     left = app.sql("SELECT job_id, substr(error, 1, 8), retry_at_ms > 0 FROM tiflow_outbox ORDER BY job_id")
     app.sql("DELETE FROM tiflow_outbox")
     assert left == [("unknown", "NotFound", False), ("wide", "InvalidA", True), ("wrong", "InvalidA", True)]
