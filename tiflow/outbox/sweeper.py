@@ -17,6 +17,7 @@ from tiflow.outbox.rows import PAGE_ROWS, Keys, OpenTable, Row, Table
 from tiflow.outbox.writing import KEEP_MS_MIN, default_keep_ms, now_ms
 from tiflow.python.runner import Function
 from tiflow.sdk.task import task
+from tiflow.spec.deployed.apps import OUTBOX_SWEEP
 from tiflow.spec.failures import describe
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ def tasks_to_deploy() -> Iterator[Function]:
     for outbox, path in paths.items():
         yield task(f"{path}._retry", name=f"{outbox._name}_retry", **options)
         yield task(
-            f"{path}._sweep",
+            path + OUTBOX_SWEEP,
             name=sweep_name(outbox._name),
             cron="* * * * *",
             missed="run-once",

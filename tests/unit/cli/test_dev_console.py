@@ -12,12 +12,12 @@ from tiflow.cli.dev import breakpoints
 from tiflow.cli.dev.calls import CallPrinter
 from tiflow.cli.dev.workspace import Workspace
 from tiflow.errors import InvalidArgument
-from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.dev.debugger import Debugger
 from tiflow.exec.dev.feed import Feed
 from tiflow.exec.dev.protocol import Ended, Printed
 from tiflow.python import running
-from tiflow.spec.model import Command, TaskSpec
+from tiflow.spec.model import Command, Python, TaskSpec
 
 
 @pytest.fixture
@@ -61,6 +61,16 @@ def test_a_job_is_named_with_its_project():
     Feed(lines.append).printed(task, 0, [b"hello"])
 
     assert '"staging:mail-1"' in lines[0]
+
+
+@pytest.mark.parametrize(("kind", "count"), [("succeeded", 0), ("failed", 1)])
+def test_a_sweep_of_the_outbox_is_shown_only_if_it_fails(kind: str, count: int):
+    lines: list[str] = []
+    task = Assignment(1, "sweep-1", 1, TaskSpec(work=Python(function="shop:outbox._sweep")), 0, 1, 1)
+
+    Feed(lines.append).ended(EndedAttempt(task, 0, 0, 1, kind, 1, "", None), "")
+
+    assert len(lines) == count
 
 
 def test_output_cannot_control_the_terminal(workspace: Workspace, capsys):

@@ -9,7 +9,7 @@ from msgspec import json, msgpack
 
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.dev.protocol import CallEvent, Dropped, Ended, Printed
-from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP
+from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, OUTBOX_SWEEP
 from tiflow.spec.model import Command, Python
 from tiflow.spec.steps import StepRequest
 
@@ -35,6 +35,8 @@ class Feed:
     def ended(self, end: EndedAttempt, traceback: str) -> None:
         task = end.assignment
         if _is_deploy_check(task):  # the deploy reports its outcome
+            return
+        if end.kind == "succeeded" and _is_outbox_sweep(task):  # the calls that it starts have their own lines
             return
         kind = end.kind
         if kind == "released" and task.spec.is_workflow:
@@ -84,3 +86,7 @@ def _function(task: Assignment) -> str:
 
 def _is_deploy_check(task: Assignment) -> bool:
     return isinstance(task.spec.work, Python) and task.spec.work.function == DESCRIBE_APP
+
+
+def _is_outbox_sweep(task: Assignment) -> bool:
+    return isinstance(task.spec.work, Python) and task.spec.work.function.endswith(OUTBOX_SWEEP)
