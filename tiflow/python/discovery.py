@@ -24,6 +24,7 @@ from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.startup import if_imported
+from tiflow.base.task_variables import DEV_DEBUGGER
 from tiflow.errors import InvalidArgument
 from tiflow.python import determinism, middleware, running, signals
 from tiflow.python.identity import passing_of
@@ -93,6 +94,8 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         old_names: The names of the functions in the current version, by their targets.
     """
     variables = sorted(name for name in os.environ if not name.startswith("TIFLOW_"))
+    if DEV_DEBUGGER in os.environ:  # the tasks of `tiflow dev` get all variables of its shell
+        variables = []
     modules = {entry: sorted({*matched, *_in_django_apps(entry)}) for entry, matched in modules.items()}
     for name in chain(*modules.values()):
         had_sentry = middleware.has_sentry()

@@ -135,6 +135,7 @@ def test_tasks_get_the_developers_variables_and_packages_without_an_upload(dev: 
     assert variables["TIFLOW_MASTER_ADDRS"] == dev.address
     assert "TIFLOW_TOKEN" not in variables
     assert "not deployed" not in dev.welcome
+    assert "only these environment variables" not in dev.welcome
     start_command(dev.client, ["printenv", "COPY"], env={"COPY": "$BOTH"})
     dev.expect(r"printenv \| battery staple")
 

@@ -7,8 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Event, Thread
 
-from msgspec.structs import replace
-
 from tiflow.base.env_file import ENV_FILE
 from tiflow.cli.common.output import echo, print_error
 from tiflow.cli.dev.workspace import Workspace
@@ -77,7 +75,7 @@ def _deploy(client: Client, workspace: Workspace, stop: Event) -> bool:
                 print_error(error)
         return not isinstance(error, Unavailable)
     with workspace.screen:
-        print_deployment(replace(deployment, variables=()), err=True)  # these are all the variables of the shell
+        print_deployment(deployment, err=True)
         if deployment.previous in ("", deployment.version):  # show this hint once, not after each edit
             hint = f"to call its functions, start your web server or script with TIFLOW_APP={deployment.name}"
             echo(hint, err=True)

@@ -144,7 +144,7 @@ def _print_missing_variables(path: str, given: tuple[str, ...]) -> None:
     from tiflow.client.apps.settings import find_root
 
     root = find_root(path)
-    if root is None or not given:  # an unchanged version was not imported, so its variables are unknown
+    if root is None or not given:  # see `Deployment.variables`
         return
     try:
         missing = sorted(read_env_file(root).keys() - given)
