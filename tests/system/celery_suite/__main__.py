@@ -23,6 +23,8 @@ def main() -> int:
     parser.add_argument("source", type=Path, help="the unpacked source distribution of the installed Celery")
     parser.add_argument("worker", choices=WORKERS, help="what runs the tasks")
     options, arguments = parser.parse_known_args()
+    # This finalizer unsubscribes, which deadlocks redis-py 5 if the garbage collector runs during another command.
+    del AsyncResult.__del__
 
     with tempfile.TemporaryDirectory(prefix="tiflow-celery-suite-") as scratch, redis_server() as url:
         # Only the tests are copied, so that they import the installed Celery.
@@ -41,7 +43,6 @@ def main() -> int:
             chdir(directory),
         ):
             exit_code = pytest.main(arguments, [Expectations(on_tiflow=options.worker == "tiflow")])
-        del AsyncResult.__del__  # the remaining results would try to unsubscribe after Redis has stopped
     return exit_code
 
 
