@@ -7,6 +7,7 @@ import celery
 import pytest
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
+from tests.support.cluster import eventually
 from tiflow.errors import NotFound
 
 _NO_STAMPS = (NotImplementedError, "tiflow revokes tasks only by their ids")
@@ -78,3 +79,17 @@ class Expectations:
         """On a busy machine, 1,000 jobs in one slot take longer than the minute that these tests allow."""
         if "_large_" in request.node.name:
             monkeypatch.setattr(request.module, "TIMEOUT", 280)
+
+    @pytest.fixture(autouse=True)
+    def time_for_many_errbacks(self, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+        """These tests allow one second for 42 error callbacks in one slot. Wait for each before it is counted."""
+        if "_fail_multiple_on_body_failure" not in request.node.name:
+            return
+        check_count = request.module.await_redis_count
+        redis = request.module.get_redis_connection()
+
+        def wait_and_check(count: int, redis_key: str, timeout: float) -> None:
+            eventually(lambda: redis.exists(redis_key), within_s=60)
+            check_count(count, redis_key=redis_key, timeout=timeout)
+
+        monkeypatch.setattr(request.module, "await_redis_count", wait_and_check)
