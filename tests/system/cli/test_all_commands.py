@@ -26,6 +26,7 @@ def test_everyday_commands_use_the_words_of_users(new_cluster, run, tmp_path, mo
     def check(*args: str) -> None:
         _, out, err = run(*args)
         text = (out + err).replace(str(tmp_path), "")
+        text = text.replace("target: project default", "")  # a deploy always names the project that it changes
         assert not JARGON.search(text), f"{args}: {text}"
         assert not re.search(r"\bPROJECT\b(?![:/])", text), f"{args}: {text}"
 

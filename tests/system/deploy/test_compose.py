@@ -49,7 +49,7 @@ def test_no_container_can_be_joined_without_a_token(name: str, monkeypatch: pyte
     done = run(tool("venv/bin/docker-compose"), "-f", str(COMPOSE / f"{name}.yaml"), "config", "--format", "json")
     loaded = []
     monkeypatch.setattr("tiflow.master.main.run", lambda settings, **_: loaded.append(settings))
-    monkeypatch.setattr("tiflow.exec.main.run", lambda settings, _: loaded.append(settings))
+    monkeypatch.setattr("tiflow.exec.main.run", lambda settings, *_: loaded.append(settings))
     monkeypatch.setattr("tiflow.daemon.eventloop.prepare_grpc", lambda: None)
 
     for service in json.loads(done.stdout)["services"].values():
