@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import redis
+from celery.result import AsyncResult
 
 from tests.support.cluster import eventually
 from tests.support.images import require
@@ -15,6 +16,9 @@ from tests.support.ports import free_port
 def redis_server() -> Iterator[str]:
     """Run a private Redis, and provide its URL."""
     require("redis-server", tier=2)
+    # This finalizer unsubscribes, which deadlocks redis-py 5 if the garbage collector runs during another command.
+    # It stays disabled, because results outlive the server.
+    AsyncResult.__del__ = lambda result: None
     port = free_port()
     url = f"redis://127.0.0.1:{port}"
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]

@@ -11,7 +11,6 @@ from unittest.mock import patch
 from urllib.parse import urlsplit
 
 import pytest
-from celery.result import AsyncResult
 
 from tests.system.celery_apps.redis_server import redis_server
 from tests.system.celery_suite.expected import Expectations
@@ -23,8 +22,6 @@ def main() -> int:
     parser.add_argument("source", type=Path, help="the unpacked source distribution of the installed Celery")
     parser.add_argument("worker", choices=WORKERS, help="what runs the tasks")
     options, arguments = parser.parse_known_args()
-    # This finalizer unsubscribes, which deadlocks redis-py 5 if the garbage collector runs during another command.
-    del AsyncResult.__del__
 
     with tempfile.TemporaryDirectory(prefix="tiflow-celery-suite-") as scratch, redis_server() as url:
         # Only the tests are copied, so that they import the installed Celery.
