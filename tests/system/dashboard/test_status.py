@@ -57,6 +57,10 @@ def test_a_failed_job_that_is_not_kept_has_no_links(person: Person, http: Http):
 
     expect(person.main.locator(".problems a")).to_have_count(0)
 
+    person.main.get_by_role("button", name="Acknowledge math:sqrt, failed").click()
+    person.chooses("Acknowledge")
+    expect(person.main.locator(".problems li")).to_have_count(0)
+
 
 @pytest.mark.tier(3)
 def test_failures_are_counted_and_lead_to_their_jobs(person: Person, http: Http, cluster: Cluster):
