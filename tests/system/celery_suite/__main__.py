@@ -32,6 +32,7 @@ def main() -> int:
         os.environ.update(XDG_CONFIG_HOME=f"{scratch}/config", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
         arguments += ["-c", str(options.source.resolve() / "pyproject.toml"), "--rootdir=t/integration"]
         arguments += ["-p", "celery.contrib.pytest", "-p", "pytest_timeout", "--timeout=300", "--disable-warnings"]
+        arguments += ["-o", "xfail_strict=false"]  # without the finalizer of results, a known failure of 5.5 passes
         arguments += ["t/integration/test_tasks.py", "t/integration/test_canvas.py"]
         with (
             WORKERS[options.worker](directory) as clean_up,
