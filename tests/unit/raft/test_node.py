@@ -1,6 +1,7 @@
 import asyncio
 import shutil
 import threading
+from functools import partial
 
 import pytest
 
@@ -26,6 +27,14 @@ async def propose(node, *entries):
 
 def numbered(count, prefix="e"):
     return [f"{prefix}{number}" for number in range(count)]
+
+
+@pytest.fixture
+def make_patient_cluster(make_cluster, monkeypatch):
+    """Many proposals block the event loop of all members. That must not look like a dead leader or a stalled disk."""
+    monkeypatch.setattr("tiflow.raft.network.transport.PEER_TIMEOUT_S", 600)
+    monkeypatch.setattr("tiflow.raft.consensus.election.DISK_STALL_S", 600)
+    return partial(make_cluster, **NO_TIMEOUTS)
 
 
 # --- normal operation
@@ -95,11 +104,8 @@ async def test_the_largest_entry_passes_and_a_larger_one_is_refused(cluster):
 
 
 @pytest.mark.tier(2)
-async def test_proposals_are_rejected_when_too_many_are_pending(make_cluster, monkeypatch):
-    # The proposals block the event loop of all members. That must not look like a dead leader or a stalled disk.
-    monkeypatch.setattr("tiflow.raft.network.transport.PEER_TIMEOUT_S", 600)
-    monkeypatch.setattr("tiflow.raft.consensus.election.DISK_STALL_S", 600)
-    cluster = make_cluster(**NO_TIMEOUTS)
+async def test_proposals_are_rejected_when_too_many_are_pending(make_patient_cluster):
+    cluster = make_patient_cluster()
     await cluster.start()
     leader = await cluster.leader()
 
@@ -286,8 +292,8 @@ async def test_a_returning_member_does_not_depose_the_leader(cluster):
 # --- snapshots
 
 
-async def test_a_lagging_follower_receives_a_snapshot(make_cluster):
-    cluster = make_cluster(snapshot_entries=2000)
+async def test_a_lagging_follower_receives_a_snapshot(make_patient_cluster):
+    cluster = make_patient_cluster(snapshot_entries=2000)
     await cluster.start()
     leader = await cluster.leader()
     (victim, _) = await cluster.followers()
