@@ -127,7 +127,7 @@ function Functions({ app }) {
   const table = (rows) =>
     html`<${Table} label="Functions" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
   const isUnused = (one) => isGenerated(one) && !(one.stats.succeeded || one.stats.failed || one.queued);
-  const functions = [...app.functions].sort((a, b) => isUnused(a) - isUnused(b));
+  const functions = [...app.functions].sort((a, b) => Number(isUnused(a)) - Number(isUnused(b)));
   return html`<${Section} title="Functions" aside=${html`<${Spans} />`}>${paged(functions, table)}<//>`;
 }
 
