@@ -58,6 +58,9 @@ class Expectations:
 
     def __init__(self, *, on_tiflow: bool) -> None:
         self._marks = dict.fromkeys(BROKEN, pytest.mark.skip(reason="Celery 5.7 skips this test as broken"))
+        if celery.VERSION < (5, 7):
+            reason = "the test demands a timeout that occurs with neither worker without the finalizer of results"
+            self._marks["test_nested_group_chord_body_chain"] = pytest.mark.skip(reason=reason)
         for reason, names in SAME_PROCESS.items():
             self._marks |= dict.fromkeys(names, pytest.mark.xfail(reason=reason, strict=True, run=not on_tiflow))
         if on_tiflow:
