@@ -236,7 +236,7 @@ PLANTS = {
     "shared-process-has-several-leases": Plant(
         (Edit(leases, "durations_ms", "uid: by_seat[seat]", "uid: state.calls[uid].lease.ttl_ms"),),
         changes=LONG_LEASES | {"functions": ("async",)},
-        seeds=(96,),
+        seeds=(206,),
     ),
     # time
     "expiry-lost-with-the-lease": Plant(
