@@ -26,7 +26,7 @@ CLIENTS = 10
 IDLE_S = 3.0
 
 _FORK = """
-import os, resource, tiflow.exec.worker.calls, tiflow.exec.worker.main
+import os, resource, tiflow.exec.worker.loading.calls, tiflow.exec.worker.main
 used = lambda: sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
 before = used()
 for _ in range(100):

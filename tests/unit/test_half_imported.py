@@ -11,7 +11,7 @@ import pytest
 import tiflow
 from tiflow.client import connection, start_streams
 from tiflow.client.display import notebook
-from tiflow.exec.worker import fork_libraries
+from tiflow.exec.worker.forking import libraries
 from tiflow.python import middleware, raised, runner, running
 
 
@@ -24,7 +24,7 @@ from tiflow.python import middleware, raised, runner, running
         ("gevent.monkey", start_streams._locks_block_all_greenlets),
         ("IPython", notebook.is_active),
         ("django.conf", running.has_django),
-        ("django.conf django.db", fork_libraries.before_forks),
+        ("django.conf django.db", libraries.before_forks),
         ("django.conf django.db sentry_sdk", middleware.install_for_libraries),
         ("django.conf sentry_sdk", middleware.reports_errors),
     ],

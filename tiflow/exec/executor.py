@@ -40,7 +40,7 @@ from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
-from tiflow.exec.worker.fork_safety import ForkSandbox
+from tiflow.exec.worker.forking.safety import ForkSandbox
 from tiflow.exec.worker.main import Settings
 from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb

@@ -21,7 +21,7 @@ import pytest
 import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, descendants, eventually
-from tiflow.exec.worker.unfinished import in_pools, is_busy
+from tiflow.exec.worker.surroundings.unfinished import in_pools, is_busy
 
 RETRY = {"retries": 1, "backoff": 0}
 POOL = ThreadPoolExecutor(1)

@@ -7,7 +7,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from tiflow.exec.worker import calls as worker_calls
+from tiflow.exec.worker.loading import calls as worker_calls
 from tiflow.python import calls, hints, running
 from tiflow.python.encoding import call_item
 from tiflow.python.pickling import classes, pickler, script

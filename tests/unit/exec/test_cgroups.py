@@ -16,7 +16,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.linux import capacity, cgroups
 from tiflow.exec.linux.cgroups import Unusable, set_up
-from tiflow.exec.worker.resources import apply_ulimits
+from tiflow.exec.worker.surroundings.resources import apply_ulimits
 from tiflow.spec.model import Ulimits
 
 MIB = 1 << 20

@@ -5,7 +5,7 @@ import sys
 
 
 def printed(script: str) -> list[str]:
-    imports = "import os, resource\nfrom tiflow.exec.worker.environment import set_for_task\n"
+    imports = "import os, resource\nfrom tiflow.exec.worker.surroundings.environment import set_for_task\n"
     return subprocess.check_output([sys.executable, "-c", imports + script], text=True).split()
 
 

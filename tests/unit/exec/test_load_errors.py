@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from tiflow.errors import TaskFailed
-from tiflow.exec.worker import calls
+from tiflow.exec.worker.loading import calls
 from tiflow.python.pickling import input_jobs
 from tiflow.spec.failures import CannotRun
 

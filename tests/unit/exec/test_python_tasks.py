@@ -16,7 +16,7 @@ from msgspec import msgpack
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, descendants
 from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.exec.worker import main as worker
-from tiflow.exec.worker import streams
+from tiflow.exec.worker.surroundings import streams
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 

@@ -6,7 +6,7 @@ import pytest
 
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.lifetime import Lifetime
-from tiflow.exec.worker.resources import Meter
+from tiflow.exec.worker.surroundings.resources import Meter
 
 
 def test_a_position_that_changes_all_the_time_does_not_hang_the_agent():

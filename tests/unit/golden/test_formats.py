@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.golden.recording import DIRECTORY, Schema, read_histories
-from tiflow.exec.worker.functions import Functions
+from tiflow.exec.worker.loading.functions import Functions
 from tiflow.sched.machine import Machine
 from tiflow.sched.state.cluster import FORMAT
 
@@ -45,5 +45,5 @@ def test_a_recorded_log_leads_to_the_state_in_its_snapshot(format: int):
     ],
 )
 def test_a_worker_finds_the_functions_of_tiflow_that_stored_jobs_name(name: str):
-    """If one of them moves, add its old name to `_BUILT_IN` in tiflow/exec/worker/functions.py."""
+    """If one of them moves, add its old name to `_BUILT_IN` in tiflow/exec/worker/loading/functions.py."""
     assert callable(Functions()._find(name))

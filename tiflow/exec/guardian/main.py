@@ -66,10 +66,10 @@ def main() -> None:
     from tiflow.exec.linux.task_user import TaskUser
     from tiflow.exec.sandbox.entry import Sandbox
     from tiflow.exec.sandbox.policy import Policy
-    from tiflow.exec.worker import functions
     from tiflow.exec.worker import main as worker
+    from tiflow.exec.worker.loading import functions
 
-    importlib.import_module("tiflow.exec.worker.calls")
+    importlib.import_module("tiflow.exec.worker.loading.calls")
     importlib.import_module(functions.DURABLE.partition(":")[0])  # this module also defines the task decorators
     for _ in range(WARM_UPS):
         worker.warm_up()

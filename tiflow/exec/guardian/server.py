@@ -42,7 +42,7 @@ from tiflow.exec.sandbox.entry import BoxSpec, Sandbox
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker
-from tiflow.exec.worker.fork_protocol import ADOPTED
+from tiflow.exec.worker.protocol.forks import ADOPTED
 
 BUSY_S = 0.25  #: how often to tell the agent that a long series of requests is making progress
 CHECK_S = 0.01  #: how often to check whether killed processes are gone

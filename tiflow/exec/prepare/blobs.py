@@ -20,7 +20,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, outputs
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.step import doing
-from tiflow.exec.worker.pages import MemoryPages
+from tiflow.exec.worker.loading.pages import MemoryPages
 from tiflow.rpc import api
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, STALLED_S, Key, ResultFile, Route
 from tiflow.spec.data.items import check_values

@@ -34,7 +34,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables, identity_variables
 from tiflow.exec.run.input_jobs import JobResults
 from tiflow.exec.run.pipes import OutputPipes
-from tiflow.exec.worker import streams, task_paths
+from tiflow.exec.worker.surroundings import streams, task_paths
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import item_text
 from tiflow.spec.failures import CannotRun, cut, stop_reason_for_task

@@ -29,9 +29,9 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import batch_variables, identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
-from tiflow.exec.worker import streams
-from tiflow.exec.worker.fork_protocol import REPORT_BYTES_MAX, LoadReport
 from tiflow.exec.worker.main import EXIT_S_MAX
+from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
+from tiflow.exec.worker.surroundings import streams
 from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Python

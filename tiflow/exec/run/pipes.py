@@ -6,7 +6,7 @@ import os
 import select
 from collections.abc import Callable
 
-from tiflow.exec.worker.streams import NAMES, READ_BYTES_MAX
+from tiflow.exec.worker.surroundings.streams import NAMES, READ_BYTES_MAX
 
 
 class OutputPipes:

@@ -25,8 +25,8 @@ from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.worker import main as worker
-from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.exec.worker.streams import NAMES
+from tiflow.exec.worker.protocol import shared_calls as protocol
+from tiflow.exec.worker.surroundings.streams import NAMES
 from tiflow.spec.failures import cut, stop_reason_for_task
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, Python
 from tiflow.spec.steps import REQUEST_BYTES_MAX

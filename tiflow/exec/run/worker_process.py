@@ -30,9 +30,11 @@ from tiflow.exec.reports import salvage
 from tiflow.exec.run.driver import identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.step_calls import StepCalls
-from tiflow.exec.worker import breakpoints, functions, streams
+from tiflow.exec.worker import breakpoints
 from tiflow.exec.worker import main as worker
+from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.step_clock import StepClock
+from tiflow.exec.worker.surroundings import streams
 from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
 from tiflow.spec.model import KeptResult, Python
 from tiflow.spec.steps import EXIT, REQUEST_BYTES_MAX, StepRequest

@@ -10,7 +10,7 @@ a socket, and writes their outcomes to memory that it shares with the agent (see
     lifetime                   decides when a process is replaced
     fork_server, fork_protocol imports a program once, and forks its worker processes
     fork_safety                whether the imports allow a fork, and what a fork must not share with its siblings
-    fork_libraries             the libraries that are known to recover after a fork
+    libraries             the libraries that are known to recover after a fork
     streams                    keeps the output of consecutive tasks apart
     step_clock                 shows the agent which step a workflow is running, and its time limit
     environment                sets the environment variables of each task

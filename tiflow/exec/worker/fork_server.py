@@ -28,12 +28,13 @@ from msgspec.structs import replace
 
 from tiflow.exec.data import layout, unpacking
 from tiflow.exec.linux import procs, recipes
-from tiflow.exec.worker import breakpoints, main, shared, unfinished
-from tiflow.exec.worker.fork_protocol import ADOPTED, FDS_MAX, Handover, LoadReport
-from tiflow.exec.worker.fork_safety import ForkCheck
-from tiflow.exec.worker.functions import Batch, Functions
-from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
-from tiflow.exec.worker.sent_directory import SentDirectory
+from tiflow.exec.worker import breakpoints, main, shared
+from tiflow.exec.worker.forking.safety import ForkCheck
+from tiflow.exec.worker.loading.functions import Batch, Functions
+from tiflow.exec.worker.protocol.forks import ADOPTED, FDS_MAX, Handover, LoadReport
+from tiflow.exec.worker.surroundings import unfinished
+from tiflow.exec.worker.surroundings.resources import Meter, WorkDirectory, apply_ulimits
+from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
 from tiflow.python import event_loop, exiting, loop_state, middleware, running, texts
 from tiflow.spec.failures import cut, describe
 

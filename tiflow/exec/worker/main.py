@@ -32,14 +32,16 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import breakpoints, env_entry, environment, functions, task_paths, unfinished
-from tiflow.exec.worker.fork_safety import ForkCheck, ForkSandbox
-from tiflow.exec.worker.functions import Batch, BatchTasks, Functions, Template
+from tiflow.exec.worker import breakpoints, env_entry
+from tiflow.exec.worker.forking.safety import ForkCheck, ForkSandbox
 from tiflow.exec.worker.lifetime import Lifetime
-from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits
-from tiflow.exec.worker.sent_directory import SentDirectory
+from tiflow.exec.worker.loading import functions
+from tiflow.exec.worker.loading.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.step_clock import STEP, StepClock
-from tiflow.exec.worker.streams import Streams
+from tiflow.exec.worker.surroundings import environment, task_paths, unfinished
+from tiflow.exec.worker.surroundings.resources import Meter, WorkDirectory, apply_ulimits
+from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
+from tiflow.exec.worker.surroundings.streams import Streams
 from tiflow.python import handlers, loop_state, middleware, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup, user_traceback

@@ -27,8 +27,10 @@ from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
 from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import functions, main, streams
-from tiflow.exec.worker import shared_protocol as protocol
+from tiflow.exec.worker import main
+from tiflow.exec.worker.loading import functions
+from tiflow.exec.worker.protocol import shared_calls as protocol
+from tiflow.exec.worker.surroundings import streams
 from tiflow.python import event_loop, loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.pickling import script

@@ -1,7 +1,7 @@
 """Decides whether a process that has imported a program can be forked, and separates a fork from its siblings.
 
 Threads do not survive a fork, and two workers must never use one connection. If the imports have left any of these,
-each worker must import the program itself. `fork_libraries` lists the exceptions.
+each worker must import the program itself. `libraries` lists the exceptions.
 """
 
 import fcntl
@@ -19,8 +19,9 @@ from msgspec import Struct
 
 from tiflow.exec.data import layout
 from tiflow.exec.linux import procs
-from tiflow.exec.worker import fork_libraries, unfinished
-from tiflow.exec.worker.sent_directory import SentDirectory
+from tiflow.exec.worker.forking import libraries
+from tiflow.exec.worker.surroundings import unfinished
+from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
 from tiflow.python import loop_state
 from tiflow.spec.model import Python, TaskSpec
 
@@ -71,7 +72,7 @@ class ForkCheck:
 
     def obstacle(self) -> str:
         """Return what the user's code has left that a fork cannot inherit, or "" if this process can be forked."""
-        fork_libraries.before_forks()
+        libraries.before_forks()
         return _thread_obstacle() or _child_obstacle() or self._file_obstacle() or self._memory_obstacle()
 
     def has_moved_files(self) -> bool:
@@ -87,7 +88,7 @@ class ForkCheck:
             from tiflow.python import event_loop  # imported late: few processes need asyncio
 
             event_loop.adopt_after_fork(loop_state.loop)
-        fork_libraries.after_fork()
+        libraries.after_fork()
 
     def _file_obstacle(self) -> str:
         self._files = {
@@ -169,7 +170,7 @@ def _reopen(fd: int) -> None:
 
 def _thread_obstacle() -> str:
     for thread in threading.enumerate():
-        if thread is not threading.current_thread() and not fork_libraries.recovers(thread):
+        if thread is not threading.current_thread() and not libraries.recovers(thread):
             return f"the thread {thread.name}"
     names = _lasting_native_threads()
     if names:
@@ -202,7 +203,7 @@ def _native_threads() -> set[str]:
     """Return the names of the threads that Python has not started, unless they are known to be harmless."""
     of_python = {os.getpid(), *(thread.native_id for thread in threading.enumerate())}
     others = [one for one in os.listdir("/proc/self/task") if int(one) not in of_python]
-    return {procs.text(f"/proc/self/task/{one}/comm") for one in others} - fork_libraries.NATIVE_THREADS
+    return {procs.text(f"/proc/self/task/{one}/comm") for one in others} - libraries.NATIVE_THREADS
 
 
 def _descriptors() -> dict[int, str]:

@@ -14,8 +14,8 @@ from msgspec.structs import astuple, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.mask import Mask
-from tiflow.exec.worker.modules import Modules, shadowed
-from tiflow.exec.worker.pages import MemoryPages
+from tiflow.exec.worker.loading.modules import Modules, shadowed
+from tiflow.exec.worker.loading.pages import MemoryPages
 from tiflow.python import code, hints, middleware, texts
 from tiflow.python.encoding import ARGUMENTS, CALL, EVENT, JSON, SCALARS, call_parts, encode_plain, json_text_of
 from tiflow.python.pickling import packing
@@ -28,7 +28,7 @@ from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import WEBHOOK, Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
-    from tiflow.exec.worker.calls import Arguments, Calls
+    from tiflow.exec.worker.loading.calls import Arguments, Calls
     from tiflow.python.pickling.constant_functions import FunctionSnapshot
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
@@ -319,7 +319,7 @@ class Functions:
 
     def _pickle_loader(self) -> "Calls":
         if self._calls is None:
-            from tiflow.exec.worker.calls import Calls
+            from tiflow.exec.worker.loading.calls import Calls
 
             self._calls = Calls(lambda: self._blob_dir)
         return self._calls

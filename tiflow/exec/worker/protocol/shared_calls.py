@@ -10,7 +10,7 @@ from typing import TypeAlias
 from msgspec import Struct, msgpack
 
 from tiflow.exec.data.results import DurableEnd
-from tiflow.exec.worker.functions import Batch
+from tiflow.exec.worker.loading.functions import Batch
 from tiflow.exec.worker.main import LENGTH
 
 OUTPUT_BYTES_MAX = 1 << 16  #: maximum size of one `Output`

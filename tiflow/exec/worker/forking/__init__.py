@@ -1,0 +1,7 @@
+"""Decides whether a program can be forked after its imports.
+
+A fork server checks this before its first fork. A worker checks it when an app is deployed, to warn the user early.
+
+    safety      finds what a fork cannot inherit, and separates a fork from its siblings
+    libraries   lists the libraries that are known to recover after a fork
+"""
