@@ -40,7 +40,7 @@ async def test_a_process_goes_on_if_it_cannot_check_its_certificate(monkeypatch:
 async def test_an_executor_goes_on_if_it_cannot_measure_its_usage(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(sampler, "SAMPLE_S", 0.0)
     context = Mock()
-    context.agent.outbox.totals = {}
+    context.agent.report_queue.totals = {}
     context.usage.newest = None
     runner = Mock(running_tasks=Mock(side_effect=TWO_BUGS_AND_THE_END))
 

@@ -26,7 +26,7 @@ from tiflow.exec.agent.actions import (
 )
 from tiflow.exec.agent.core import RESUME_S_MAX, YIELDED_PER_SLOT, Agent
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
-from tiflow.exec.agent.outbox import PendingReport
+from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.spec.model import EXECUTOR_FAULT, HUNG, NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
@@ -46,8 +46,8 @@ def leased(slots=1, until=10.0):
 
 def reports(agent):
     found = []
-    while agent.outbox.sendable:
-        found += [(r.kind, r.placement, r.start, r.stop) for r in agent.outbox.take().reports]
+    while agent.report_queue.sendable:
+        found += [(r.kind, r.placement, r.start, r.stop) for r in agent.report_queue.take().reports]
     return found
 
 
@@ -91,7 +91,7 @@ def test_with_at_most_once_a_failed_replication_is_not_the_tasks_own_failure():
 
     agent.replicated(1, None, "no room")
 
-    assert [report.exit_code for report in agent.outbox.take().reports] == [EXECUTOR_FAULT]
+    assert [report.exit_code for report in agent.report_queue.take().reports] == [EXECUTOR_FAULT]
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def test_only_the_deadline_of_the_running_step_stops_a_workflow():
     assert agent.tick({}, 5.0 + STEP_GRACE_S) == [Kill(0)]
 
     agent.worker_died(0, run.number, 0, "killed", 20.0, step=3)
-    (report,) = agent.outbox.take().reports
+    (report,) = agent.report_queue.take().reports
     assert (report.error, report.exit_code, report.step) == ("timed out after 2 s", HUNG, 2)
 
 
@@ -206,7 +206,7 @@ def test_a_task_with_a_timeout_cannot_hang_before_its_function(stage, limit_s, e
     assert Kill(0) in agent.tick({0: (run.number, 0, 0.0)}, limit_s, {0: stage})
     agent.worker_died(0, run.number, 0, "killed", limit_s)
 
-    assert [report.error for report in agent.outbox.take().reports] == [error]
+    assert [report.error for report in agent.report_queue.take().reports] == [error]
 
 
 @pytest.mark.parametrize("worker", ["", "shared"])
@@ -244,7 +244,7 @@ def test_heartbeats_count_from_the_start_of_the_function_and_do_not_extend_its_t
         agent.calls_ended(run.slot, [CallEnd(call_id(run.number, 0), b"\xc0", 1)], now)
     else:
         agent.worker_died(run.slot, run.number, 0, "killed", now)
-    *_, report = agent.outbox.unacknowledged()
+    *_, report = agent.report_queue.unacknowledged()
     assert (report.kind, report.exit_code) == ("failed", TIMED_OUT if worker else HUNG)
     assert re.search(error, report.error)
 
@@ -374,7 +374,7 @@ def test_a_command_has_a_slot_of_its_own_and_may_have_a_result():
     agent.command_ended(0, runs[0].number, 0, "", False, 5, now=1.0, result=b"r")
     agent.command_ended(1, runs[1].number, 0, "ValueError: x", True, 5, now=1.0)
 
-    ended = [(r.kind, r.start, r.results, r.error, r.final) for r in agent.outbox.take().reports]
+    ended = [(r.kind, r.start, r.results, r.error, r.final) for r in agent.report_queue.take().reports]
     assert ended == [("succeeded", 0, [b"r"], "", False), ("failed", 1, None, "ValueError: x", True)]
 
 
@@ -413,7 +413,7 @@ def test_all_tasks_are_killed_when_the_lease_expires_and_are_not_reported():
     assert agent.tick({}, now=3.0) == [KillAll()]
     assert agent.succeeded(0, 1, [b"x"], 5, now=3.1) == []
     assert agent.lapsed
-    assert not agent.outbox
+    assert not agent.report_queue
     assert agent.held() == []
 
 
@@ -422,7 +422,7 @@ def test_a_task_that_ends_after_the_lease_is_not_reported():
     agent.assign([assignment(1, 5)], now=0.1)
 
     assert agent.succeeded(0, 1, [b"x"], 5, now=3.0) == [KillAll()]
-    assert not agent.outbox
+    assert not agent.report_queue
 
 
 def test_messages_to_an_incarnation_that_has_ended_start_nothing():
@@ -503,7 +503,7 @@ def test_the_run_time_of_a_task_that_crashed_its_worker_is_reported():
 
     agent.worker_died(0, run.number, 0, "worker was killed by SIGSEGV", now=3.5)
 
-    failed = [report for report in agent.outbox.take().reports if report.kind == "failed"]
+    failed = [report for report in agent.report_queue.take().reports if report.kind == "failed"]
     assert [report.run_us for report in failed] == [3_000_000]
 
 
@@ -516,7 +516,7 @@ def test_a_task_fails_after_three_workers_have_died_before_they_started_it():
         run = next(iter(agent.worker_died(0, run.number, None, "worker ended", now=0.1)), None)
 
     assert deaths == 3
-    assert [report.exit_code for report in agent.outbox.unacknowledged()] == [NOT_STARTED]
+    assert [report.exit_code for report in agent.report_queue.unacknowledged()] == [NOT_STARTED]
     assert reports(agent) == [("failed", 1, 0, 1)]
 
 
@@ -543,7 +543,7 @@ def test_a_function_that_times_out_is_killed_and_the_rest_of_its_batch_runs():
     (again,) = agent.worker_died(0, run.number, 1, "worker was killed by SIGKILL", now=0.7)
 
     assert (again.start, again.stop) == (2, 9)
-    failed = next(r for r in agent.outbox.take().reports if r.kind == "failed")
+    failed = next(r for r in agent.report_queue.take().reports if r.kind == "failed")
     assert failed.error == "timed out after 0.5 s"
 
 
@@ -599,7 +599,7 @@ def test_a_stop_decides_the_outcome_of_the_running_task_but_not_of_those_that_ha
     else:
         agent.succeeded(0, run.number, [b"x", b"x", b"partial"], 1, now=0.7)
 
-    ends = [(r.kind, r.start, r.stop, r.error, r.final) for r in agent.outbox.unacknowledged()]
+    ends = [(r.kind, r.start, r.stop, r.error, r.final) for r in agent.report_queue.unacknowledged()]
     error = "timed out after 0.5 s" if reason == "timeout" else ""
     assert ends[0] == ("succeeded", 0, 3, "", False)
     assert ends[-1] == (kind, 3, 4, error, False)
@@ -711,13 +711,13 @@ def test_a_batch_of_reports_never_changes_and_is_kept_until_it_is_acknowledged()
     agent = leased(slots=2)
     agent.assign([assignment(1, 1), assignment(2, 1)], now=0.0)
     agent.succeeded(0, 1, [b"x"], 5, now=0.1)
-    first = agent.outbox.take()
+    first = agent.report_queue.take()
     agent.succeeded(1, 2, [b"y"], 5, now=0.1)
-    second = agent.outbox.take()
+    second = agent.report_queue.take()
 
-    assert list(agent.outbox.in_flight.values()) == [first, second]
-    agent.outbox.acknowledge(first.seq)
-    assert list(agent.outbox.in_flight.values()) == [second]
+    assert list(agent.report_queue.in_flight.values()) == [first, second]
+    agent.report_queue.acknowledge(first.seq)
+    assert list(agent.report_queue.in_flight.values()) == [second]
 
 
 def test_an_unhealthy_agent_releases_waiting_tasks_and_starts_none_until_it_is_healthy():
@@ -729,7 +729,7 @@ def test_an_unhealthy_agent_releases_waiting_tasks_and_starts_none_until_it_is_h
     agent.succeeded(run_slot, number, [b"x"], 10, now=0.2)
     assert agent.batch_ended(run_slot, number, now=0.2) == []
     assert agent.assign([assignment(2, 1)], now=0.3) == []
-    assert {(r.placement, r.start, r.stop, r.kind) for r in agent.outbox.take().reports} == {
+    assert {(r.placement, r.start, r.stop, r.kind) for r in agent.report_queue.take().reports} == {
         (1, 0, 1, "succeeded"), (1, 1, 3, "released"), (2, 0, 1, "released"),
     }  # fmt: skip
 
@@ -856,8 +856,8 @@ class World:
             assert self.agent.busy_slots == 0
 
     def take(self):
-        while self.agent.outbox.sendable:
-            batch = self.agent.outbox.take()
+        while self.agent.report_queue.sendable:
+            batch = self.agent.report_queue.take()
             for r in batch.reports:
                 self.check(r)
 
@@ -973,7 +973,7 @@ def check_events(events, slots):
                 known = agent.held()[:1]
                 world.do(agent.forget(known, now))
             case "ack":
-                agent.outbox.acknowledge(max(agent.outbox.in_flight, default=0))
+                agent.report_queue.acknowledge(max(agent.report_queue.in_flight, default=0))
             case "take":
                 world.take()
             case "unhealthy" if amount < 15:
@@ -1027,10 +1027,10 @@ def check_events(events, slots):
                 world.do(agent.succeeded(slot, run.number, [b"x"] * count, 1, world.now))
                 world.do(agent.batch_ended(slot, run.number, world.now))
         world.take()
-        agent.outbox.acknowledge(1 << 60)
+        agent.report_queue.acknowledge(1 << 60)
     for _ in range(3):  # two batches of reports were in flight, and there may be one more after them
         world.take()
-        agent.outbox.acknowledge(1 << 60)
+        agent.report_queue.acknowledge(1 << 60)
     assert agent.held() == []
     assert agent.busy_slots == 0
 

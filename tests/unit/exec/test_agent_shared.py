@@ -24,7 +24,7 @@ def leased(slots):
 
 
 def ends(agent):
-    return {one.placement: (one.kind, one.exit_code) for one in agent.outbox.unacknowledged()}
+    return {one.placement: (one.kind, one.exit_code) for one in agent.report_queue.unacknowledged()}
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
@@ -133,7 +133,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
     while running:
         end(0)
 
-    reports = agent.outbox.unacknowledged()
+    reports = agent.report_queue.unacknowledged()
     reported = Counter((one.placement, index) for one in reports for index in range(one.start, one.stop))
     assert reported == {(placement, index): 1 for placement, size in sizes.items() for index in range(size)}
     assert not agent.assignments()

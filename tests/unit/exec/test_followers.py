@@ -220,7 +220,7 @@ def test_in_any_order_a_call_runs_at_most_once_and_only_its_own_stop_or_crash_en
             revoked.add(event)
             process.do(agent.revoke([event], 0.0))
         ends += reports(agent)
-        agent.outbox.acknowledge(1 << 60)
+        agent.report_queue.acknowledge(1 << 60)
 
     assert sorted(placement for _, placement, _, _ in ends) == list(range(1, 9))
     assert len(process.ran) == len(set(process.ran))

@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow.exec.agent.outbox import Outbox, PendingReport
+from tiflow.exec.agent.report_queue import PendingReport, ReportQueue
 from tiflow.exec.reports import journal
 from tiflow.exec.reports.journal import ReportJournal
 from tiflow.rpc import tiflow_pb2 as pb
@@ -17,8 +17,8 @@ def ends(batches):
     return {(e.placement, i) for batch in batches for e in batch.events for i in range(e.start, e.stop)}
 
 
-def unacknowledged(outbox):
-    return {(r.placement, i) for r in outbox.unacknowledged() for i in range(r.start, r.stop)}
+def unacknowledged(queue):
+    return {(r.placement, i) for r in queue.unacknowledged() for i in range(r.start, r.stop)}
 
 
 @settings(max_examples=60, deadline=None)
@@ -30,7 +30,7 @@ def unacknowledged(outbox):
 )
 def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_factory, steps, compact_bytes):
     path = str(tmp_path_factory.mktemp("journal") / "journal")
-    outbox, kept, at = Outbox(), ReportJournal(path), {1: 0, 2: 0}
+    queue, kept, at = ReportQueue(), ReportJournal(path), {1: 0, 2: 0}
     kept.begin(HELLO)
     kept.compact_bytes = compact_bytes
 
@@ -38,37 +38,37 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
         placement = 1 + number % 2
         match step:
             case "succeed":
-                outbox.succeeded(placement, at[placement], [b"x", KeptResult(10, "sha")], 5)
+                queue.succeeded(placement, at[placement], [b"x", KeptResult(10, "sha")], 5)
                 at[placement] += 2
             case "fail":
-                outbox.ended(placement, at[placement], at[placement] + 1, "failed", error="no")
+                queue.ended(placement, at[placement], at[placement] + 1, "failed", error="no")
                 at[placement] += 1
             case "start":
-                outbox.started(placement, at[placement], at[placement] + 1)
+                queue.started(placement, at[placement], at[placement] + 1)
             case "keep":
-                kept.keep(outbox)
-            case "take" if outbox.sendable:
-                kept.keep(outbox)
-                outbox.take()
-            case "acknowledge" if outbox.in_flight:
-                outbox.acknowledge(min(outbox.in_flight))
-                kept.trim(outbox)
-    kept.keep(outbox)
+                kept.keep(queue)
+            case "take" if queue.sendable:
+                kept.keep(queue)
+                queue.take()
+            case "acknowledge" if queue.in_flight:
+                queue.acknowledge(min(queue.in_flight))
+                kept.trim(queue)
+    kept.keep(queue)
 
     hello, batches = journal.read(path)
     assert hello == HELLO
-    assert unacknowledged(outbox) <= ends(batches)
+    assert unacknowledged(queue) <= ends(batches)
     assert ends(batches) <= {(placement, i) for placement, stop in at.items() for i in range(stop)}
 
 
 def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
     path = tmp_path / "journal"
-    outbox, kept = Outbox(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportJournal(str(path))
     kept.begin(HELLO)
     sizes = [path.stat().st_size]
     for index in range(3):
-        outbox.succeeded(1, index, [b"x"], 5)
-        kept.keep(outbox)
+        queue.succeeded(1, index, [b"x"], 5)
+        kept.keep(queue)
         sizes.append(path.stat().st_size)
     data = path.read_bytes()
 
@@ -84,10 +84,10 @@ def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
 
 def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
     path = tmp_path / "journal"
-    outbox, kept = Outbox(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportJournal(str(path))
     kept.begin(HELLO)
-    outbox.succeeded(1, 0, [b"x"], 5)
-    kept.keep(outbox)
+    queue.succeeded(1, 0, [b"x"], 5)
+    kept.keep(queue)
     good = path.read_bytes()
 
     path.write_bytes(good + journal._record(b"\x93\xff\xff\xff"))
@@ -103,15 +103,15 @@ def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
 
 def test_acknowledged_reports_do_not_make_the_journal_grow(tmp_path):
     path = tmp_path / "journal"
-    outbox, kept = Outbox(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportJournal(str(path))
     kept.begin(HELLO)
 
     for index in range(3_000):
-        outbox.succeeded(index, 0, [b"x" * 256] * 4, 5)
-        kept.keep(outbox)
-        if outbox.sendable:
-            outbox.acknowledge(outbox.take().seq)
-            kept.trim(outbox)
+        queue.succeeded(index, 0, [b"x" * 256] * 4, 5)
+        kept.keep(queue)
+        if queue.sendable:
+            queue.acknowledge(queue.take().seq)
+            kept.trim(queue)
         assert path.stat().st_size < 2 * kept.compact_bytes
 
     kept.remove()
@@ -120,13 +120,13 @@ def test_acknowledged_reports_do_not_make_the_journal_grow(tmp_path):
 
 def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
     path = tmp_path / "gone" / "journal"
-    outbox, kept = Outbox(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportJournal(str(path))
     kept.begin(HELLO)
-    outbox.succeeded(1, 0, [b"x"], 5)
-    kept.keep(outbox)
+    queue.succeeded(1, 0, [b"x"], 5)
+    kept.keep(queue)
     path.parent.mkdir()
 
-    kept.trim(outbox)
+    kept.trim(queue)
 
     hello, batches = journal.read(str(path))
     assert (hello, ends(batches)) == (HELLO, {(1, 0)})
@@ -135,13 +135,13 @@ def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
 def test_many_reports_are_split_into_records_that_can_be_read(tmp_path, monkeypatch):
     monkeypatch.setattr(journal, "RECORD_BYTES_MAX", 100_000)
     path = tmp_path / "journal"
-    outbox, kept = Outbox(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportJournal(str(path))
     kept.begin(HELLO)
     for placement in range(100):
-        outbox.succeeded(placement, 0, [b"x" * 256] * 60, 5)
+        queue.succeeded(placement, 0, [b"x" * 256] * 60, 5)
 
-    kept.keep(outbox)
-    assert ends(journal.read(str(path))[1]) == unacknowledged(outbox)
+    kept.keep(queue)
+    assert ends(journal.read(str(path))[1]) == unacknowledged(queue)
     kept.compact_bytes = kept._compact_at = 0
-    kept.trim(outbox)
-    assert ends(journal.read(str(path))[1]) == unacknowledged(outbox)
+    kept.trim(queue)
+    assert ends(journal.read(str(path))[1]) == unacknowledged(queue)

@@ -14,7 +14,7 @@ from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import FakeLeader, python
 from tiflow.config.executor import ExecutorConfig
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.agent.outbox import PendingReport
+from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.pace import Pace
 from tiflow.exec.net.session import BUSY_FLUSH_S, COMMANDS_FLUSH_S, LeaderSession
@@ -150,10 +150,10 @@ async def test_the_reports_of_short_jobs_share_a_message(lead: Any, tmp_path: Pa
     leader.assign(*(python(placement, "m:f", tentative=True) for placement in (1, 2)))
     await leader.until(lambda: backlog)
 
-    agent.outbox.ended(backlog.pop().placement, 0, 1, "succeeded")
+    agent.report_queue.ended(backlog.pop().placement, 0, 1, "succeeded")
     beats = len(leader.beats)
     await leader.until(lambda: len(leader.beats) >= beats + 2)
-    agent.outbox.ended(backlog.pop().placement, 0, 1, "succeeded")
+    agent.report_queue.ended(backlog.pop().placement, 0, 1, "succeeded")
     await leader.until(lambda: len(leader.events) == 2)
     connected.cancel()
     await asyncio.wait([connected])
@@ -174,7 +174,7 @@ def test_successes_without_results_are_collected_until_half_of_the_backlog_has_r
     tmp_path: Path, kind: str, results: Any, waiting: int, interval_s: float
 ) -> None:
     agent = Mock(slots=1, waiting_tasks=waiting)
-    agent.outbox.pending = {1: PendingReport(1, 0, 3, kind, results)}
+    agent.report_queue.pending = {1: PendingReport(1, 0, 3, kind, results)}
 
     session = session_with(Mock(address="127.0.0.1:1"), idle_runner(), tmp_path, agent=agent)
 

@@ -91,8 +91,8 @@ def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assi
     else:
         start(agent.assign([assignment], 1.0))
     agent.drain(2.0)
-    while agent.outbox.sendable:
-        executors.events(agent.outbox.take())
+    while agent.report_queue.sendable:
+        executors.events(agent.report_queue.take())
 
 
 EVENT = pb.TaskEvent(placement=1, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)

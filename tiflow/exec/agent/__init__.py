@@ -13,7 +13,7 @@ can drive it through any order of events.
     leases       the long leases of single attempts
     expiries     when waiting calls with the option `expires` are given back
     devices      which GPUs a process gets
-    outbox       reports about tasks, kept until the leader has committed them
+    report_queue       reports about tasks, kept until the leader has committed them
     batch_size   how many tasks a worker process gets at once, from the measured duration of earlier tasks
     mask         replaces the values of secrets in output and errors
 

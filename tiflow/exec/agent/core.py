@@ -75,7 +75,7 @@ from tiflow.exec.agent.devices import DeviceHolder, Share, Warm, choose
 from tiflow.exec.agent.expiries import Expiries
 from tiflow.exec.agent.leases import LEASE_ENDED, LongLeases
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
-from tiflow.exec.agent.outbox import Outbox, Used
+from tiflow.exec.agent.report_queue import ReportQueue, Used
 from tiflow.exec.agent.shared import (
     LOAD_S_MAX,
     STARTED_AFTER_S,
@@ -206,7 +206,7 @@ class _Batch(Struct):
 
 class Agent:
     def __init__(self, slots: int, devices: tuple[str, ...] = ()) -> None:
-        self.outbox = Outbox()
+        self.report_queue = ReportQueue()
         self.ended: list[EndedAttempt] = []  #: for `exec.data.attempts`; the caller empties it
         self.lease_until = float("-inf")  #: end of the lease; only the tasks in `long_leases` run after it
         self.begins_until = float("-inf")  #: no task begins after this time, which is at most `lease_until`
@@ -263,7 +263,7 @@ class Agent:
         actions = self._check_lease(now)
         if self.lapsed:
             return actions
-        reported = self.outbox.placements()
+        reported = self.report_queue.placements()
         urgent: list[_Placement] = []
         has_seats = False
         for assignment in assignments:
@@ -310,7 +310,7 @@ class Agent:
     def refuse(self, placement_id: int, start: int, stop: int, error: str) -> None:
         """Fail tasks whose assignment cannot be decoded; they can be retried on a newer executor."""
         if not self.lapsed:
-            self.outbox.ended(placement_id, start, stop, "failed", error=error, exit_code=EXECUTOR_FAULT)
+            self.report_queue.ended(placement_id, start, stop, "failed", error=error, exit_code=EXECUTOR_FAULT)
 
     def revoke(self, placement_ids: Iterable[int], now: float, why: str = "canceled") -> list[Action]:
         """Cancel the waiting tasks and stop the running ones.
@@ -370,7 +370,7 @@ class Agent:
     def forget(self, placement_ids: Sequence[int], now: float) -> list[Action]:
         """Kill and forget placements that the leader does not know, without reporting their tasks."""
         actions = self._check_lease(now)
-        self.outbox.forget(placement_ids)
+        self.report_queue.forget(placement_ids)
         for placement_id in placement_ids:
             placement = self._placements.pop(placement_id, None)
             if placement is not None:
@@ -439,7 +439,7 @@ class Agent:
         self._blocked.clear()
         self._deaths.clear()
         self._expiries = Expiries()
-        self.outbox.clear()
+        self.report_queue.clear()
         self._batches = [None] * len(self._batches)
         if self._killing:
             return []
@@ -483,7 +483,7 @@ class Agent:
         if placement is not None:
             kind, code = ("failed", NOT_STARTED) if error else ("released", 0)
             for start, stop in placement.waiting:
-                self.outbox.ended(placement_id, start, stop, kind, error=error, exit_code=code, final=final)
+                self.report_queue.ended(placement_id, start, stop, kind, error=error, exit_code=code, final=final)
 
     # ---- events from the slots. `used` holds the total cpu_us of the tasks, and memory_bytes of the largest task
 
@@ -756,12 +756,12 @@ class Agent:
             return
         task, placement.unreported = placement.unreported, None
         index = placement.assignment.start
-        end = partial(self.outbox.ended, placement_id, index, index + 1, run_us=task.run_us, **task.used)
+        end = partial(self.report_queue.ended, placement_id, index, index + 1, run_us=task.run_us, **task.used)
         if task.error:
             end = partial(end, log_ends=task.log_ends)
             end("failed", error=task.error, final=task.final, retry_after_ms=task.retry_after_ms, exception=result)
         elif result is not None:
-            self.outbox.succeeded(placement_id, index, [result], task.run_us, **task.used)
+            self.report_queue.succeeded(placement_id, index, [result], task.run_us, **task.used)
         elif error and placement.assignment.spec.at_most_once:  # the task has succeeded, so `retries` must not apply
             end("failed", error=error, exit_code=EXECUTOR_FAULT)
         else:
@@ -922,7 +922,7 @@ class Agent:
                 actions += self._check_times(slot, batch, now)
         for slot, process in self._shared.items():
             is_loading = stages.get(slot, Stage.RUNNING) is not Stage.RUNNING
-            actions += process.tick(self.outbox, now, self.read_beats, self.contact, is_loading=is_loading)
+            actions += process.tick(self.report_queue, now, self.read_beats, self.contact, is_loading=is_loading)
         self._release_stuck(now)
         return actions + self._fill(now)
 
@@ -1005,7 +1005,7 @@ class Agent:
 
     def held(self) -> list[int]:
         """Return the placements that have unfinished tasks or reports that are not committed yet."""
-        return list(dict.fromkeys([*self._placements, *self.outbox.placements()]))
+        return list(dict.fromkeys([*self._placements, *self.report_queue.placements()]))
 
     def assignments(self) -> list[Assignment]:
         """Return the assignments that have unfinished tasks."""
@@ -1390,7 +1390,9 @@ class Agent:
 
     def _end_waiting(self, placement: _Placement, kind: str) -> None:
         for start, stop in placement.waiting:
-            self.outbox.ended(placement.assignment.placement, start, stop, kind, exit_code=placement.code_of(kind))
+            self.report_queue.ended(
+                placement.assignment.placement, start, stop, kind, exit_code=placement.code_of(kind)
+            )
         placement.waiting.clear()
         self._drop_if_done(placement.assignment.placement)
 
@@ -1431,7 +1433,7 @@ class Agent:
         for start, stop in waiting:
             for index in range(start, stop):
                 if index in placement.revoked:
-                    self.outbox.ended(placement.assignment.placement, index, index + 1, "canceled")
+                    self.report_queue.ended(placement.assignment.placement, index, index + 1, "canceled")
                 elif placement.waiting and placement.waiting[-1][1] == index:
                     placement.waiting[-1] = (placement.waiting[-1][0], index + 1)
                 else:
@@ -1496,7 +1498,7 @@ class Agent:
             batch.slow_index, batch.check_at = batch.current, now + STARTED_AFTER_S
         else:
             batch.slow_index = batch.reported_index = batch.current
-            self.outbox.started(batch.placement.assignment.placement, batch.current, batch.current + 1)
+            self.report_queue.started(batch.placement.assignment.placement, batch.current, batch.current + 1)
 
     def _record(
         self, batch: _Batch, tasks: int, kind: str, run_us: int, used: Used, error: str = "", code: int | None = None
@@ -1516,7 +1518,7 @@ class Agent:
         if is_only_here(results[0]) and placement.assignment.spec.has_durable_result:
             placement.unreported = _Unreported(run_us, used)
             return [Replicate(placement.assignment, results[0])]
-        self.outbox.succeeded(placement.assignment.placement, batch.next, results, run_us, **used)
+        self.report_queue.succeeded(placement.assignment.placement, batch.next, results, run_us, **used)
         return []
 
     def _report_failure(self, batch: _Batch, task: _Unreported, exception: Result | None, code: int) -> list[Action]:
@@ -1565,7 +1567,7 @@ class Agent:
         if kind in ("failed", "canceled"):
             log_ends = self.read_log_end(batch.placement.assignment, start)
         if batch.placement.ending != "forgotten":
-            self.outbox.ended(
+            self.report_queue.ended(
                 batch.placement.assignment.placement,
                 start,
                 stop,

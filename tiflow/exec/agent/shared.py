@@ -17,7 +17,7 @@ from msgspec import Struct
 from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.leases import LEASE_ENDED
-from tiflow.exec.agent.outbox import Outbox
+from tiflow.exec.agent.report_queue import ReportQueue
 from tiflow.spec.failures import cut
 from tiflow.spec.model import HUNG, RUN_ALONE, TIMED_OUT, TaskSpec
 
@@ -160,7 +160,7 @@ class SharedProcess:
 
     def tick(
         self,
-        outbox: Outbox,
+        report_queue: ReportQueue,
         now: float,
         read_beats: Callable[[int], Beats],
         contact: Contact,
@@ -180,7 +180,7 @@ class SharedProcess:
             self.tick_at = math.inf
             return self._kill()
         for placement, start, stop in _ranges(call for call in due if not call.is_reported):
-            outbox.started(placement, start, stop)
+            report_queue.started(placement, start, stop)
         for call in due:
             call.is_reported = True
             if call.is_transferring and not call.is_stalled:

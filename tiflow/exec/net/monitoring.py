@@ -67,14 +67,14 @@ class ExecutorMonitoring:
         return {"ready": not problem, "reason": problem or "connected to the leader"}
 
     async def _scrape(self, tls: Tls | None) -> str:
-        page, agent, outbox = MetricsPage(), self._agent, self._agent.outbox
+        page, agent, report_queue = MetricsPage(), self._agent, self._agent.report_queue
         used = min(agent.busy_slots, agent.slots)
         page.gauge("tiflow_build_info", "The release", {__version__: 1}, "version")
         page.gauge("tiflow_executor_connected", "1 if it has a session and a lease", self._connected)
         page.gauge("tiflow_executor_slots", "Slots", {"free": agent.slots - used, "used": used}, "state")
-        page.counter("tiflow_executor_tasks_ended_total", "Attempts that have ended", outbox.totals, "outcome")
+        page.counter("tiflow_executor_tasks_ended_total", "Attempts that have ended", report_queue.totals, "outcome")
         page.counter("tiflow_executor_worker_starts_total", "Worker processes started", self._runner.workers.forked)
-        page.gauge("tiflow_executor_outbox_events", "Reports that the leader has not committed", len(outbox))
+        page.gauge("tiflow_executor_outbox_events", "Reports that the leader has not committed", len(report_queue))
         usage = self._usage.newest or pb.Usage()
         page.gauge("tiflow_executor_cpu_used_cores", "Cores that its tasks use", usage.cpu_cores)
         page.gauge("tiflow_executor_memory_used_bytes", "Memory that its tasks use", usage.memory_bytes)

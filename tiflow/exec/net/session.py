@@ -22,7 +22,7 @@ from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
 from tiflow.daemon.eventloop import Wakeup, next_round
 from tiflow.daemon.tasks import first
-from tiflow.exec.agent.outbox import ReportBatch
+from tiflow.exec.agent.report_queue import ReportBatch
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
@@ -185,9 +185,9 @@ class LeaderSession:
 
     @property
     def has_reports(self) -> bool:
-        """Whether reports may be uncommitted. When the lease expires, they move from the outbox to the journal."""
+        """Whether reports may be uncommitted. When the lease expires, they move from the queue to the journal."""
         hello, batches = self._old_journal
-        return bool(self._agent.outbox or self._agent.lapsed or (hello is not None and batches))
+        return bool(self._agent.report_queue or self._agent.lapsed or (hello is not None and batches))
 
     def _lease_left_s(self) -> float:
         return max(0.0, self._agent.lease_until - now())
@@ -365,7 +365,7 @@ class LeaderSession:
         agent = self._agent
         if agent.draining or agent.lapsed or agent.unhealthy != self._sent_unhealthy:
             self._wake.set()  # `_send` tells the leader first, or the leader would refill the slots
-        elif self._stream is not None and (agent.outbox.pending or self._step_calls.unsent):
+        elif self._stream is not None and (agent.report_queue.pending or self._step_calls.unsent):
             due_at = self._reports_due_at
             self._send_reports(self._stream)
             if self._reports_due_at < due_at:
@@ -373,7 +373,7 @@ class LeaderSession:
 
     async def _send(self, stream: SessionStream) -> None:
         """Send the unacknowledged reports of the previous stream, and then all messages that depend on the time."""
-        for batch in self._agent.outbox.in_flight.values():
+        for batch in self._agent.report_queue.in_flight.values():
             self._send_now(stream, batch)
         self._stream = stream
         kept_at = progress_at = now()
@@ -426,10 +426,10 @@ class LeaderSession:
 
         When one of the two is due, the other goes along, because they can then share a commit.
         """
-        outbox, steps = self._agent.outbox, self._step_calls
+        report_queue, steps = self._agent.report_queue, self._step_calls
         self._reports_due_at = math.inf
         while not self._agent.lapsed:
-            has_reports = bool(outbox.pending) and outbox.sendable
+            has_reports = bool(report_queue.pending) and report_queue.sendable
             due_at = self._flush_at() if has_reports else math.inf
             if steps.unsent:
                 due_at = min(due_at, self._asked_at + GATHER_S if steps.expected else 0.0)
@@ -438,7 +438,7 @@ class LeaderSession:
                 return
             if has_reports:
                 self._flushed_at = now()
-            self._send_now(stream, outbox.take() if has_reports else None)
+            self._send_now(stream, report_queue.take() if has_reports else None)
 
     def _send_now(self, stream: SessionStream, batch: ReportBatch | None) -> None:
         """Send progress, requests and reports, in this order. A request may suspend a workflow, a report may end it,
@@ -479,7 +479,7 @@ class LeaderSession:
             if self._has_backlog_of_commands():
                 return self._flushed_at + COMMANDS_FLUSH_S
             return self._flushed_at + BUSY_FLUSH_S
-        if agent.outbox.in_flight and agent.busy_slots:
+        if agent.report_queue.in_flight and agent.busy_slots:
             return self._flushed_at + FLUSH_S
         return 0.0
 
@@ -487,7 +487,7 @@ class LeaderSession:
         """Whether the pending reports are all successes without results, for which no caller is waiting, and more
         tasks wait here than have ended. The leader then still has time to send further tasks."""
         ended = 0
-        for report in self._agent.outbox.pending.values():
+        for report in self._agent.report_queue.pending.values():
             if report.kind != "succeeded" or report.results is not None:
                 return False
             ended += report.stop - report.start
@@ -589,8 +589,8 @@ class LeaderSession:
             case "step_answer":
                 self._step_calls.answer(message.step_answer)
             case "events_ack":
-                self._agent.outbox.acknowledge(message.events_ack.seq)
-                self._journal.trim(self._agent.outbox)
+                self._agent.report_queue.acknowledge(message.events_ack.seq)
+                self._journal.trim(self._agent.report_queue)
                 self._on_change()
             case "deleted" if message.deleted.secrets:
                 self._runner.workers.end_with_secrets(set(message.deleted.secrets))
@@ -639,7 +639,7 @@ class LeaderSession:
                 text = f"the executor cannot accept this assignment: {error}"
                 self._agent.refuse(message.placement, message.start, message.stop, text)
         # do not delay reports that are already waiting
-        if has_tentative and not self._agent.outbox.sendable:
+        if has_tentative and not self._agent.report_queue.sendable:
             self._collect_until = now() + BUSY_FLUSH_S
         self._runner.assign(assignments)
 

@@ -1,6 +1,6 @@
 """Makes sure that the leader learns how tasks have ended, even if the session breaks or the agent dies.
 
-Normally the session sends the reports in the agent's outbox, and the leader acknowledges them once they are
+Normally the session sends the reports in the agent's report queue, and the leader acknowledges them once they are
 committed. The agent process also writes each report to a journal before sending it.
 
 If the agent dies, the guardian kills all tasks and then becomes the reporter process. The reporter sends the

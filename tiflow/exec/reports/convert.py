@@ -7,7 +7,7 @@ from msgspec import Raw, msgpack
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate
-from tiflow.exec.agent.outbox import PendingReport, ReportBatch
+from tiflow.exec.agent.report_queue import PendingReport, ReportBatch
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, TaskSpec

@@ -20,7 +20,7 @@ import structlog
 from google.protobuf.message import DecodeError
 from msgspec import msgpack
 
-from tiflow.exec.agent.outbox import BATCH_BYTES_MAX, BATCH_REPORTS_MAX, Outbox, PendingReport
+from tiflow.exec.agent.report_queue import BATCH_BYTES_MAX, BATCH_REPORTS_MAX, PendingReport, ReportQueue
 from tiflow.exec.reports import convert
 from tiflow.rpc import tiflow_pb2 as pb
 
@@ -51,9 +51,9 @@ class ReportJournal:
         self._hello = hello.SerializeToString()
         self._rewrite(())
 
-    def keep(self, outbox: Outbox) -> None:
+    def keep(self, queue: ReportQueue) -> None:
         """Append the reports since the last call, with a single write."""
-        reports = outbox.take_unjournaled()
+        reports = queue.take_unjournaled()
         if reports and self._fd >= 0 and not self._broken:
             data = b"".join(_records(reports))
             try:
@@ -62,10 +62,10 @@ class ReportJournal:
                 self._fail(error)
             self._bytes += len(data)
 
-    def trim(self, outbox: Outbox) -> None:
+    def trim(self, queue: ReportQueue) -> None:
         """Remove committed reports if the file is large enough. To be called after an acknowledgment."""
         if self._broken or (self._fd >= 0 and self._bytes >= self._compact_at):
-            self._rewrite(outbox.unacknowledged())
+            self._rewrite(queue.unacknowledged())
 
     def remove(self) -> None:
         """Delete the file, after a clean shutdown."""

@@ -18,7 +18,7 @@ from msgspec import Struct, json
 
 from tiflow.base import stderr
 from tiflow.errors import InvalidArgument, escape
-from tiflow.exec.agent import outbox
+from tiflow.exec.agent import report_queue
 from tiflow.exec.reports import journal, salvage
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
@@ -45,7 +45,7 @@ def encode_report(masters: Sequence[str], hello: pb.Hello, journal: str, credent
     return json.encode(FinalReport(tuple(masters), hello.SerializeToString(), journal, credentials)).decode()
 
 
-def deliver(report: FinalReport, until_s: float, found: Sequence[outbox.PendingReport] = ()) -> str:
+def deliver(report: FinalReport, until_s: float, found: Sequence[report_queue.PendingReport] = ()) -> str:
     """Send the report to the masters in turn, until the leader accepts it, at most until `until_s` (time.monotonic).
 
     `found`: ended tasks that may not be in the journal. Return "expired", "refused: …" or "no leader reached"."""

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.exec.agent.actions import Run, is_only_here
-from tiflow.exec.agent.outbox import PendingReport
+from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.results import End
 from tiflow.exec.guardian.protocol import EndedCommand

@@ -16,7 +16,7 @@ from msgspec import msgpack
 
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Action, Perform, Run
-from tiflow.exec.agent.outbox import Used
+from tiflow.exec.agent.report_queue import Used
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist

@@ -7,7 +7,7 @@ import structlog
 
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage
 from tiflow.exec.agent.local_steps import TimedStep
-from tiflow.exec.agent.outbox import Used
+from tiflow.exec.agent.report_queue import Used
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.results import End

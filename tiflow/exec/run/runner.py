@@ -158,8 +158,8 @@ class AgentRunner:
             self._with_background_work = set(filter(agent.has, self._with_background_work))
             self.preparer.cancel_unless(agent.has)
             self._result_copies.cancel_unless(agent.has)
-        if agent.outbox.unjournaled:
-            context.journal.keep(agent.outbox)  # before the reports are sent, and with one write for all actions
+        if agent.report_queue.unjournaled:
+            context.journal.keep(agent.report_queue)  # before the reports are sent, with one write for all actions
         if agent.ended:
             context.ended_attempts.add(context.cluster.id, agent.ended, now())
             if context.task_logs.unended or context.is_dev:
@@ -271,7 +271,7 @@ class AgentRunner:
         if error and self._agent.busy_slots == 1 and may_be_retried:
             for driver in self._drivers:
                 driver.fail_running(error)
-        self._context.journal.keep(self._agent.outbox)
+        self._context.journal.keep(self._agent.report_queue)
 
     # ---- timeouts
 

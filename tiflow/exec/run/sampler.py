@@ -51,7 +51,7 @@ class Sampler:
                 log.exception("metrics_failed", throttle="metrics")
             until_s = time.monotonic() + min(cost_s / CPU_SHARE_MAX, SAMPLE_AGE_S_MAX / 2)
             idle_until_s = time.monotonic() + IDLE_SAMPLE_S
-            ended = sum(self._agent.outbox.totals.values())
+            ended = sum(self._agent.report_queue.totals.values())
             await asyncio.sleep(SAMPLE_S / 2)  # the clock of CPU time is too coarse for a shorter interval
             await next_round(SAMPLE_S)
             while time.monotonic() < until_s or (time.monotonic() < idle_until_s and self._is_idle(ended)):
@@ -62,7 +62,7 @@ class Sampler:
         newest = self._usage.newest
         if newest is None or newest.cpu_cores > IDLE_CORES or self._running:
             return False
-        return not self._agent.busy_slots and ended == sum(self._agent.outbox.totals.values())
+        return not self._agent.busy_slots and ended == sum(self._agent.report_queue.totals.values())
 
     async def _sample(self) -> float:
         """Take a sample, and return the CPU time that sampling used."""

@@ -19,7 +19,7 @@ from tiflow.spec.rules import Length
 
 MESSAGE_BYTES_MAX = 3 << 20  #: executors send batches of about 1 MiB
 FIELDS_MAX = 5_000
-EVENTS_MAX = 512  #: per batch, as in `exec.agent.outbox`
+EVENTS_MAX = 512  #: per batch, as in `exec.agent.report_queue`
 HELD_MAX = 50_000  #: placements of an executor
 KEPT_MAX = 50_000  #: jobs in a `Kept` message, as in `exec.net.session`
 

@@ -55,7 +55,7 @@ class ReportBatch(Struct, frozen=True):
     reports: tuple[PendingReport, ...]
 
 
-class Outbox:
+class ReportQueue:
     def __init__(self) -> None:
         self.in_flight: dict[int, ReportBatch] = {}  #: sent batches by sequence number, ascending
         self.pending: dict[int, PendingReport] = {}  #: reports that are in no batch yet, by number, ascending
