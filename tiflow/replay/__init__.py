@@ -15,8 +15,8 @@ an ordinary call. `tiflow.master.work.step_requests` is the leader's side of the
     clock      the time of that loop, which follows the recorded steps
     gathers    gives the futures of `asyncio.gather` the same hashes in each replay
     anyio_threads  the refusal of threads that bypass that loop
-    ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
-    check      a ledger that takes no new steps, used to try new code against a recorded run
+    history    the recorded steps, the requests to the leader, and the check that a replay takes the same steps
+    check      a history that takes no new steps, used to try new code against a recorded run
     mistakes   the errors for common mistakes in async workflows, such as a call that is never awaited
     callers    the source lines of steps, and the check that the function left no state for the next replay
     perform    one attempt of a step

@@ -1,12 +1,12 @@
 """Runs an `async def` workflow, by connecting its event loop to the steps of its replay.
 
 The loop runs until no callback is ready. Then the calls, signals and timers that the tasks have awaited meanwhile
-become steps, and the loop learns the outcome of exactly one step: the awaited step that ended first. The ledger
+become steps, and the loop learns the outcome of exactly one step: the awaited step that ended first. The history
 records that order, and the loop has no other input, so each replay interleaves the tasks in the same way.
 
 Cancellation follows one rule (decision 100). Canceling the job cancels the main task, once the loop has learned the
-outcomes that are not late (see `Ledger.is_late`), and asyncio passes that on. A canceled `await` stops its own call
-or child, and resumes when that has ended.
+outcomes that are not late (see `WorkflowHistory.is_late`), and asyncio passes that on. A canceled `await` stops its
+own call or child, and resumes when that has ended.
 """
 
 import asyncio
@@ -70,12 +70,12 @@ class Awaits:
     """What the tasks of one replay are waiting for."""
 
     def __init__(self, replay: Replay, waiter: Waiter, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self._replay, self._ledger, self._waiter = replay, replay.ledger, waiter
+        self._replay, self._history, self._waiter = replay, replay.history, waiter
         self._coroutine = coroutine
         self._loop = EventLoop(  # type: ignore[abstract]
-            self._ledger.callers.note, self._ledger.check_caller, self._note_failure
+            self._history.callers.note, self._history.check_caller, self._note_failure
         )
-        self._clock = Clock(self._ledger, waiter.seen)
+        self._clock = Clock(self._history, waiter.seen)
         self._loop.read_clock = self._clock.read
         self._loop.when_stopped = self._when_stopped
         self._main: LoopTask
@@ -88,7 +88,7 @@ class Awaits:
         # These heaps keep the replay of a large `gather` from taking quadratic time.
         self._ended: list[tuple[int, int]] = []  #: the order and the number of the ended `_steps` and `_offered`
         self._arrived: list[tuple[int, int]] = []  #: the arrival and the number of the ended `_offered`
-        self._known = 0  #: how much of `Ledger.ended` the heaps have seen
+        self._known = 0  #: how much of `WorkflowHistory.ended` the heaps have seen
         #: the canceled calls and children that have not stopped yet, with the futures on which tasks wait for that
         self._stopping: dict[int, list[asyncio.Future[None]]] = {}
         self._waits = Counter[int]()  #: by step: how often the function has waited for it or asked about it
@@ -102,17 +102,17 @@ class Awaits:
     # ---- the beginning and the end
 
     def run(self) -> Any:
-        ledger = self._ledger
+        history = self._history
         awaited_call.set(self._call)
         handlers.paused.set(self._loop.paused)
         self._main = self._loop.create_task(self._coroutine)
-        ledger.loop, ledger.callers.check = self._loop, check_function
+        history.loop, history.callers.check = self._loop, check_function
         self._waiter.awaits = self
-        ledger.is_async = True
+        history.is_async = True
         try:
             return self._run_to_end()
         except asyncio.CancelledError as error:
-            if ledger.has_raised:
+            if history.has_raised:
                 self._unawaited.check_all_awaited()
                 raise Canceled(JOB_CANCELED.error) from None
             # The caller of the job was not canceled, so it must not receive the exception of asyncio.
@@ -123,10 +123,10 @@ class Awaits:
         finally:
             for task in self._loop.failed:
                 task.notice()
-            ledger.is_active = False
+            history.is_active = False
             self._loop.discard()
             self._unawaited.close()
-            ledger.is_active, ledger.loop, self._waiter.awaits = True, None, None
+            history.is_active, history.loop, self._waiter.awaits = True, None, None
 
     def _run_to_end(self) -> Any:
         try:
@@ -134,12 +134,12 @@ class Awaits:
         except Leaving:
             raise
         except BaseException:  # a deadlock, the exception of a callback, or `sys.exit`
-            self._ledger.check_caller()
+            self._history.check_caller()
             self._end_tasks()
             raise
         has_main_ended = self._main.done()
         self._end_tasks()
-        if self._ledger.has_raised and (self._main.cancelled() or self._main.exception() is None):
+        if self._history.has_raised and (self._main.cancelled() or self._main.exception() is None):
             self._loop.raise_failed_cleanup()
         value = continuing = None
         try:
@@ -168,7 +168,7 @@ class Awaits:
                 continue
             spared = {task for task in loop.tasks if task.is_cleaning_up()}
             left = loop.cancel_for_good(loop.tasks, spared=spared)
-            if left and self._main.done() and not self._ledger.has_raised:
+            if left and self._main.done() and not self._history.has_raised:
                 print(f"tiflow: canceled {len(left)} asyncio tasks that the workflow did not await", file=sys.stderr)
             # A task that was spared comes first, because it must still be canceled if it outlives its cleanup.
             newest_first = reversed(loop.tasks)
@@ -184,7 +184,7 @@ class Awaits:
             if not self._main.done():
                 self._unawaited.check_none_dropped()
             self._advance()
-            self._ledger.callers.deferred_line = ""
+            self._history.callers.deferred_line = ""
             self._loop.run_ready()
 
     def _note_failure(self, task: LoopTask) -> None:
@@ -198,16 +198,16 @@ class Awaits:
 
         def react() -> None:
             if self._waits[number] == 1:
-                seen[number] = self._ledger.count
+                seen[number] = self._history.count
 
-        if seen[number] == self._ledger.count:
+        if seen[number] == self._history.count:
             task.on_noticed = react
 
     # ---- in the tasks
 
     def _call(self, task: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         """See `awaited_call`."""
-        self._ledger.check_caller()
+        self._history.check_caller()
         line = self._loop.note_line()
         coroutine: Any = self._await_call(task, (args, kwargs), line)
         coroutine.__qualname__ = task.__name__  # for Python's warning if the coroutine is never awaited
@@ -275,8 +275,8 @@ class Awaits:
 
     def cancel(self, future: StepFuture) -> bool:
         """See `futures.AsyncWaits`."""
-        self._ledger.check_caller()
-        if self._is_call_or_child(future) and self._ledger.next_step_of_0_1() is None:
+        self._history.check_caller()
+        if self._is_call_or_child(future) and self._history.next_step_of_0_1() is None:
             self._request_stop(future)
             return future.number in self._stopping
         self._waiter.cancel(future, force=False)
@@ -316,12 +316,12 @@ class Awaits:
     def _is_call_or_child(self, future: StepFuture) -> bool:
         if isinstance(future, SignalFuture):
             return False
-        step = self._ledger.steps.get(future.number)
+        step = self._history.steps.get(future.number)
         return step is None or step.spec.kind in (CALL, JOB)  # only a call can be unsent
 
     def add_callback(self, future: StepFuture, callback: Callback) -> None:
         """See `futures.AsyncWaits`."""
-        self._ledger.check_caller()
+        self._history.check_caller()
         self._add_callback(future, callback)
 
     def _add_callback(self, future: StepFuture, callback: Callback) -> None:
@@ -346,7 +346,7 @@ class Awaits:
         callbacks.remove(callback)
         self._withdrawn.add(future)
         if self._has_timed_out and future.number:
-            self._waiter.given_up[future.number] = self._ledger.count
+            self._waiter.given_up[future.number] = self._history.count
         if not callbacks:
             self._forget(future)
 
@@ -388,7 +388,7 @@ class Awaits:
         is_lone = len(calls) == 1 and not (timers or self._callbacks)
         has_submitted = False
         # Canceling the job interrupts this process, and any other task than the main task may be shielded.
-        if is_lone and calls[0].is_of_main_task and not self._ledger.must_raise:
+        if is_lone and calls[0].is_of_main_task and not self._history.must_raise:
             self._call_here(calls.pop())
         else:
             has_submitted = self._submit_calls()
@@ -407,7 +407,7 @@ class Awaits:
 
         def note_end(future: StepFuture) -> None:
             left.remove(future.number)
-            if future.cancelled() and not self._ledger.steps[future.number].was_attempted:
+            if future.cancelled() and not self._history.steps[future.number].was_attempted:
                 self._waiter.remove_receiver(future.number)
             if left:
                 return
@@ -423,22 +423,22 @@ class Awaits:
 
     def _match_cancel_of_0_1(self, number: int) -> None:
         """Release 0.1 took a step for each canceled `await`, unless the job's cancellation had stopped the call."""
-        ledger = self._ledger
-        if ledger.next_step_of_0_1() is None:
+        history = self._history
+        if history.next_step_of_0_1() is None:
             return
-        if not ledger.has_raised or ledger.steps[number].spec.is_cleanup:
-            ledger.next(CANCEL, FORCE, number)
+        if not history.has_raised or history.steps[number].spec.is_cleanup:
+            history.next(CANCEL, FORCE, number)
 
     def _call_here(self, call: _NewCall) -> None:
         """Make a call as a plain workflow does. It may block this process, because nothing else can happen."""
-        self._ledger.callers.deferred_line = call.line
+        self._history.callers.deferred_line = call.line
         try:
             call.outcome.set_result((self._replay.call(call.task, *call.awaited_arguments()), None))
         except Leaving:
             raise
         except BaseException as error:  # noqa: BLE001  what the step has raised
-            self._ledger.check_caller()
-            if isinstance(error, CancelledError) and self._waiter.is_canceled(self._ledger.count):
+            self._history.check_caller()
+            if isinstance(error, CancelledError) and self._waiter.is_canceled(self._history.count):
                 call.outcome.set_result((None, asyncio.CancelledError(str(error))))
             else:
                 call.outcome.set_result((None, error))
@@ -446,7 +446,7 @@ class Awaits:
     def _submit_calls(self) -> bool:
         """Return False if a call was refused, so that its task can continue."""
         for position, call in enumerate(self._new_calls):
-            self._ledger.callers.deferred_line = call.line
+            self._history.callers.deferred_line = call.line
             try:
                 future = self._replay.submit_call(call.task, *call.awaited_arguments(), is_plain=True)
             except Exception as error:  # noqa: BLE001  for example, an invalid option
@@ -472,11 +472,11 @@ class Awaits:
         self._loop.new_timers.clear()
         begun = []
         for timer in timers:
-            self._ledger.callers.deferred_line = timer.line
+            self._history.callers.deferred_line = timer.line
             duration_ms = round(min(max(0.0, timer.delay_s) * 1_000, WAIT_MS_MAX))
             number = self._waiter.begin(SLEEP, "" if timer.is_sleep else TIMEOUT, duration_ms)
             timer.due_s = timer.when()  # before the clock advances
-            begun.append((self._ledger.steps[number].spec.wait_ms or 0, number, timer))
+            begun.append((self._history.steps[number].spec.wait_ms or 0, number, timer))
         self._await_shortest(sorted(begun, reverse=True))
 
     def _await_shortest(self, begun: list[tuple[int, int, LoopTimer]]) -> None:
@@ -503,50 +503,50 @@ class Awaits:
     def _expire(self, timer: LoopTimer, future: StepFuture) -> None:
         self._clock.reach(timer.when())
         if not timer.is_sleep:
-            self._waiter.expired[future.number] = self._ledger.count
+            self._waiter.expired[future.number] = self._history.count
             self._has_timed_out = True
         timer.run()
 
     def _deliver_next(self) -> None:
         """Wait for the first of the awaited steps, or cancel the main task if only late steps are left."""
-        ledger = self._ledger
+        history = self._history
         while not (number := self._first_ended()):
-            if ledger.must_raise:
-                ledger.record_cancellation()
+            if history.must_raise:
+                history.record_cancellation()
                 self._loop.cancel_for_good([self._main], JOB_CANCELED.error)
                 return
             if not (self._callbacks or self._may_await_cancellation()):
                 raise _deadlock(has_generators=bool(self._loop.generators))
             self._waiter.wait_for_any([*self._steps, *self._offered])
         if self._stopping and number not in self._stopping:
-            old = ledger.next_step_of_0_1()  # that release has paused all branches until the steps had stopped
+            old = history.next_step_of_0_1()  # that release has paused all branches until the steps had stopped
             if old is not None:
-                ledger.diverge(old, f"the reaction to step {number}")
+                history.diverge(old, f"the reaction to step {number}")
         self._deliver(number)
 
     def _may_await_cancellation(self) -> bool:
         """Whether a function that awaits no step may be waiting for the cancellation of its job on purpose."""
-        if self._ledger.has_raised or self._main.done():
+        if self._history.has_raised or self._main.done():
             return False
         return not (self._loop.generators or self._loop.awaits_thread())
 
     def _is_held(self, number: int) -> bool:
         """Whether the cancellation of the job must reach the function before the outcome of this step."""
-        return self._ledger.must_raise and self._ledger.is_late(number)
+        return self._history.must_raise and self._history.is_late(number)
 
     def _note_if_ended(self, number: int) -> None:
-        if not self._ledger.has_ended(number):
+        if not self._history.has_ended(number):
             return
         if number in self._steps or number in self._offered:
-            heappush(self._ended, (self._ledger.order_of(number), number))
+            heappush(self._ended, (self._history.order_of(number), number))
         if number in self._offered:
-            heappush(self._arrived, (self._ledger.steps[number].arrival, number))
+            heappush(self._arrived, (self._history.steps[number].arrival, number))
 
     def _first_ended(self) -> int:
         """Return the awaited step that ended first, or 0. `Waiter._first_signal` says why signals rank by arrival."""
-        for number in self._ledger.ended[self._known :]:
+        for number in self._history.ended[self._known :]:
             self._note_if_ended(number)
-        self._known = len(self._ledger.ended)
+        self._known = len(self._history.ended)
         first = self._first_of(self._ended, ChainMap[int, Any](self._steps, self._offered))
         if first in self._offered and first not in self._steps:
             return self._first_of(self._arrived, self._offered)
@@ -561,7 +561,7 @@ class Awaits:
         return min(others, default=(0, 0))[1]
 
     def _deliver(self, number: int) -> None:
-        self._waiter.seen.setdefault(number, self._ledger.count)
+        self._waiter.seen.setdefault(number, self._history.count)
         future = self._steps.get(number)
         if future is None:
             future = self._offered.pop(number)

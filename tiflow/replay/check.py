@@ -4,13 +4,13 @@ from collections.abc import Callable, Iterable
 from typing import Any, Never
 
 from tiflow.python.running import WorkflowHost
-from tiflow.replay.ledger import Ledger, difference
+from tiflow.replay.history import WorkflowHistory, difference
 from tiflow.spec.steps import END, FinishedStep, RecordedStep, StepReply, StepSpec, Verdict
 
 
-class CheckLedger(Ledger):
+class CheckedHistory(WorkflowHistory):
     """Treats each unrecorded step as if it had already begun, so the replay never runs it. The check is over when
-    the function ends, or waits for a step without an outcome. The ledger then reports the verdict and leaves."""
+    the function ends, or waits for a step without an outcome. The history then reports the verdict and leaves."""
 
     is_check = True
 

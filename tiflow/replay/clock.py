@@ -2,7 +2,7 @@
 
 from itertools import islice
 
-from tiflow.replay.ledger import Ledger
+from tiflow.replay.history import WorkflowHistory
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import CANCELED
 
@@ -17,8 +17,8 @@ class Clock:
         seen: See `Waiter.seen`.
     """
 
-    def __init__(self, ledger: Ledger, seen: dict[int, int]) -> None:
-        self._ledger, self._seen = ledger, seen
+    def __init__(self, history: WorkflowHistory, seen: dict[int, int]) -> None:
+        self._history, self._seen = history, seen
         self._counted = 0  #: how many of the seen steps the time includes
         self._has_counted_cancel = False
         self._now_s = 0.0
@@ -26,18 +26,18 @@ class Clock:
 
     def read(self) -> float:
         """Return the time in seconds. It never decreases."""
-        ledger = self._ledger
-        if not ledger.is_active:  # the tasks are being discarded
+        history = self._history
+        if not history.is_active:  # the tasks are being discarded
             return self._now_s
         numbers = list(islice(reversed(self._seen), len(self._seen) - self._counted))
-        if not all(map(ledger.has_ended, numbers)):
-            ledger.check_caller()
-            ledger.confirm()
-        if ledger.has_raised and not self._has_counted_cancel:
-            numbers += [number for number, step in ledger.steps.items() if step.spec.kind == CANCELED]
-        self._counted, self._has_counted_cancel = len(self._seen), ledger.has_raised
+        if not all(map(history.has_ended, numbers)):
+            history.check_caller()
+            history.confirm()
+        if history.has_raised and not self._has_counted_cancel:
+            numbers += [number for number, step in history.steps.items() if step.spec.kind == CANCELED]
+        self._counted, self._has_counted_cancel = len(self._seen), history.has_raised
         for number in numbers:
-            elapsed_ms = ledger.steps[number].ended_at_ms - self._origin_ms()
+            elapsed_ms = history.steps[number].ended_at_ms - self._origin_ms()
             self._now_s = max(self._now_s, elapsed_ms / 1_000 + self._lead_s)
         return self._now_s
 
@@ -49,10 +49,10 @@ class Clock:
 
     def _origin_ms(self) -> Millis:
         """See `StepSpec.clock_origin_ms`."""
-        ledger = self._ledger
-        if ledger.clock_origin_ms is None:
-            steps = [step for step in ledger.steps.values() if step.order and not step.spec.begins_round]
+        history = self._history
+        if history.clock_origin_ms is None:
+            steps = [step for step in history.steps.values() if step.order and not step.spec.begins_round]
             recorded = (step.spec.clock_origin_ms for step in steps if step.spec.clock_origin_ms is not None)
             first = min(steps, key=lambda step: step.spec.number)
-            ledger.clock_origin_ms = next(recorded, first.began_at_ms)
-        return ledger.clock_origin_ms
+            history.clock_origin_ms = next(recorded, first.began_at_ms)
+        return history.clock_origin_ms

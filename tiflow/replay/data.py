@@ -15,7 +15,7 @@ from tiflow.python import calls, texts
 from tiflow.python.pickling import manifest, packing, script
 from tiflow.python.raised import Raised
 from tiflow.python.running import WorkflowAttempt, WorkflowHost
-from tiflow.replay.ledger import ask
+from tiflow.replay.history import ask
 from tiflow.spec.model import ERROR_CHARS_MAX, INLINE_BYTES_MAX, Blob
 from tiflow.spec.steps import Data, StepOutcome, StepRequest
 

@@ -22,9 +22,9 @@ from tiflow.python.runner import layers, name_of, workflow_runner
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import events
-from tiflow.replay.check import CheckLedger
+from tiflow.replay.check import CheckedHistory
 from tiflow.replay.data import WorkerStore, load_call, transferring
-from tiflow.replay.ledger import Ledger, ask
+from tiflow.replay.history import WorkflowHistory, ask
 from tiflow.replay.perform import attempt_of_job, perform, run
 from tiflow.replay.replay import Replay
 from tiflow.spec import names
@@ -55,14 +55,14 @@ def run_job(
     function: Callable[..., Any],
     item: WorkflowItem,
     store: WorkerStore,
-    ledger: Ledger | None = None,
+    history: WorkflowHistory | None = None,
 ) -> bytes:
     """Replay the function of a workflow, and return its encoded result. Raises CallFailed and Leaving."""
     process.unwinds = False
     handlers.note_start()
     replay = None
     try:
-        replay = Replay(process, attempt, store, ledger)
+        replay = Replay(process, attempt, store, history)
         running.set_current(replay.current)
         workflow_runner.set(replay)
         try:
@@ -70,12 +70,12 @@ def run_job(
             value = _run_round(process, replay, function, args, kwargs)
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
-            replay.ledger.check_caller()
+            replay.history.check_caller()
             raised = Raised.capture(error, attempt.mask)
-            replay.ledger.check_complete(partial(_end_by_error, raised, error))
+            replay.history.check_complete(partial(_end_by_error, raised, error))
             replay.finish_calls()
             failure: BaseException | None = error
-            if isinstance(error, Canceled) and replay.ledger.cancel_order:
+            if isinstance(error, Canceled) and replay.history.cancel_order:
                 failure = replay.failed_cleanup()
             if failure is None:
                 replay.record_end(lambda: JOB_CANCELED)
@@ -83,7 +83,7 @@ def run_job(
                 if failure is not error:
                     raised = Raised.capture(failure, attempt.mask)
                 replay.record_end(lambda: store.failure(raised))
-                if not (replay.ledger.is_check or is_remote(failure)):  # a step has logged its own exception
+                if not (replay.history.is_check or is_remote(failure)):  # a step has logged its own exception
                     middleware.log_failure(name_of(function), failure)
             raise CallFailed(raised, final=True) from None
         is_large = len(result) > COLLECTED_INLINE_BYTES_MAX
@@ -99,7 +99,7 @@ def run_job(
         running.set_current(None)
         progress.writer.resumed_as = 0
         process.unwinds = True
-        if replay is not None and replay.ledger.callers.have_left_state():
+        if replay is not None and replay.history.callers.have_left_state():
             process.retire()
 
 
@@ -152,14 +152,14 @@ def check_job(
     function: Callable[..., Any],
     item: WorkflowItem,
     store: WorkerStore,
-    ledger: CheckLedger,
+    history: CheckedHistory,
 ) -> Never:
     """Replay the function of a workflow as far as the recorded steps reach. Raises Leaving."""
     try:
-        run_job(process, attempt, function, item, store, ledger)
+        run_job(process, attempt, function, item, store, history)
     except CallFailed as failed:
-        ledger.conclude(Verdict(error=failed.raised.description))
-    ledger.conclude(Verdict())
+        history.conclude(Verdict(error=failed.raised.description))
+    history.conclude(Verdict())
 
 
 def _run_check(
@@ -175,7 +175,7 @@ def _run_check(
     def report(verdict: Verdict) -> None:
         ask(process, StepRequest(report=StepOutcome(msgpack.encode(verdict))))
 
-    ledger = CheckLedger(process, Ledger(process, is_first_attempt=False).steps.values(), report)
+    history = CheckedHistory(process, WorkflowHistory(process, is_first_attempt=False).steps.values(), report)
     identity = {
         "TIFLOW_JOB_ID": names.bare(checked.id),
         "TIFLOW_JOB_UID": str(checked.uid),
@@ -184,7 +184,7 @@ def _run_check(
     own = {name: os.environ.get(name, "") for name in identity}
     os.environ.update(identity)
     try:
-        check_job(process, attempt._replace(job_key=checked.key), function, item, store, ledger)
+        check_job(process, attempt._replace(job_key=checked.key), function, item, store, history)
     finally:
         os.environ.update(own)
 

@@ -18,7 +18,7 @@ from tiflow.python.texts import Summarized
 from tiflow.python.workflows import StepInput
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.digests import scalars_digest
-from tiflow.replay.ledger import Ledger
+from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import (
@@ -265,14 +265,14 @@ class Waiter:
     `flush` sends the calls that the function has submitted; see `Replay.flush`.
     """
 
-    def __init__(self, ledger: Ledger, store: WorkerStore, flush: Callable[..., None]) -> None:
-        self._ledger, self._store, self._flush = ledger, store, flush
-        self.seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
-        self.given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
-        self.expired: dict[int, int] = {}  #: by timer: `Ledger.count` when the timer ended a wait
+    def __init__(self, history: WorkflowHistory, store: WorkerStore, flush: Callable[..., None]) -> None:
+        self._history, self._store, self._flush = history, store, flush
+        self.seen: dict[int, int] = {}  #: by step: `WorkflowHistory.count` when the function first learned of its end
+        self.given_up: dict[int, int] = {}  #: by step: `WorkflowHistory.count` when a wait for it last timed out
+        self.expired: dict[int, int] = {}  #: by timer: `WorkflowHistory.count` when the timer ended a wait
         self.was_read: set[int] = set()  #: steps whose outcome the function has received
         self.awaits: AsyncWaits | None = None  #: set while the function of an async workflow runs
-        self.abandoned: dict[int, int] = {}  #: by step: `Ledger.count` when an async function canceled it
+        self.abandoned: dict[int, int] = {}  #: by step: `WorkflowHistory.count` when an async function canceled it
         self.canceled: set[int] = set()  #: the steps that the function has canceled in any way, perhaps too late
         self.signals: WeakSet[SignalFuture] = WeakSet()  #: the futures of signals that have no step yet
         self.jobs: WeakSet[StartedJob] = WeakSet()  #: the started jobs for which no step waits yet
@@ -286,16 +286,16 @@ class Waiter:
 
     def begin(self, kind: str, name: str, duration_ms: Millis | None = None, needs: tuple[int, ...] = ()) -> int:
         """Begin a step that has no task, and return its number."""
-        spec = self._ledger.next(kind, name, sum(needs), duration_ms)
+        spec = self._history.next(kind, name, sum(needs), duration_ms)
         self._flush()  # a retry may keep a timeout or a cancellation, and repeat the call to which it refers
-        if spec.number not in self._ledger.steps:
-            self._ledger.send(begin=replace(spec, needs=needs), linger_ms=self._ledger.linger_ms)
+        if spec.number not in self._history.steps:
+            self._history.send(begin=replace(spec, needs=needs), linger_ms=self._history.linger_ms)
         return spec.number
 
     def send_signal(self, name: str, value: object, to: object) -> None:
         started_by = 0
         if isinstance(to, StartedJob | StepFuture):
-            step = self._ledger.steps.get(to.number)
+            step = self._history.steps.get(to.number)
             if step is not None and (step.spec.kind == JOB or isinstance(to, StartedJob)):
                 started_by, to = to.number, step.child_id
         if not isinstance(to, str) or len(to) > JOB_ID_CHARS_MAX:
@@ -304,60 +304,60 @@ class Waiter:
 
     def send(self, kind: str, name: str, data: bytes, needed: int, to: str = "") -> None:
         """Take a step of the kind SEND or REPLY. Raises FailedPrecondition if the leader has refused the message."""
-        ledger = self._ledger
-        spec = ledger.next(kind, name, needed or scalars_digest([to]))
-        if not ledger.has_ended(spec.number):
+        history = self._history
+        spec = history.next(kind, name, needed or scalars_digest([to]))
+        if not history.has_ended(spec.number):
             self._flush()
             spec = replace(spec, needs=(needed,) if needed else ())
-            ledger.send(begin=spec, message=StepMessage(data, to), linger_ms=ledger.linger_ms)
-        self.seen[spec.number] = ledger.count
-        outcome = ledger.steps[spec.number].outcome
+            history.send(begin=spec, message=StepMessage(data, to), linger_ms=history.linger_ms)
+        self.seen[spec.number] = history.count
+        outcome = history.steps[spec.number].outcome
         if outcome is not None and outcome.error:
             raise FailedPrecondition(outcome.error)
 
     def cancel(self, future: StepFuture, *, force: bool) -> None:
         """Take a step that cancels another step. With `force`, wait until that step has stopped."""
-        ledger, number = self._ledger, future.number
+        history, number = self._history, future.number
         self.canceled.add(number)
         if number in self.seen:
             return
-        count = ledger.count
+        count = history.count
         own = self.begin(CANCEL, FORCE if force else "", needs=(number,))
-        if ledger.has_ended(number) and ledger.order_of(number) < ledger.order_of(own):
+        if history.has_ended(number) and history.order_of(number) < history.order_of(own):
             self.seen[number] = count
             if self.is_canceled(number):
                 self.remove_receiver(number)
-        elif force and ledger.steps[number].spec.kind in (CALL, JOB):
+        elif force and history.steps[number].spec.kind in (CALL, JOB):
             next(self.completed([future], None))
 
     def abandon(self, numbers: Sequence[int]) -> None:
         """Have calls and children of an async function stopped. The newest go first, so that none of them starts in
         the slot of an older call."""
-        ledger = self._ledger
+        history = self._history
         self._flush()
         self.canceled.update(numbers)
         unsent = []
         for number in sorted(numbers, reverse=True):
-            self.abandoned.setdefault(number, ledger.count)
-            if not (ledger.is_check or ledger.has_ended(number) or ledger.steps[number].is_abandoned):
+            self.abandoned.setdefault(number, history.count)
+            if not (history.is_check or history.has_ended(number) or history.steps[number].is_abandoned):
                 unsent.append(number)
         for start in range(0, len(unsent), BEGIN_MAX):
-            ledger.send(abandons=tuple(unsent[start : start + BEGIN_MAX]), abandoned_at=ledger.count)
+            history.send(abandons=tuple(unsent[start : start + BEGIN_MAX]), abandoned_at=history.count)
 
     def has_failed_cleanup(self, number: int) -> bool:
-        outcome = self._ledger.steps[number].outcome
+        outcome = self._history.steps[number].outcome
         return outcome is not None and outcome.is_failed_cleanup and not outcome.cause
 
     def is_canceled(self, number: int) -> bool:
         """Whether the function has learned that a step was canceled."""
         if number not in self.seen:
             return False
-        outcome = self._ledger.steps[number].outcome
+        outcome = self._history.steps[number].outcome
         return outcome is not None and outcome.is_canceled
 
     def _was_skipped(self, number: int) -> bool:
         """Whether a call was canceled, or never ran because one of its inputs has failed."""
-        steps = self._ledger.steps
+        steps = self._history.steps
         step = steps.get(number)
         if step is None or step.outcome is None:
             return False
@@ -373,7 +373,7 @@ class Waiter:
         return tuple(found)
 
     def signal(self, name: str, convert: Converter | None, kind: type[SignalFuture] = SignalFuture) -> SignalFuture:
-        self._ledger.check_caller()
+        self._history.check_caller()
         self._signal_count += 1
         future = kind(self, name, self._signal_count, convert)
         self.signals.add(future)
@@ -387,7 +387,7 @@ class Waiter:
             if not number:
                 free = self._free[future.name]
                 if counts[future.name] == len(free):
-                    self._ledger.callers.deferred_line = future.line
+                    self._history.callers.deferred_line = future.line
                     free.append(self.begin(SIGNAL, future.name))
                 number = free[counts[future.name]]
                 counts[future.name] += 1
@@ -409,7 +409,7 @@ class Waiter:
 
     def _give_back(self, number: int, future: SignalFuture | None) -> None:
         self.claims += 1
-        insort(self._free[self._ledger.steps[number].spec.name], number)
+        insort(self._free[self._history.steps[number].spec.name], number)
         if future is not None:
             self.signals.add(future)
             future.number = 0
@@ -428,7 +428,7 @@ class Waiter:
 
     def remove_receiver(self, step: int) -> None:
         """Free the signals that only this canceled step would have received."""
-        for number in self._ledger.steps[step].spec.needs:
+        for number in self._history.steps[step].spec.needs:
             if number not in self._receivers:
                 continue
             self._receivers[number].discard(step)
@@ -437,41 +437,41 @@ class Waiter:
                 self._give_back(number, self.forwarded.pop(number, None))
 
     def wait_for_all(self, numbers: Sequence[int]) -> None:
-        ledger = self._ledger
-        ledger.check_caller()
+        history = self._history
+        history.check_caller()
         self._flush(awaits=max(numbers, default=0))
         for number in sorted(numbers, reverse=True):  # the last one tends to end last, which saves replays
-            while not ledger.has_ended(number):
-                ledger.send(awaits=number, linger_ms=self._linger_ms([number]))
+            while not history.has_ended(number):
+                history.send(awaits=number, linger_ms=self._linger_ms([number]))
 
     def _linger_ms(self, numbers: Sequence[int]) -> Millis:
         """Return how long the process should wait for one of these steps before the job is suspended."""
-        linger_ms = self._ledger.linger_ms
+        linger_ms = self._history.linger_ms
         for number in numbers:
-            spec = self._ledger.steps[number].spec
+            spec = self._history.steps[number].spec
             if spec.kind != SIGNAL and (spec.wait_ms or 0) < linger_ms:
                 return linger_ms
         return 0
 
     def completed(self, futures: Sequence[Any], timeout_ms: Millis | None) -> Iterator[StepFuture]:
         """Yield the futures in the order in which they ended. Raises TimeoutError if the timer ended first."""
-        ledger = self._ledger
-        ledger.check_caller()
+        history = self._history
+        history.check_caller()
         signals = sorted((one for one in futures if isinstance(one, SignalFuture)), key=hash)
         left = {one.number: one for one in futures if not isinstance(one, SignalFuture)}
         self.offer(signals)  # before the timer, so that a signal that has already arrived is in time
         timer = 0
         if timeout_ms is not None and not all(one.number in self.seen for one in futures):
             timer = self.begin(SLEEP, TIMEOUT, timeout_ms)
-        ended = deque(sorted(filter(ledger.has_ended, (*left, timer)), key=ledger.order_of))
-        known = len(ledger.ended)
+        ended = deque(sorted(filter(history.has_ended, (*left, timer)), key=history.order_of))
+        known = len(history.ended)
         while left or signals:
             offered = self.offer(signals)  # again, because the caller may have taken a step with another future
-            ended.extend(number for number in ledger.ended[known:] if number in left or number == timer)
-            known = len(ledger.ended)
+            ended.extend(number for number in history.ended[known:] if number in left or number == timer)
+            known = len(history.ended)
             number = self._first_signal(offered, ended)
-            if ledger.must_raise and ledger.is_late(number or next(iter(ended), 0)):
-                ledger.check_canceled()
+            if history.must_raise and history.is_late(number or next(iter(ended), 0)):
+                history.check_canceled()
             if number:
                 future = offered[number]
                 self.receive(future, number)
@@ -480,18 +480,18 @@ class Waiter:
                 self.wait_for_any([*left, *offered], timer)
                 continue
             elif (number := ended.popleft()) == timer:
-                self.expired[timer] = ledger.count
-                self.given_up.update(dict.fromkeys(left, ledger.count))
+                self.expired[timer] = history.count
+                self.given_up.update(dict.fromkeys(left, history.count))
                 labels = [f"signal {one.name}" for one in signals]
                 labels += map(self._label_of, sorted(left))
                 raise timed_out((timeout_ms or 0) / 1_000, labels)
             else:
                 future = left.pop(number)
-            self.seen.setdefault(number, ledger.count)
+            self.seen.setdefault(number, history.count)
             yield future
 
     def _label_of(self, number: int) -> str:
-        spec = self._ledger.steps[number].spec
+        spec = self._history.steps[number].spec
         return f"step {number} ({spec.name or spec.kind})"
 
     def _first_signal(self, offered: dict[int, SignalFuture], ended: deque[int]) -> int:
@@ -500,11 +500,11 @@ class Waiter:
         Signals that arrived before the workflow asked for them end in the order in which their steps begin, so
         `RecordedStep.order` cannot rank them against each other.
         """
-        ledger = self._ledger
-        arrived = list(filter(ledger.has_ended, offered))
-        if not arrived or (ended and ledger.order_of(ended[0]) < min(map(ledger.order_of, arrived))):
+        history = self._history
+        arrived = list(filter(history.has_ended, offered))
+        if not arrived or (ended and history.order_of(ended[0]) < min(map(history.order_of, arrived))):
             return 0
-        return min(arrived, key=lambda number: ledger.steps[number].arrival)
+        return min(arrived, key=lambda number: history.steps[number].arrival)
 
     def wait_for_any(self, numbers: list[int], timer: int = 0) -> None:
         if timer:
@@ -512,15 +512,15 @@ class Waiter:
         if len(numbers) == 1:
             self.wait_for_all(numbers)
             return
-        known = len(self._ledger.ended)
+        known = len(self._history.ended)
         self._flush()
-        if known == len(self._ledger.ended):
-            self._ledger.send(awaits=ANY, linger_ms=self._linger_ms(numbers))
+        if known == len(self._history.ended):
+            self._history.send(awaits=ANY, linger_ms=self._linger_ms(numbers))
 
     def all_completed(self, futures: Sequence[Any], timeout_ms: Millis | None) -> None:
         """Wait for all futures. If that raises TimeoutError, none of the futures has taken a signal."""
         signals = sorted((one for one in futures if one in self.signals), key=hash)
-        if timeout_ms is None and not self._ledger.must_raise:  # this wakes the job less often
+        if timeout_ms is None and not self._history.must_raise:  # this wakes the job less often
             self.wait_for_all([*self.offer(signals), *(one.number for one in futures if one.number)])
         try:
             list(self.completed(futures, timeout_ms))
@@ -532,7 +532,7 @@ class Waiter:
 
     def value_of_unconfirmed(self, spec: StepSpec, outcome: StepOutcome) -> Any:
         """Return the value of a call that has just succeeded in this process, as a replay will load it."""
-        self.seen[spec.number] = self._ledger.count
+        self.seen[spec.number] = self._history.count
         self.was_read.add(spec.number)
         assert isinstance(outcome.data, bytes)
         return calls.decode(outcome.data)
@@ -541,9 +541,9 @@ class Waiter:
         """Return the value and the exception of a step that has ended."""
         self.was_read.add(number)
         try:
-            return value_of(self._ledger.steps[number], self._store), None
+            return value_of(self._history.steps[number], self._store), None
         except Canceled as error:  # the step read a canceled result, which does not mean that this job was canceled
             return None, CancelledError(*error.args)
         except BaseException as error:  # noqa: BLE001  what the step has raised
-            self._ledger.check_caller()  # the store may have told the process to leave
+            self._history.check_caller()  # the store may have told the process to leave
             return None, error

@@ -36,7 +36,7 @@ from tiflow.replay.closures import SCALARS, bound_values
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.digests import Digest, scalars_digest
 from tiflow.replay.futures import StartedJob, StepFuture, Waiter
-from tiflow.replay.ledger import Ledger
+from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.perform import attempt_of_job, perform, value_of
 from tiflow.replay.requests import RequestFuture
 from tiflow.replay.specs import StepTraits
@@ -84,13 +84,17 @@ class Replay:
     """The `Runner` of a workflow. Its methods may leave the function instead of returning."""
 
     def __init__(
-        self, process: WorkflowHost, attempt: WorkflowAttempt, store: WorkerStore, ledger: Ledger | None = None
+        self,
+        process: WorkflowHost,
+        attempt: WorkflowAttempt,
+        store: WorkerStore,
+        history: WorkflowHistory | None = None,
     ) -> None:
-        self.ledger = ledger or Ledger(process, is_first_attempt=attempt.number == 1)
+        self.history = history or WorkflowHistory(process, is_first_attempt=attempt.number == 1)
         self._process, self._attempt, self._store = process, attempt, store
         self.current = attempt_of_job(attempt)
-        self.ledger.park = self._park
-        self._waiter = Waiter(self.ledger, store, self.flush)
+        self.history.park = self._park
+        self._waiter = Waiter(self.history, store, self.flush)
         #: the threads as of the last step; any newer thread was started by the function
         self._threads = threading.enumerate()
         self._unsent: list[RemoteStep] = []
@@ -103,19 +107,19 @@ class Replay:
     def begin(self) -> tuple[Any, Any] | None:
         """Return the arguments of this round; None in the first round. In a canceled job, first wait until the calls
         of a plain function have stopped."""
-        ledger = self.ledger
-        if ledger.cancel_order:
-            calls = (step for step in ledger.steps.values() if step.spec.kind == CALL and not step.spec.is_async)
-            self._waiter.wait_for_all([step.spec.number for step in calls if step.order < ledger.cancel_order])
-        first = ledger.steps.get(1)
+        history = self.history
+        if history.cancel_order:
+            calls = (step for step in history.steps.values() if step.spec.kind == CALL and not step.spec.is_async)
+            self._waiter.wait_for_all([step.spec.number for step in calls if step.order < history.cancel_order])
+        first = history.steps.get(1)
         if first is not None and first.spec.begins_round and first.outcome is not None:
-            ledger.count, ledger.round = 1, first.spec.round
+            history.count, history.round = 1, first.spec.round
             args, kwargs = pickle.loads(self._store.read(first.outcome.data))
             return args, kwargs
         return None
 
     def _park(self, request: StepRequest) -> int:
-        """See `Ledger.park`. The function continues as the next attempt of the job, or leaves."""
+        """See `WorkflowHistory.park`. The function continues as the next attempt of the job, or leaves."""
         if not (request.finished or request.calls or request.child):  # the recorded steps keep all uploaded values
             self._store.close()
         resumed, fence = self._process.park(), self._attempt.fence
@@ -132,18 +136,18 @@ class Replay:
     def input(self, uid: int, read: Callable[[], Any]) -> Any:
         """Return the result of a job among the arguments, of which the masters have no copy. The result is read once
         and recorded as a step, because the job may be rerun or deleted before the next replay."""
-        ledger = self.ledger
-        known = ledger.steps.get(ledger.count + 1)
+        history = self.history
+        known = history.steps.get(history.count + 1)
         is_recorded = known is not None and (known.spec.name, known.spec.digest) == (INPUT, uid)
-        if is_recorded or ledger.local_root:  # without a cluster, the check ends at a result that the run never got
-            ledger.next(CALL, INPUT, uid)
-        elif ledger.is_check:  # the checked run has not read this result yet
+        if is_recorded or history.local_root:  # without a cluster, the check ends at a result that the run never got
+            history.next(CALL, INPUT, uid)
+        elif history.is_check:  # the checked run has not read this result yet
             return read()
         else:
-            ledger.check_canceled()
+            history.check_canceled()
             outcome = self._store.success(encode(read(), is_readable=False))
-            ledger.record(ledger.next(CALL, INPUT, uid), outcome)
-        return value_of(ledger.steps[ledger.count], self._store)
+            history.record(history.next(CALL, INPUT, uid), outcome)
+        return value_of(history.steps[history.count], self._store)
 
     # ---- calls of tasks
 
@@ -155,37 +159,37 @@ class Replay:
         spec = self._next(CALL, traits, args, kwargs)
         if traits.has_files:
             self._check_files(spec, traits)
-        if spec.number not in self.ledger.steps:
+        if spec.number not in self.history.steps:
             outcome = self._call_here(spec, function, traits, (args, kwargs))
             if outcome is not None:
                 return self._waiter.value_of_unconfirmed(spec, outcome)
-        if spec.number in self.ledger.steps:
-            self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
+        if spec.number in self.history.steps:
+            self._inputs[spec.number] = self.history.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).blocking_result()
 
     def _call_here(self, spec: StepSpec, task: Function, traits: StepTraits, given: Arguments) -> StepOutcome | None:
-        """Run a new step. Return its outcome if the ledger does not have the step yet; see `Ledger.record_later`."""
+        """Run a new step. Return its outcome if the history does not have the step yet; see `WorkflowHistory.record_later`."""
         arguments: bytes | Arguments = given
         if not (traits.binds_nothing and SCALARS.issuperset(map(type, (*given[0], *given[1].values())))):
-            dumped = self._dump(spec, task, (*given, self.ledger.callers.shared_variables()))
+            dumped = self._dump(spec, task, (*given, self.history.callers.shared_variables()))
             if dumped is None:
                 return None
             arguments, spec = dumped[0], replace(spec, needs=dumped[1])
         self._inputs[spec.number] = spec.needs
         if spec.needs or self._unsent:
             self._waiter.wait_for_all(spec.needs)
-        self.ledger.confirm()
-        if self.ledger.is_spare:
-            self.ledger.wait_for_slot(spec.number)
+        self.history.confirm()
+        if self.history.is_spare:
+            self.history.wait_for_slot(spec.number)
         assert traits.options is not None
-        losses = self.ledger.losses  # a lost process may have begun this step, which it records only at the end
-        gives_way = traits.timeout_ms and self.ledger.is_turn_over and self._can_run_elsewhere(task)
+        losses = self.history.losses  # a lost process may have begun this step, which it records only at the end
+        gives_way = traits.timeout_ms and self.history.is_turn_over and self._can_run_elsewhere(task)
         if gives_way or self._crash_of(spec):
-            shared = self.ledger.callers.shared_variables()
+            shared = self.history.callers.shared_variables()
             self._add(spec, callable_of(task), traits.options, (*given, shared), {}, losses)
             return None
 
-        inputs = list(map(self.ledger.steps.__getitem__, spec.needs))
+        inputs = list(map(self.history.steps.__getitem__, spec.needs))
         function = undecorated(task)
         if function is task:
             function = callable_of(task)
@@ -223,8 +227,8 @@ class Replay:
 
     def _crash_of(self, spec: StepSpec) -> Crash | None:
         """Return how a new step has ended an earlier process, unless that process was only about to skip it."""
-        crash = self.ledger.crash
-        if crash is None or crash.step != spec.number or not all(map(self.ledger.has_ended, spec.needs)):
+        crash = self.history.crash
+        if crash is None or crash.step != spec.number or not all(map(self.history.has_ended, spec.needs)):
             return None
         if any(map(self.failed, spec.needs)):
             return None
@@ -233,7 +237,7 @@ class Replay:
     def _leave_with_failed_cleanup(self, spec: StepSpec, failure: CleanupFailed) -> Never:
         """A stopped process gets no more replies, but its executor passes on the step that it leaves behind."""
         outcome = StepOutcome(failure.encode(), failure.raised.description, is_failed_cleanup=True)
-        self.ledger.record_later(spec, outcome, run_us=1)
+        self.history.record_later(spec, outcome, run_us=1)
         _print_error(failure.raised.trace)
         self._process.leave()
 
@@ -241,13 +245,13 @@ class Replay:
         """See `_call_here`. The function must not react to a failure that is not durable, and the upload of a large
         value ends with this task, so only a small value is recorded later."""
         is_large = isinstance(outcome.data, Blob) or len(outcome.data) > UNCONFIRMED_BYTES_MAX
-        if outcome.error or is_large or self.ledger.cancel_order:
+        if outcome.error or is_large or self.history.cancel_order:
             was_skipped = outcome.cause or outcome.is_canceled
-            self.ledger.record(spec, outcome, 0 if was_skipped else run_us)
+            self.history.record(spec, outcome, 0 if was_skipped else run_us)
             if outcome.error and not was_skipped:
                 self._process.end_leftovers()
             return None
-        self.ledger.record_later(spec, outcome, run_us)
+        self.history.record_later(spec, outcome, run_us)
         return outcome
 
     def _perform(self, spec: StepSpec, traits: StepTraits, step: tuple[Any, ...]) -> StepOutcome | Raised:
@@ -255,14 +259,14 @@ class Replay:
         if _count_threads():
             workflow_threads.update(set(threading.enumerate()).difference(self._threads))
         try:
-            self.ledger.is_active, self._process.unwinds = False, True
+            self.history.is_active, self._process.unwinds = False, True
             try:
                 self._process.clock_step(spec, traits.timeout_ms)
                 outcome: StepOutcome | Raised = self._attempt.call(
                     running.in_new_context, perform, *step, self.current, self._process, self._attempt, self._store
                 )
             finally:
-                self.ledger.is_active, self._process.unwinds = True, False
+                self.history.is_active, self._process.unwinds = True, False
                 self._process.clock_step(None)
                 if _count_threads():
                     self._threads = threading.enumerate()
@@ -304,8 +308,8 @@ class Replay:
         spec = self._next(CALL, traits, args, kwargs)
         if traits.has_files:
             self._check_files(spec, traits)
-        given = args, kwargs, self.ledger.callers.shared_variables() if is_plain else None
-        known = self.ledger.steps.get(spec.number)
+        given = args, kwargs, self.history.callers.shared_variables() if is_plain else None
+        known = self.history.steps.get(spec.number)
         if known is not None:
             self._inputs[spec.number] = known.spec.needs
         elif task.is_command:
@@ -316,7 +320,7 @@ class Replay:
 
     def _check_files(self, spec: StepSpec, traits: StepTraits) -> None:
         """Fail a new step whose files would be dropped. A step that is already recorded keeps its outcome."""
-        if spec.number in self.ledger.steps:
+        if spec.number in self.history.steps:
             return
         try:
             specs.check_files(self._attempt, traits)
@@ -324,35 +328,35 @@ class Replay:
             self._fail(spec, error)
 
     def _next(self, kind: str, traits: StepTraits, args: Any, kwargs: Any) -> StepSpec:
-        ledger = self.ledger
+        history = self.history
         values = [len(args), *args, kwargs or None]
         if not traits.binds_nothing:
             values += bound_values(traits.function)
-        if SCALARS.issuperset(map(type, values)) and not ledger.local_root:
-            spec = ledger.next(kind, traits.name, scalars_digest(values))
+        if SCALARS.issuperset(map(type, values)) and not history.local_root:
+            spec = history.next(kind, traits.name, scalars_digest(values))
         else:
             spec = self._next_with_objects(kind, traits.name, values, (args, kwargs))
         show_values = traits.show_values
         if show_values is None:
             show_values = self._attempt.spec.show_values
-        if spec.number in ledger.steps or not show_values:
+        if spec.number in history.steps or not show_values:
             return spec
         return replace(
             spec, arguments=texts.join_arguments(traits.parameters, texts.describe_arguments(args, kwargs))
         )
 
     def _next_with_objects(self, kind: str, name: str, values: list[Any], given: Arguments) -> StepSpec:
-        ledger, waiter = self.ledger, self._waiter
-        ledger.check_caller()
+        history, waiter = self.history, self._waiter
+        history.check_caller()
         inputs: tuple[int, ...] = ()
         if waiter.signals or waiter.forwarded or waiter.jobs:  # these take their steps now, also in a replay
             with suppress(Exception):  # `_dump` records the error
                 _, inputs = workflows.dump(given)
-        known = ledger.steps.get(ledger.count + 1)
+        known = history.steps.get(history.count + 1)
         digest = Digest.reliable(values) if known is None else Digest(values, known.spec.uncompared)
-        if ledger.local_root and known is not None and digest.number != known.spec.digest:
-            digest = Digest(values, known.spec.uncompared, ledger.local_root)
-        spec = ledger.next(kind, name, digest.number)
+        if history.local_root and known is not None and digest.number != known.spec.digest:
+            digest = Digest(values, known.spec.uncompared, history.local_root)
+        spec = history.next(kind, name, digest.number)
         waiter.add_receiver(spec.number, inputs)
         if digest.uncompared:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
@@ -379,7 +383,7 @@ class Replay:
         crash = self._crash_of(spec)
         if crash is not None and not _is_retried(crash, options):
             self._inputs[spec.number] = needs
-            self.ledger.record(spec, StepOutcome.of_error(crash.error), run_us=1)
+            self.history.record(spec, StepOutcome.of_error(crash.error), run_us=1)
             return
         spec_number = self._task_spec_for(spec, function, options)
         if spec_number is None:
@@ -387,7 +391,7 @@ class Replay:
         if crash is None:
             self._queue(self._remote_step(spec, spec_number, pickled, keys, losses))
         else:
-            retry = self._remote_step(spec, spec_number, pickled, keys, self.ledger.losses)
+            retry = self._remote_step(spec, spec_number, pickled, keys, self.history.losses)
             self._queue(replace(retry, failure=StepOutcome.of_error(crash.error).error, run_us=1))
 
     def _add_command(self, spec: StepSpec, task: Function, options: Mapping[str, Any], args: Any, keys: Any) -> None:
@@ -415,14 +419,14 @@ class Replay:
             self._fail(spec, FailedPrecondition(_WOULD_BLOCK.format(spec.name)))
             return False
         self._waiter.wait_for_all(needs)
-        skipped = outcome_if_skipped([self.ledger.steps[number] for number in needs])
+        skipped = outcome_if_skipped([self.history.steps[number] for number in needs])
         if skipped is not None:
-            self.ledger.record(replace(spec, needs=needs), skipped)
+            self.history.record(replace(spec, needs=needs), skipped)
         return skipped is None
 
     def _load(self, pickled: bytes) -> Any:
         """Load arguments whose inputs have succeeded."""
-        return workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
+        return workflows.load(pickled, lambda number: value_of(self.history.steps[number], self._store))
 
     def _queue(self, step: RemoteStep) -> None:
         spec, needs = step.spec, step.spec.needs
@@ -456,13 +460,13 @@ class Replay:
 
     def _fail(self, spec: StepSpec, error: BaseException) -> None:
         """Record that a step cannot begin. A replay does not try again, so the error must be the step's outcome."""
-        self.ledger.record(spec, self._store.failure(Raised.capture(error, self._attempt.mask)))
+        self.history.record(spec, self._store.failure(Raised.capture(error, self._attempt.mask)))
 
     def _remote_step(
         self, spec: StepSpec, spec_number: int, pickled: bytes, keys: Any, losses: int = 0
     ) -> RemoteStep:
         kept = self._store.keep(pickled)
-        earlier = losses - self.ledger.attempt_floor
+        earlier = losses - self.history.attempt_floor
         item = WorkflowItem(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=earlier)
         blob = kept if isinstance(kept, Blob) else None
         return RemoteStep(spec, spec_number, items_encode([item])[0], blob, keys)
@@ -476,18 +480,18 @@ class Replay:
         self._unsent_bytes = self._unsent_needs = 0
         if all(call.spec.number != awaits for call in calls):
             awaits = 0
-        self.ledger.send(calls=calls, task_specs=task_specs, awaits=awaits, linger_ms=self.ledger.linger_ms)
+        self.history.send(calls=calls, task_specs=task_specs, awaits=awaits, linger_ms=self.history.linger_ms)
 
     # ---- other steps
 
     def _start_child(self, function: Function, args: Any, kwargs: Any, kind: str = JOB) -> StepFuture:
         """Start another job, once the futures among its arguments have ended."""
         spec = self._next(kind, specs.traits_of(function), args, kwargs)
-        if spec.number not in self.ledger.steps:
+        if spec.number not in self.history.steps:
             dumped = self._dump(spec, function, (args, kwargs))
             if dumped is not None and self._wait_for_inputs(spec, dumped[1]):
                 self._start(spec, function, dumped[0])
-        self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
+        self._inputs[spec.number] = self.history.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number)
 
     def _start(self, spec: StepSpec, function: Function, pickled: bytes) -> None:
@@ -504,7 +508,7 @@ class Replay:
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:
-            if taken := self.ledger.send(begin=spec, child=child, linger_ms=self.ledger.linger_ms):
+            if taken := self.history.send(begin=spec, child=child, linger_ms=self.history.linger_ms):
                 self._fail(spec, AlreadyExists(taken))
 
     def start(self, function: Function, args: Any, kwargs: Any) -> StartedJob:
@@ -513,7 +517,7 @@ class Replay:
             commands.check_call(function, args, kwargs)
         future = self._start_child(function, args, kwargs, START)
         future.blocking_result()
-        step = self.ledger.steps[future.number]
+        step = self.history.steps[future.number]
         return StartedJob(self._waiter, future.number, step.spec.name, names.bare(step.child_id), not step.has_joined)
 
     def start_many(self, function: Function, rows: Iterable[tuple[Any, ...]], kwargs: dict[str, Any]) -> list[Any]:
@@ -531,17 +535,17 @@ class Replay:
         return StepFuture(self._waiter, self._waiter.begin(SLEEP, "", duration_ms))
 
     def now_ms(self) -> Millis:
-        spec = self.ledger.next(CALL, "tiflow.now")
-        if spec.number not in self.ledger.steps:
+        spec = self.history.next(CALL, "tiflow.now")
+        if spec.number not in self.history.steps:
             self.flush()
-            self.ledger.record(spec, StepOutcome())
-        return self.ledger.steps[spec.number].ended_at_ms
+            self.history.record(spec, StepOutcome())
+        return self.history.steps[spec.number].ended_at_ms
 
     def publish(self, name: str, data: bytes) -> None:
-        spec = self.ledger.next(PUBLISH, name)
-        if spec.number not in self.ledger.steps:
+        spec = self.history.next(PUBLISH, name)
+        if spec.number not in self.history.steps:
             self.flush()
-            self.ledger.record(spec, StepOutcome(data))
+            self.history.record(spec, StepOutcome(data))
 
     def signal(self, name: str, convert: Converter | None) -> StepFuture:
         return self._waiter.signal(name, convert)
@@ -565,7 +569,7 @@ class Replay:
         return iter(futures)
 
     def failed(self, number: int) -> bool:
-        outcome = self.ledger.steps[number].outcome
+        outcome = self.history.steps[number].outcome
         return outcome is not None and bool(outcome.error)
 
     # ---- the end
@@ -580,33 +584,33 @@ class Replay:
         """Record the arguments of the next round, which begins when this process has left."""
         arguments = self.finish(arguments, end, "continue_as_new: (args, kwargs)")
         pickled, _ = workflows.dump(arguments)
-        spec = self.ledger.next(CONTINUE)
-        if spec.number not in self.ledger.steps:
+        spec = self.history.next(CONTINUE)
+        if spec.number not in self.history.steps:
             described = specs.round_arguments(self._attempt, *arguments)
             spec = replace(spec, unclaimed=self._waiter.unreceived(), round_arguments=described)
-            self.ledger.record(spec, self._store.success(pickled))
+            self.history.record(spec, self._store.success(pickled))
         while True:
-            self.ledger.send(awaits=ANY)
+            self.history.send(awaits=ANY)
 
     def _wait_for_steps(self, others: Iterable[int]) -> None:
         """Wait for all calls and children. Raises `Canceled` if any of them, or any step in `others`, is late."""
-        if self.ledger.must_raise and any(map(self.ledger.is_late, (*self._inputs, *others))):
-            self.ledger.check_canceled()
+        if self.history.must_raise and any(map(self.history.is_late, (*self._inputs, *others))):
+            self.history.check_canceled()
         self.flush()
-        if self.ledger.has_raised:
+        if self.history.has_raised:
             self._abandon_leftovers()
-        self._waiter.wait_for_all([number for number in self.ledger.running() if number <= self.ledger.count])
+        self._waiter.wait_for_all([number for number in self.history.running() if number <= self.history.count])
 
     def _abandon_leftovers(self) -> None:
         """Stop the calls and children from before the cancellation that an async function has left running."""
-        running_specs = (self.ledger.steps[number].spec for number in self.ledger.running())
+        running_specs = (self.history.steps[number].spec for number in self.history.running())
         self._waiter.abandon([spec.number for spec in running_specs if spec.is_async and not spec.is_cleanup])
 
     def failed_cleanup(self) -> BaseException | None:
         """Return the first exception that a canceled call or child has raised, and that the function has not read."""
         for number in sorted(self._inputs.keys() - self._waiter.was_read):
             if self._waiter.has_failed_cleanup(number):
-                self._waiter.seen.setdefault(number, self.ledger.count)
+                self._waiter.seen.setdefault(number, self.history.count)
                 return self._waiter.read(number)[1]
         return None
 
@@ -614,7 +618,7 @@ class Replay:
         """Wait for all steps, and return the value with its futures resolved. Raises the first step exception that
         was never retrieved. `end` describes how the function ended, for the error if it ended too early. `name`
         names the value in errors."""
-        self.ledger.check_caller()
+        self.history.check_caller()
         pickled, numbers = b"", tuple[int, ...]()
         if type(value) not in (type(None), bool, int, float, str, bytes):
             try:
@@ -622,34 +626,34 @@ class Replay:
             except Exception as error:  # whatever a __reduce__ raises
                 error.add_note(f"tiflow: {culprits.describe_value(name, value)}")
                 raise
-        self.ledger.check_complete(end)
+        self.history.check_complete(end)
         self._wait_for_steps(numbers)
         if numbers:
             value = workflows.load(pickled, lambda number: StepFuture(self._waiter, number).result())
-        if self._waiter.canceled or self.ledger.has_raised:
+        if self._waiter.canceled or self.history.has_raised:
             failure = self.failed_cleanup()
             if failure is not None:
                 raise failure
         read = self._waiter.was_read.union(self._waiter.canceled, *self._inputs.values())
-        for number, step in sorted(self.ledger.steps.items()):
+        for number, step in sorted(self.history.steps.items()):
             is_unread = step.spec.kind in (CALL, JOB) and number not in read
             if is_unread and step.outcome and step.outcome.error and not step.outcome.is_canceled:
                 StepFuture(self._waiter, number).result()
-        if self.ledger.has_raised:
+        if self.history.has_raised:
             raise Canceled(JOB_CANCELED.error)
         return value
 
     def finish_calls(self) -> None:
         """Wait for the calls of a function that raised an exception, because some of them may be cleaning up."""
         self.flush()
-        if self.ledger.cancel_order:
+        if self.history.cancel_order:
             self._abandon_leftovers()
-        running_steps = self.ledger.running()
+        running_steps = self.history.running()
         # signals and timers that are open, children that are not cleaning up, and the calls that wait for them
-        canceled = {number for number, step in self.ledger.steps.items() if not step.outcome} - set(running_steps)
+        canceled = {number for number, step in self.history.steps.items() if not step.outcome} - set(running_steps)
         for number in sorted(running_steps):
-            spec = self.ledger.steps[number].spec
-            if (spec.kind == JOB and not self.ledger.cancel_order) or not canceled.isdisjoint(spec.needs):
+            spec = self.history.steps[number].spec
+            if (spec.kind == JOB and not self.history.cancel_order) or not canceled.isdisjoint(spec.needs):
                 canceled.add(number)
         self._waiter.wait_for_all(list(set(running_steps) - canceled))
 
@@ -659,12 +663,12 @@ class Replay:
 
     def record_end(self, make: Callable[[], StepOutcome]) -> None:
         """Record the outcome of the function, with the failures and timeouts that a retry must keep."""
-        ledger = self.ledger
-        timers = (number for number, seen_at in self._waiter.expired.items() if seen_at < ledger.count)
+        history = self.history
+        timers = (number for number, seen_at in self._waiter.expired.items() if seen_at < history.count)
         needs = tuple(sorted(self._kept_failures().union(timers))[:NEEDS_MAX])
-        spec = ledger.next(END)
-        if spec.number not in ledger.steps:
-            ledger.record(replace(spec, needs=needs, unclaimed=self.unclaimed_signals()), make())
+        spec = history.next(END)
+        if spec.number not in history.steps:
+            history.record(replace(spec, needs=needs, unclaimed=self.unclaimed_signals()), make())
 
     def _kept_failures(self) -> set[int]:
         """Return the failed steps that a retry must keep.
@@ -673,7 +677,7 @@ class Replay:
         their failed inputs. If the function has seen no failure since its last step, a retry would end the same way,
         so all failures are kept.
         """
-        count, failed = self.ledger.count, set(filter(self.failed, self.ledger.ended))
+        count, failed = self.history.count, set(filter(self.failed, self.history.ended))
         met_at = self._waiter.given_up | self._waiter.seen
         causes = failed - self._waiter.abandoned.keys()
         for number, abandoned_at in self._waiter.abandoned.items():

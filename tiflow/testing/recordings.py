@@ -16,7 +16,7 @@ from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.signatures import from_json
 from tiflow.python.workflows import WorkflowItem
-from tiflow.replay.check import CheckLedger
+from tiflow.replay.check import CheckedHistory
 from tiflow.replay.entry import check_job
 from tiflow.rpc import api
 from tiflow.spec import names
@@ -143,10 +143,10 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     process = _LocalProcess()
 
     def check() -> None:
-        ledger = CheckLedger(process, steps, process.verdicts.append)
-        ledger.local_root = str(_project_of(function))
+        history = CheckedHistory(process, steps, process.verdicts.append)
+        history.local_root = str(_project_of(function))
         with suppress(Leaving):
-            check_job(process, attempt, function, item, store, ledger)
+            check_job(process, attempt, function, item, store, history)
 
     variables = attempt_variables(recording.id, key, 0, 1)
     if scheduled := recording.input.scheduled:

@@ -63,7 +63,7 @@ def _draw(rng: Random, length: int, depth: int) -> list[Any]:
 class AsyncRun:
     def __init__(self, run: programs.Run) -> None:
         self._run, self._process = run, programs.Process.current
-        self._ledger = workflow_runner.get().ledger
+        self._history = workflow_runner.get().history
         self._futures, self._lock, self._children = list[Any](), asyncio.Lock(), itertools.count()
 
     async def main(self, program: list[Any]) -> int:
@@ -72,7 +72,7 @@ class AsyncRun:
 
     def see(self, what: Any) -> None:
         self._process.check_alive()
-        if self._ledger.has_raised and self._process.canceled is None:
+        if self._history.has_raised and self._process.canceled is None:
             self._process.model.check_canceled(self._process, asyncio.CancelledError())
         self._run.see(what)
 
@@ -110,7 +110,7 @@ class AsyncRun:
             self.see(await future)
         except asyncio.CancelledError:
             self._process.check_alive()
-            outcome = getattr(self._ledger.steps.get(future.number), "outcome", None)
+            outcome = getattr(self._history.steps.get(future.number), "outcome", None)
             model.require(asyncio.current_task().cancelling(), "a step is canceled, but not its await", future)
             model.require(outcome, "a canceled await resumes before its step has stopped", future)
             model.require(not (outcome and outcome.is_failed_cleanup), "an await hides a failed cleanup", future)
@@ -201,8 +201,8 @@ class AsyncRun:
                 raise
         except asyncio.CancelledError:
             self.see("undo")
-            step = self._ledger.steps[future.number]
-            is_hidden = step.outcome and not step.outcome.error and step.order < self._ledger.cancel_order
+            step = self._history.steps[future.number]
+            is_hidden = step.outcome and not step.outcome.error and step.order < self._history.cancel_order
             require(not is_hidden, "a cancellation hides a success", future)
             try:
                 await self.attempt([["call", {}]], [])

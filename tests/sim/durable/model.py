@@ -8,10 +8,10 @@ from typing import Any
 
 from msgspec import Struct, msgpack
 from msgspec.structs import astuple, replace
+from tests.sim.raft.history import Violation
 
 from tests.sim.durable.process import Process
 from tests.sim.durable.values import Value, Values
-from tests.sim.raft.ledger import Violation
 from tiflow.master.work.steps import rows_of, step_of
 from tiflow.python import calls
 from tiflow.python.running import CurrentAttempt

@@ -5,10 +5,10 @@ from tiflow.master.work import admission, step_requests
 from tiflow.master.work import published as batches
 from tiflow.replay import perform
 from tiflow.replay.awaits import Awaits
-from tiflow.replay.check import CheckLedger
+from tiflow.replay.check import CheckedHistory
 from tiflow.replay.clock import Clock
 from tiflow.replay.futures import Waiter
-from tiflow.replay.ledger import Ledger
+from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.loop import EventLoop
 from tiflow.replay.replay import Replay
 from tiflow.sched.actions import attempts, calls, jobs, published
@@ -80,16 +80,16 @@ def _plant(owner, function, before, after, changes=None, seed=0):
 
 PLANTS = {
     # the replay
-    "step-before-confirmation": _plant(Replay, "_call_here", "self.ledger.confirm()", "pass"),
+    "step-before-confirmation": _plant(Replay, "_call_here", "self.history.confirm()", "pass"),
     "canceled-not-recorded": _plant(
-        Ledger, "record_cancellation", "self.record(spec, JOB_CANCELED)", "pass", _CANCELS
+        WorkflowHistory, "record_cancellation", "self.record(spec, JOB_CANCELED)", "pass", _CANCELS
     ),
-    "canceled-too-early": _plant(Ledger, "check_canceled", "self.count < self._recorded", "False", _CANCELS),
-    "canceled-swallowed": _plant(Replay, "finish", "if self.ledger.has_raised:", "if False:", _CANCELS),
-    "cleanup-beside-calls": _plant(Replay, "begin", "if ledger.cancel_order:", "if False:", _CANCELS),
+    "canceled-too-early": _plant(WorkflowHistory, "check_canceled", "self.count < self._recorded", "False", _CANCELS),
+    "canceled-swallowed": _plant(Replay, "finish", "if self.history.has_raised:", "if False:", _CANCELS),
+    "cleanup-beside-calls": _plant(Replay, "begin", "if history.cancel_order:", "if False:", _CANCELS),
     "round-repeats-keys": _plant(Replay, "begin", "1, first.spec.round", "1, 0", _KILLS),
-    "ends-by-number": _plant(Waiter, "completed", "key=ledger.order_of", "key=int", _KILLS),
-    "replay-not-compared": _plant(Ledger, "next", "known is not None and", "False and", {"strays": 1}),
+    "ends-by-number": _plant(Waiter, "completed", "key=history.order_of", "key=int", _KILLS),
+    "replay-not-compared": _plant(WorkflowHistory, "next", "known is not None and", "False and", {"strays": 1}),
     "retry-repeats-handled-failures": _plant(
         Replay,
         "_kept_failures",
@@ -101,7 +101,7 @@ PLANTS = {
         Replay, "_kept_failures", "if number in kept", "if False", _FAILURES | {"first": [*_CHAIN, _CALL] * 2}
     ),
     "check-accepts-a-difference": _plant(
-        CheckLedger,
+        CheckedHistory,
         "diverge",
         "difference(recorded.spec, instead)",
         "",
@@ -114,7 +114,7 @@ PLANTS = {
     "branches-wake-by-number": _plant(
         Awaits,
         "_note_if_ended",
-        "self._ledger.order_of(number)",
+        "self._history.order_of(number)",
         "number",
         _ASYNC | {"async_last": _joined("gather")},
     ),
@@ -128,15 +128,15 @@ PLANTS = {
     "clock-depends-on-the-replay": _plant(
         Clock,
         "read",
-        "= ledger.steps[number].ended_at_ms -",
-        "= max(one.ended_at_ms for one in ledger.steps.values()) -",
+        "= history.steps[number].ended_at_ms -",
+        "= max(one.ended_at_ms for one in history.steps.values()) -",
         _ASYNC,
     ),
     "cancel-hides-successes": _plant(
         Awaits,
         "_is_held",
-        "self._ledger.is_late(number)",
-        "self._ledger.count >= self._ledger._recorded",
+        "self._history.is_late(number)",
+        "self._history.count >= self._history._recorded",
         _ASYNC | _CANCELS,
     ),
     "lost-wait-takes-a-signal": _plant(
@@ -243,7 +243,7 @@ PLANTS = {
     "batch-published-twice": _plant(published, "publish", "if row.key and", "if False and", _VALUES),
     "request-publishes-twice": Plant((_PUBLISHES_KNOWN_STEP,), (1,), _VALUES | _RESENDS),
     "replay-publishes-again": Plant(
-        (_PUBLISHES_KNOWN_STEP, Edit(Replay, "publish", "spec.number not in self.ledger.steps", "True")),
+        (_PUBLISHES_KNOWN_STEP, Edit(Replay, "publish", "spec.number not in self.history.steps", "True")),
         (1,),
         _VALUES | {"reconnect": 0, "repeat_request": 0, "change_leader": 0},
     ),

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.sim.durable.schedule import run
-from tiflow.replay.ledger import Ledger
+from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.replay import Replay
 from tiflow.sched.actions.busy import spare_turns
 from tiflow.sched.plan import fit, spares
@@ -14,7 +14,7 @@ from tiflow.sched.plan import fit, spares
 @pytest.mark.tier(2)
 def test_functions_in_spare_processes_run_no_steps_and_violate_no_invariant(monkeypatch: pytest.MonkeyPatch):
     counts = Counter()
-    perform, wait_for_slot, room_on = Replay._perform, Ledger.wait_for_slot, fit.room_on
+    perform, wait_for_slot, room_on = Replay._perform, WorkflowHistory.wait_for_slot, fit.room_on
 
     def deny_slot(state, conditions, load, demand, shunned):
         if demand.call.spare_at_ms and not spares.needs_more_than_a_process(state, demand.call):
@@ -22,17 +22,17 @@ def test_functions_in_spare_processes_run_no_steps_and_violate_no_invariant(monk
         return room_on(state, conditions, load, demand, shunned)
 
     def count_step(replay: Replay, *step):
-        counts["steps in a spare process"] += replay._process.seat.is_spare and replay.ledger.crash is None
+        counts["steps in a spare process"] += replay._process.seat.is_spare and replay.history.crash is None
         return perform(replay, *step)
 
-    def count_wait(ledger: Ledger, number: int):
+    def count_wait(history: WorkflowHistory, number: int):
         counts["waits for a slot"] += 1
-        wait_for_slot(ledger, number)
+        wait_for_slot(history, number)
 
     monkeypatch.setattr(spare_turns, "SLOT_WAIT_MS", 0)
     monkeypatch.setattr(fit, "room_on", deny_slot)
     monkeypatch.setattr(Replay, "_perform", count_step)
-    monkeypatch.setattr(Ledger, "wait_for_slot", count_wait)
+    monkeypatch.setattr(WorkflowHistory, "wait_for_slot", count_wait)
     for seed in range(4):
         run(seed)
 

@@ -91,7 +91,7 @@ class Values:
 
     def use_in_function(self, name: str, seen: int) -> None:
         process = Process.current
-        value = Value("", process.round, replay_runner().ledger.count + 1, seen)
+        value = Value("", process.round, replay_runner().history.count + 1, seen)
         tiflow.publish(name, value)
         if call_with_fence(self._world.state, process.fence) and not process.is_check:
             known = self._model.jobs[process.uid]

@@ -4,8 +4,8 @@ import itertools
 from collections.abc import Iterable
 from random import Random
 
-from tests.sim.raft.ledger import Ledger, Violation
 from tests.sim.raft.member import Member
+from tests.sim.raft.oracle import Oracle, Violation
 from tests.support.linearizability import Operation
 from tiflow.errors import NotLeader, OutcomeUnknown, ResourceExhausted, Unavailable
 from tiflow.raft.node import RaftNode
@@ -16,14 +16,14 @@ KEYS = "abcdef"
 class Clients:
     """`history` contains the operations of all clients, timed by a common clock."""
 
-    def __init__(self, ledger: Ledger, rng: Random) -> None:
+    def __init__(self, oracle: Oracle, rng: Random) -> None:
         self.history: list[Operation] = []
         self.acknowledged = 0
         self.reads = 0
         self.renewals = 0
         self._all_keys_read = False
         self._final_reader: RaftNode | None = None
-        self._ledger = ledger
+        self._oracle = oracle
         self._rng = rng
         self._moment = itertools.count()
         self._numbers = itertools.count(1)
@@ -93,8 +93,8 @@ class Clients:
                 length = await node.propose(command.encode())
             except (NotLeader, ResourceExhausted):
                 self.history.remove(one)
-                self._ledger.denied.add(command)
-                if command in self._ledger.applied:
+                self._oracle.denied.add(command)
+                if command in self._oracle.applied:
                     raise Violation(f"{command} was reported as failed after it had been applied") from None
             except OutcomeUnknown:
                 return
@@ -122,12 +122,12 @@ class Clients:
         """Renew the lease of an executor, once the leader has confirmed that it was the leader at the heartbeat."""
         node = member.node
         assert node is not None
-        asked = self._ledger.step
+        asked = self._oracle.step
         try:
             await _barrier(member, waits=asked % 2 == 0)
         except NotLeader:
             return
-        self._ledger.confirmed(member.name, node.term, asked)
+        self._oracle.confirmed(member.name, node.term, asked)
         self.renewals += 1
 
 

@@ -11,9 +11,9 @@ from unittest.mock import patch
 
 import tiflow.raft.driver
 from tests.sim.raft.disk import Died, Disk, SimPath
-from tests.sim.raft.ledger import Ledger, WatchedJournal
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.network import Network, SimTransport
+from tests.sim.raft.oracle import Oracle, WatchedJournal
 from tiflow.raft import api
 from tiflow.raft.consensus.library import LEADER, Peer, RaftLimits
 from tiflow.raft.node import RaftConfig, RaftNode
@@ -28,14 +28,14 @@ ROOM_BYTES = 1 << 20  # larger than any batch
 class Lists:
     """The state machine: a list for each key, and all applied commands in order. An entry is "KEY NUMBER"."""
 
-    def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
         self.commands: list[str] = []
         self.lists: dict[str, tuple[int, ...]] = {}
 
     def apply(self, entry: bytes) -> int:
         command = entry.decode()
-        self._ledger.has_applied(len(self.commands), command)
+        self._oracle.has_applied(len(self.commands), command)
         self.commands.append(command)
         return self._put(command)
 
@@ -45,7 +45,7 @@ class Lists:
 
     def restore(self, data: bytes) -> None:
         self.commands = json.loads(data)
-        self._ledger.restored(self.commands)
+        self._oracle.restored(self.commands)
         self.lists.clear()
         for command in self.commands:
             self._put(command)
@@ -144,10 +144,10 @@ class _NoLock:
 class Member:
     """`node` is None while the member is stopped."""
 
-    def __init__(self, name: str, names: Sequence[str], ledger: Ledger, network: Network, rng: Random) -> None:
+    def __init__(self, name: str, names: Sequence[str], oracle: Oracle, network: Network, rng: Random) -> None:
         self.name = name
         self.names = names
-        self.ledger = ledger
+        self.oracle = oracle
         self.network = network
         self.rng = rng
         self.disk = SimPath.disks[name] = Disk(rng)
@@ -185,7 +185,7 @@ class Member:
         self.writer = node._writer  # type: ignore[assignment]
         self.executor = node._disk  # type: ignore[assignment]
         if node._identity is not None:
-            self.ledger.recovered(self.name, node._journal)
+            self.oracle.recovered(self.name, node._journal)
         self.node = node
         self._peers = sorted(node._core.peers.items())
         self.applied_seen = 0
@@ -193,7 +193,7 @@ class Member:
     def _new_node(self, config: RaftConfig, clock: Clock) -> RaftNode:
         self.loop = Loop(clock)
         self.loop.enter()
-        self.machine = Lists(self.ledger)
+        self.machine = Lists(self.oracle)
         return RaftNode(config, self.machine, rng=self.rng)
 
     def _patches(
@@ -204,7 +204,7 @@ class Member:
             tiflow.raft.driver,
             Path=SimPath,
             DirectoryLock=_NoLock,
-            Journal=functools.partial(WatchedJournal, name=self.name, ledger=self.ledger),
+            Journal=functools.partial(WatchedJournal, name=self.name, oracle=self.oracle),
             JournalFile=functools.partial(JournalFile, preallocate_bytes=preallocate_bytes),
             JournalWriter=functools.partial(SimWriter, rng=self.rng, is_slow=is_slow),
             ThreadPoolExecutor=SimExecutor,

@@ -10,8 +10,8 @@ from collections import deque
 from random import Random
 from typing import Any
 
-from tests.sim.raft.ledger import Ledger
 from tests.sim.raft.loop import Clock
+from tests.sim.raft.oracle import Oracle
 from tests.sim.raft.weather import Weather
 from tiflow.raft.consensus.library import Peer
 from tiflow.raft.consensus.replication import BACKLOG_BYTES_MAX
@@ -91,10 +91,10 @@ class SimTransport(PeerTransport):
 class Network:
     """All sessions and messages in transit. `weather` has the probabilities of faults of single messages."""
 
-    def __init__(self, rng: Random, clock: Clock, ledger: Ledger, weather: Weather) -> None:
+    def __init__(self, rng: Random, clock: Clock, oracle: Oracle, weather: Weather) -> None:
         self.rng = rng
         self.clock = clock
-        self.ledger = ledger
+        self.oracle = oracle
         self.drop, self.double, self.shuffle, self.late = weather.drop, weather.double, weather.shuffle, weather.late
         self._late: list[tuple[float, int, Wire, Session, bytes]] = []  # a heap, ordered by arrival time
         self.wires: dict[Wire, deque[pb.Hello | bytes | None]] = {}
@@ -127,7 +127,7 @@ class Network:
         if isinstance(message, pb.Hello):
             queue.append(message)
             return
-        self.ledger.sent(*wire, message)
+        self.oracle.sent(*wire, message)
         if self.drop and self.rng.random() < self.drop:
             return
         data = message.SerializeToString()

@@ -76,5 +76,5 @@ def run(seed: int, *, changes: Mapping[str, Any] | None = None, steps: int = STE
             world.check_returning_member()
     clients = world.clients
     return Outcome(
-        len(world.ledger.applied), clients.acknowledged, clients.reads, clients.renewals, len(world.ledger.leaders)
+        len(world.oracle.applied), clients.acknowledged, clients.reads, clients.renewals, len(world.oracle.leaders)
     )

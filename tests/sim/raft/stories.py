@@ -123,7 +123,7 @@ def _restore_old_image(world: World) -> tuple[Member, Member, Member]:
     world.crash(restored, power=True)
     restored.disk.names = image
     restored.disk.sync(None)
-    world.ledger.wiped(restored.name)
+    world.oracle.wiped(restored.name)
     world.start(restored)
     return leader, restored, behind
 

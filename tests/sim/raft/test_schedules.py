@@ -8,7 +8,7 @@ from multiprocessing import get_context
 import pytest
 import structlog
 
-from tests.sim.raft.ledger import Violation
+from tests.sim.raft.oracle import Violation
 from tests.sim.raft.planted import PLANTS, Edit, _edited, planted
 from tests.sim.raft.runner import Task, attempt, disable_logging
 from tests.sim.raft.schedule import run

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from random import Random
 
 from tests.sim.raft.clients import Clients
-from tests.sim.raft.ledger import Ledger, Violation
 from tests.sim.raft.loop import Clock
 from tests.sim.raft.member import Member
 from tests.sim.raft.nemesis import Nemesis
 from tests.sim.raft.network import END, Network, Wire
+from tests.sim.raft.oracle import Oracle, Violation
 from tests.sim.raft.weather import Weather
 from tests.support.linearizability import find_anomaly, growing_list, picture
 from tiflow.errors import FailedPrecondition
@@ -29,11 +29,11 @@ class World:
         self.rng = rng
         self.clock = clock
         self.trace = trace
-        self.ledger = Ledger()
-        self.network = Network(rng, clock, self.ledger, weather)
+        self.oracle = Oracle()
+        self.network = Network(rng, clock, self.oracle, weather)
         self.names = [*"ABCDE"[: weather.members]]
         self.members = {name: self._new_member(name, Random(rng.random())) for name in self.names}
-        self.clients = Clients(self.ledger, rng)
+        self.clients = Clients(self.oracle, rng)
         self.pairs = [
             (a, b, frozenset((a, b))) for place, a in enumerate(self.names) for b in self.names[place + 1 :]
         ]
@@ -44,14 +44,14 @@ class World:
             self.start(member)
 
     def _new_member(self, name: str, rng: Random) -> Member:
-        return Member(name, self.names, self.ledger, self.network, rng)
+        return Member(name, self.names, self.oracle, self.network, rng)
 
     # --- events
 
     def step(self) -> None:
         """Execute one random event."""
         rng, weather = self.rng, self.weather
-        self.ledger.step += 1
+        self.oracle.step += 1
         self.clock.now += EVENT_S
         dice = rng.random()
         for rate, fault in self._faults:
@@ -179,7 +179,7 @@ class World:
         member.disk.wipe()
         member.disk_faulty = member.damaged = False
         member.is_learner = True
-        self.ledger.wiped(member.name)
+        self.oracle.wiped(member.name)
 
     @property
     def impaired(self) -> bool:
@@ -218,21 +218,21 @@ class World:
             for index in range(member.applied_seen + 1, applied + 1):
                 entry_term = journal.term_of(index)
                 if entry_term is not None:
-                    self.ledger.committed(member.name, index, entry_term, term)
+                    self.oracle.committed(member.name, index, entry_term, term)
             member.applied_seen = applied
         if member.leads:
             known = core._commit_known
             if member.commit_seen[0] == term and known != member.commit_seen[1] and journal.term_of(known) != term:
                 raise Violation(f"{member.name} committed entry {known} by counting, but it is not of term {term}")
             member.commit_seen = (term, known)
-        if member.leads and self.ledger.leaders.get(term, ("",))[0] != member.name:
+        if member.leads and self.oracle.leaders.get(term, ("",))[0] != member.name:
             self.note("leads", member.name, f"term {term}")
-            self.ledger.leads(member.name, journal, term)
-        if not core.may_vote and not member.is_learner and not self.ledger.has_lost_data(member.name):
+            self.oracle.leads(member.name, journal, term)
+        if not core.may_vote and not member.is_learner and not self.oracle.has_lost_data(member.name):
             raise Violation(f"{member.name} became a learner, but has lost nothing")
         if member.is_learner and node._identity is not None and node._identity.may_vote:
             self.note("caught up", member.name, "")
-            self.ledger.may_vote_again(member.name, journal)
+            self.oracle.may_vote_again(member.name, journal)
             member.is_learner = False
 
     def _check_match(self, leader: Member, peer: Member, match: int) -> None:
@@ -301,7 +301,7 @@ class World:
                 }
                 raise Violation(f"the members do not {what} within {within_s:g} s: {states}")
             self.clock.now += 0.05
-            self.ledger.step += 1
+            self.oracle.step += 1
             for member in self.members.values():
                 if member.node is None:
                     self.start(member)
@@ -335,7 +335,7 @@ class World:
         )
 
     def _is_current(self, member: Member) -> bool:
-        return len(member.machine.commands) == len(self.ledger.applied)
+        return len(member.machine.commands) == len(self.oracle.applied)
 
     def _all_know_leader(self) -> bool:
         """A follower that has just reconnected has no evidence of a leader, and rightly grants a pre-vote."""

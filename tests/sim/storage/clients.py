@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import partial
 
 from tests.sim.raft.clients import Clients
-from tests.sim.raft.ledger import Violation
+from tests.sim.raft.oracle import Violation
 from tiflow.errors import Internal, TiflowError
 from tiflow.master.work import admission
 from tiflow.sched.actions import archive, jobs, retries
@@ -17,7 +17,7 @@ PROGRAMS = ("true", "false", "sync")  # jobs with the same program share their c
 
 class StorageClients(Clients):
     def __init__(self, world):
-        super().__init__(world.ledger, world.rng)
+        super().__init__(world.oracle, world.rng)
         self._model, self._counts = world.model, world.counts
 
     def call(self, master):

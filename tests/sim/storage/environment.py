@@ -10,8 +10,8 @@ from pathlib import Path
 import sqlalchemy as sa
 from msgspec import msgpack
 
-from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Loop
+from tests.sim.raft.oracle import Violation
 from tiflow.errors import TiflowError, Unavailable
 from tiflow.master.archive.peers import ArchiveReply
 from tiflow.meta.archive_file import ArchiveFile, _Connection

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
+from tests.sim.raft.oracle import Violation
 from tests.sim.storage.environment import MemoryArchive, SimPeers, ThreadedLoop
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
@@ -30,7 +30,7 @@ class WatchedMachine(ReplicaMachine):
 
 class Master(Member):
     def __init__(self, name, world, rng):
-        super().__init__(name, world.names, world.ledger, world.network, rng)
+        super().__init__(name, world.names, world.oracle, world.network, rng)
         self.archive = MemoryArchive(name, self.disk)
         self.threads_slow_until = 0.0
         #: whether it has lost its archive, and not fetched all of it again. The archive is then behind its snapshot

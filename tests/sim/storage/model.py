@@ -3,7 +3,7 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tests.sim.raft.ledger import Violation
+from tests.sim.raft.oracle import Violation
 from tiflow.errors import Unavailable
 from tiflow.master.archive.rows import unpack
 from tiflow.sched.machine import Machine

@@ -63,7 +63,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
             for master in world.members.values():
                 master.loop.close()
                 master.archive.close()
-    world.counts.update({"archive changes": world.model.archive_changes, "terms": len(world.ledger.leaders)})
+    world.counts.update({"archive changes": world.model.archive_changes, "terms": len(world.oracle.leaders)})
     world.counts["unarchived"] = sum(job.has_returned for job in world.model.jobs.values())
     world.counts["expired with a database" if has_database else "expired"] = (
         world.model.state.cluster_row.expired_total

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import structlog
 
-from tests.sim.raft.ledger import Violation
+from tests.sim.raft.oracle import Violation
 from tests.sim.raft.runner import disable_logging, find_planted_bug
 from tests.sim.storage.planted import PLANTS
 from tests.sim.storage.schedule import run

@@ -75,7 +75,7 @@ def ask(process: WorkflowHost, request: StepRequest, *, may_yield: bool = False,
     return reply
 
 
-class Ledger:
+class WorkflowHistory:
     """Always holds every change up to some `RecordedStep.order`, so steps end in the same order in each replay."""
 
     is_check = False  #: whether the replay only compares the function with the recorded steps

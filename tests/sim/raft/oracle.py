@@ -1,6 +1,6 @@
 """The invariants of consensus, and the record of events that is needed to check them.
 
-The ledger is not part of any member, so it survives crashes and wiped disks. Its checks are cheap, and run in each
+The oracle is not part of any member, so it survives crashes and wiped disks. Its checks are cheap, and run in each
 step.
 """
 
@@ -14,7 +14,7 @@ class Violation(AssertionError):
     """An invariant of consensus does not hold."""
 
 
-class Ledger:
+class Oracle:
     def __init__(self) -> None:
         self.step = 0
         self.applied: list[str] = []  # all applied commands, in the order of the log
@@ -139,24 +139,24 @@ class Ledger:
 
 
 class WatchedJournal(Journal):
-    """The journal of a member, which reports each change to the ledger."""
+    """The journal of a member, which reports each change to the oracle."""
 
-    def __init__(self, recovered: Recovered, submit: Any, *, name: str, ledger: Ledger) -> None:
+    def __init__(self, recovered: Recovered, submit: Any, *, name: str, oracle: Oracle) -> None:
         super().__init__(recovered, submit)
         self._name = name
-        self._ledger = ledger
+        self._oracle = oracle
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         before = self.term_of(idx - 1) if len(self) else None
         super().add(command, idx, term)
-        self._ledger.logged(command, idx, term, before)
+        self._oracle.logged(command, idx, term, before)
 
     def deleteEntriesFrom(self, place: int) -> None:
         super().deleteEntriesFrom(place)
-        self._ledger.truncated(self._name, self.last_index)
+        self._oracle.truncated(self._name, self.last_index)
 
     def adopt_snapshot(self, index: int, term: int) -> None:
         kept = self.term_of(index) == term
         super().adopt_snapshot(index, term)
         if not kept:
-            self._ledger.truncated(self._name, index)
+            self._oracle.truncated(self._name, index)
