@@ -30,7 +30,7 @@ def install() -> None:
         _add_results(state)
         for table, changes in state.changes().items():  # the master's own indexes follow these changes
             applied.changes.setdefault(table, []).extend(changes)
-        state.journal.clear()
+        state.undo_log.clear()
         gc.collect()
         return applied
 

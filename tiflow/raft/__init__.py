@@ -11,8 +11,8 @@ The sub-packages, from top to bottom:
 - `wire` defines the messages, and `storage` keeps the log, the snapshots and the identity of a member on disk.
     The identity includes the roster, which allows a dead machine to be replaced with a new one.
 
-A proposal takes this path: `RaftNode` hands it to the core, which appends it to the journal and sends it to the
-followers. Each follower acknowledges the entry after the entry is on its disk. Once a majority has the entry, the
+A proposal takes this path: `RaftNode` hands it to the core, which appends it to the write-ahead log and sends it to
+the followers. Each follower acknowledges the entry after the entry is on its disk. Once a majority has the entry, the
 core applies it, and the node returns the reply of the state machine to the caller.
 
 `backup` works on files instead of a running node: it writes and restores backups.

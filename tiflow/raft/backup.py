@@ -23,8 +23,8 @@ from tiflow.base.files import sync_directory
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.raft.api import NodeStatus, StateMachine
 from tiflow.raft.storage.identity import DirectoryLock, Identity, read_identity, save_identity
-from tiflow.raft.storage.journal import JournalFile, initial_records
 from tiflow.raft.storage.snapshot import read_snapshot, write_snapshot
+from tiflow.raft.storage.wal import WalFile, initial_records
 from tiflow.raft.wire.codec import REGULAR
 
 MAGIC: Final = b"TIFBAK04"
@@ -60,7 +60,7 @@ def read_member(directory: Path, machine: StateMachine) -> Backup:
     if identity is None:
         raise FailedPrecondition(f"{directory}: not the data directory of a master that has joined a cluster")
     with DirectoryLock(directory):
-        file = JournalFile(directory)
+        file = WalFile(directory)
         file.close()
         recovered = file.recovered
         covered, covered_term = 0, 0
@@ -214,7 +214,7 @@ def restore(
     directory.mkdir(0o700, parents=True, exist_ok=True)
     add_files()
     write_snapshot(directory / "snapshot", backup.last_index, backup.last_term, backup.state)
-    file = JournalFile(directory)
+    file = WalFile(directory)
     try:
         term = max(one.term for one in backups) + 1
         file.write(initial_records(term, backup.last_index, backup.last_term))

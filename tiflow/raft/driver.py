@@ -41,9 +41,9 @@ from tiflow.raft.storage.identity import (
     read_identity,
     save_identity,
 )
-from tiflow.raft.storage.journal import Journal, JournalFile
 from tiflow.raft.storage.snapshot import SnapshotStore
-from tiflow.raft.storage.writer import JournalWriter
+from tiflow.raft.storage.wal import WalFile, WriteAheadLog
+from tiflow.raft.storage.writer import WalWriter
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -103,9 +103,9 @@ class RaftDriver:
         self.fatal: asyncio.Future[None]
         self._loop: asyncio.AbstractEventLoop
         self._core: Core
-        self._journal: Journal
-        self._file: JournalFile
-        self._writer: JournalWriter
+        self._wal: WriteAheadLog
+        self._file: WalFile
+        self._writer: WalWriter
         self._snapshots: SnapshotStore
         self._transport: PeerTransport
         self._disk: ThreadPoolExecutor
@@ -217,11 +217,11 @@ class RaftDriver:
     def _open(self) -> None:
         config = self._config
         self._identity = load_identity(self._directory, name=self._entry, members=self._peer_entries)
-        self._file = JournalFile(self._directory, fsync=config.fsync)
+        self._file = WalFile(self._directory, fsync=config.fsync)
         if self._identity is not None and not self._file.existed:
             self._file.close()
             raise FailedPrecondition(
-                f"{self._directory} belongs to cluster {self._identity.cluster_id}, but its journal, which holds "
+                f"{self._directory} belongs to cluster {self._identity.cluster_id}, but its write-ahead log, which holds "
                 "the votes of this master, is missing; remove the directory so that the master can join again"
             )
         if self._identity is None and not self._is_fresh():
@@ -232,7 +232,7 @@ class RaftDriver:
             )
         self._guard = DiskGuard(self._directory, config.disk_reserve_bytes)
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="raft-disk")
-        self._journal = Journal(self._file.recovered, lambda ops, position: self._writer.submit(ops, position))
+        self._wal = WriteAheadLog(self._file.recovered, lambda ops, position: self._writer.submit(ops, position))
         self._snapshots = SnapshotStore(self._directory, run=self._run_in_disk_thread, fsync=config.fsync)
         shortest, longest = config.election_timeout_ms
         try:
@@ -241,7 +241,7 @@ class RaftDriver:
                 name=config.name,
                 members=config.members,
                 peers=peers,
-                journal=self._journal,
+                wal=self._wal,
                 greet=self._greeting,
                 greeted=self._after_hello,
                 received=self._after_messages,
@@ -252,7 +252,7 @@ class RaftDriver:
             self._core = Core(
                 config.name,
                 peers.values(),
-                journal=self._journal,
+                wal=self._wal,
                 snapshots=self._snapshots,
                 machine=self._machine,
                 transport=self._transport,
@@ -277,7 +277,7 @@ class RaftDriver:
             raise
         if self._identity is not None:
             self._core.join(may_vote=self._identity.may_vote, term_floor=self._identity.term_floor)
-        self._writer = JournalWriter(
+        self._writer = WalWriter(
             self._file,
             lambda position: self._call_in_loop(self._on_durable, position),
             lambda error: self._call_in_loop(self._fail, error),
@@ -290,14 +290,14 @@ class RaftDriver:
         return recovered.term == 0 and len(recovered.entries) <= 1 and not (self._directory / "snapshot").exists()
 
     async def stop(self) -> None:
-        """Close all streams, write the journal and stop. Pending proposals fail with OutcomeUnknown."""
+        """Close all streams, write the write-ahead log and stop. Pending proposals fail with OutcomeUnknown."""
         if not hasattr(self, "_writer"):
             return
         self._servicer.attach(None)
         self._halt()
         await self._transport.close()
         if not self._failed:
-            self._journal.flush()
+            self._wal.flush()
         await asyncio.to_thread(self._writer.stop)
         await asyncio.to_thread(self._disk.shutdown)
         self._snapshots.close()
@@ -330,7 +330,7 @@ class RaftDriver:
     # ---- forming a cluster
 
     def _greeting(self) -> Greeting:
-        journal = self._journal
+        wal = self._wal
         origin, own_roster = "", self._proposal
         if self._identity is not None:
             origin, own_roster = self._identity.origin, self._identity.roster
@@ -338,8 +338,8 @@ class RaftDriver:
             cluster_id=self.cluster_id,
             name=self._config.name,
             members=self._peer_entries,
-            fresh=journal.fresh,
-            term=journal.term,
+            fresh=wal.fresh,
+            term=wal.term,
             origin=origin,
             format=self._config.format,
             process=self._process,
@@ -364,7 +364,7 @@ class RaftDriver:
                     "raft_entries_lost",
                     peer=hello.name,
                     acknowledged_index=hello.acknowledged_index,
-                    last_index=self._journal.last_index,
+                    last_index=self._wal.last_index,
                     reason="data-dir was restored from an old image, or the disk lost writes",
                     action="this master is a learner until it has caught up with a leader",
                 )
@@ -433,17 +433,17 @@ class RaftDriver:
     def _after_messages(self) -> None:
         if not self._running:
             return
-        idle = self._journal.on_disk
-        self._journal.flush()  # before the tick, because the leader waits for the reply
-        position = self._journal.position
-        if idle and not self._journal.on_disk and self._writer.quick and self._writer.wait(position):
+        idle = self._wal.on_disk
+        self._wal.flush()  # before the tick, because the leader waits for the reply
+        position = self._wal.position
+        if idle and not self._wal.on_disk and self._writer.quick and self._writer.wait(position):
             self._mark_durable(position)
         if not self._core.has_applied_all or self._awaits_replies():
             self._tick_soon()
 
     def _tick_soon(self) -> None:
         if self._core.following:
-            interval_s = LOADED_FOLLOWER_TICK_S if self._journal.under_load else FOLLOWER_TICK_S
+            interval_s = LOADED_FOLLOWER_TICK_S if self._wal.under_load else FOLLOWER_TICK_S
             pause = self._ticked_at + interval_s - now_s()
             if pause > 0:
                 self._arm_timer(pause)
@@ -458,8 +458,8 @@ class RaftDriver:
                 self._tick_soon()
 
     def _mark_durable(self, position: int) -> None:
-        self._transport.slowness.disk.add(self._journal.waiting_s())
-        self._journal.mark_durable(position)
+        self._transport.slowness.disk.add(self._wal.waiting_s())
+        self._wal.mark_durable(position)
         self._transport.release()
 
     def _tick(self, due_at: float) -> None:
@@ -475,7 +475,7 @@ class RaftDriver:
             self._before_tick()
             if self._identity is not None:
                 self._core._onTick()
-            self._journal.flush()
+            self._wal.flush()
             self._after_core_tick()
         except Exception as error:  # noqa: BLE001  the core may be inconsistent
             self._fail(error)
@@ -516,7 +516,7 @@ class RaftDriver:
                 return
             try:
                 done(result)
-                self._journal.flush()
+                self._wal.flush()
             except Exception as error:  # noqa: BLE001  fatal, like an exception in a tick
                 self._fail(error)
 

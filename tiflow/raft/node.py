@@ -33,7 +33,7 @@ from tiflow.raft.consensus.core import ProposalFailure
 from tiflow.raft.consensus.library import CANDIDATE, LEADER, Peer, now_s
 from tiflow.raft.driver import RaftDriver
 from tiflow.raft.storage.disk import DiskSpace
-from tiflow.raft.storage.journal import ENTRY_BYTES_MAX
+from tiflow.raft.storage.wal import ENTRY_BYTES_MAX
 
 __all__ = ["RaftConfig", "RaftNode", "ReadStart"]
 
@@ -131,11 +131,11 @@ class RaftNode(RaftDriver):
     @property
     def disk(self) -> DiskSpace:
         """The free space as `propose` sees it. It changes only between two turns of the event loop."""
-        return self._journal.space
+        return self._wal.space
 
     def no_space(self) -> NoSpace:
         """Return the error for an entry that the disk has no room for."""
-        return NoSpace(self._journal.space.refusal(self._directory))
+        return NoSpace(self._wal.space.refusal(self._directory))
 
     @property
     def fsync_seconds(self) -> Histogram:
@@ -164,7 +164,7 @@ class RaftNode(RaftDriver):
         """
         if len(entry) > ENTRY_BYTES_MAX:
             raise ResourceExhausted(f"the entry must have at most {ENTRY_BYTES_MAX} bytes, got {len(entry)}")
-        leads, space = self.is_leader, self._journal.space
+        leads, space = self.is_leader, self._wal.space
         if leads and space.short:
             if space.exhausted or not use_reserve:
                 raise self.no_space()
@@ -222,7 +222,7 @@ class RaftNode(RaftDriver):
 
     def status(self) -> NodeStatus:
         """Return the status of this master. On the leader, it includes the status of the followers."""
-        core, journal = self._core, self._journal
+        core, wal = self._core, self._wal
         leader, silent_s = self.leader, self._leader_silent_s()
         peers: tuple[PeerStatus, ...] = ()
         if self.is_leader:
@@ -237,14 +237,14 @@ class RaftNode(RaftDriver):
             leader_contact_ms=None if silent_s is None else round(silent_s * 1000),
             commit_index=int(core.raftCommitIndex),
             applied_index=int(core.raftLastApplied),
-            last_index=journal.last_index,
-            first_index=journal.first_index,
-            durable_index=journal.durable_index,
-            log_bytes=journal.log_bytes,
+            last_index=wal.last_index,
+            first_index=wal.first_index,
+            durable_index=wal.durable_index,
+            log_bytes=wal.log_bytes,
             snapshot_index=self._snapshots.index,
             snapshot_age_s=self._snapshots.age_s(),
             learner=not core.may_vote,
-            disk=journal.space,  # as of the last tick, which is what proposals see
+            disk=wal.space,  # as of the last tick, which is what proposals see
             peers=peers,
         )
 
@@ -314,7 +314,7 @@ class RaftNode(RaftDriver):
         return PeerStatus(
             name=str(peer.id),
             match_index=match,
-            lag=self._journal.last_index - match,
+            lag=self._wal.last_index - match,
             connected=connected,
             last_contact_ms=last_contact_ms,
             silent=is_late or not (match or connected),
@@ -326,8 +326,8 @@ class RaftNode(RaftDriver):
         return self._round is not None
 
     def _before_tick(self) -> None:
-        was, now = self._journal.space, self._guard.space
-        self._journal.space = now
+        was, now = self._wal.space, self._guard.space
+        self._wal.space = now
         if now.state != was.state:
             log_event = log.error if now.short else log.info
             log_event(

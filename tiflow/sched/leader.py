@@ -120,13 +120,13 @@ class SchedulerLeader:
                 self._archive(transaction)
             if state.clock.wall_ms < transaction.previous_clock.wall_ms:
                 transaction.run(firing.rewind_slice)
-            before = len(state.journal)
+            before = len(state.undo_log)
             replies = self._run_requests(transaction, requests)
             self._run_timers(transaction)
             if state.index.suspended_holders.size:
                 self._search_deadlocks(transaction)
             if state.chores:
-                writes = len(state.journal) - before
+                writes = len(state.undo_log) - before
                 self._run_chores(transaction, CHORE_WRITES_PER_WRITE * writes)
             needs_plan = state.index.lanes or not self.planner.is_idle
             if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
@@ -139,7 +139,7 @@ class SchedulerLeader:
             if state.index.cleanups:
                 transaction.run(grace.follow_writes)
             is_measuring = state.starts or state.index.cleanups
-            is_needed = bool(replies or state.journal or (is_measuring and idle_ms >= IDLE_MS_MAX))
+            is_needed = bool(replies or state.undo_log or (is_measuring and idle_ms >= IDLE_MS_MAX))
         finally:
             entry = transaction.finish()
         return Proposal(entry if is_needed else None, replies, transaction.bugs)
@@ -153,7 +153,7 @@ class SchedulerLeader:
 
     def _run_requests(self, transaction: Transaction, requests: Iterable[Action]) -> list[Reply]:
         state = self._state
-        writes_max = len(state.journal) + REQUEST_WRITES_MAX
+        writes_max = len(state.undo_log) + REQUEST_WRITES_MAX
         bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
         replies = []
         for request in islice(requests, REQUEST_WRITES_MAX):
@@ -161,7 +161,7 @@ class SchedulerLeader:
             if isinstance(reply.error, EntryFull):
                 break
             replies.append(reply)
-            if len(state.journal) >= writes_max or state.index.grown_bytes >= bytes_max:
+            if len(state.undo_log) >= writes_max or state.index.grown_bytes >= bytes_max:
                 break
             if len(replies) >= ROUNDS_MIN and self._conditions.is_entry_late():
                 break
@@ -232,14 +232,14 @@ class SchedulerLeader:
     def _run_chores(self, transaction: Transaction, writes: int) -> None:
         """`writes` is the number of rows that the chores need to keep up. They get these even in a late entry."""
         state = self._state
-        writes_min = len(state.journal) + writes
+        writes_min = len(state.undo_log) + writes
         writes_max = writes_min + CHORE_WRITES_MIN
         bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
-        while state.chores and len(state.journal) < writes_max and state.index.grown_bytes < bytes_max:
+        while state.chores and len(state.undo_log) < writes_max and state.index.grown_bytes < bytes_max:
             key = self._next_chore()
             if key is None or not self._run_duty(transaction, key, duties.do_chore, key):
                 return
-            if len(state.journal) >= writes_min + ROUNDS_MIN and self._conditions.is_entry_late():
+            if len(state.undo_log) >= writes_min + ROUNDS_MIN and self._conditions.is_entry_late():
                 return
 
     def _next_chore(self) -> Any:

@@ -53,7 +53,7 @@ class Transaction:
     def run(self, action: Callable[..., Any], *arguments: Any) -> Reply:
         """Call an action with the state and these arguments. If it raises an exception, undo its writes."""
         state = self.state
-        since = len(state.journal)
+        since = len(state.undo_log)
         try:
             value = action(state, *arguments)
             if self._format < cluster.FORMAT:  # an upgrade is not finalized, so some masters may be older
@@ -70,7 +70,7 @@ class Transaction:
         return Reply(value)
 
     def _check(self, since: int) -> None:
-        """Raise an error unless the log can take the writes from position `since` of the journal."""
+        """Raise an error unless the log can take the writes from position `since` of the undo log."""
         tables = entries.encode_changes(self.state, self.state.changes(since))
         size_bytes = sum(len(data) for _, data in tables)
         if size_bytes > ACTION_BYTES_MAX:
@@ -98,5 +98,5 @@ class Transaction:
             return entries.encode_entry(state, changes)
         finally:
             self.bugs += state.store(changes, backwards=True)
-            state.journal.clear()
+            state.undo_log.clear()
             state.next_uid, state.clock = self._previous_uid, self.previous_clock

@@ -13,13 +13,13 @@ import tiflow.raft.driver
 from tests.sim.raft.disk import Died, Disk, SimPath
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.network import Network, SimTransport
-from tests.sim.raft.oracle import Oracle, WatchedJournal
+from tests.sim.raft.oracle import Oracle, WatchedWal
 from tiflow.raft import api
 from tiflow.raft.consensus.library import LEADER, Peer, RaftLimits
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.raft.storage.disk import DiskGuard
-from tiflow.raft.storage.journal import JournalFile, JournalRecord, Op
 from tiflow.raft.storage.snapshot import SnapshotStore
+from tiflow.raft.storage.wal import Op, WalFile, WalRecord
 
 SLICE_BYTES = 50
 ROOM_BYTES = 1 << 20  # larger than any batch
@@ -57,11 +57,11 @@ class Lists:
 
 
 class SimWriter:
-    """Replaces JournalWriter and its thread. The simulation decides when it writes."""
+    """Replaces WalWriter and its thread. The simulation decides when it writes."""
 
     def __init__(
         self,
-        file: JournalFile,
+        file: WalFile,
         on_durable: Callable[[int], None],
         failed: Callable[[BaseException], None],
         guard: DiskGuard,
@@ -97,7 +97,7 @@ class SimWriter:
             more, position = self.queue.popleft()
             ops = ops + more
         self._guard.measure()
-        if self._guard.space.free_bytes < ROOM_BYTES and not all(isinstance(op, JournalRecord) for op in ops):
+        if self._guard.space.free_bytes < ROOM_BYTES and not all(isinstance(op, WalRecord) for op in ops):
             self.queue.appendleft((ops, position))  # the real thread would block within the batch
             return
         try:
@@ -185,7 +185,7 @@ class Member:
         self.writer = node._writer  # type: ignore[assignment]
         self.executor = node._disk  # type: ignore[assignment]
         if node._identity is not None:
-            self.oracle.recovered(self.name, node._journal)
+            self.oracle.recovered(self.name, node._wal)
         self.node = node
         self._peers = sorted(node._core.peers.items())
         self.applied_seen = 0
@@ -204,9 +204,9 @@ class Member:
             tiflow.raft.driver,
             Path=SimPath,
             DirectoryLock=_NoLock,
-            Journal=functools.partial(WatchedJournal, name=self.name, oracle=self.oracle),
-            JournalFile=functools.partial(JournalFile, preallocate_bytes=preallocate_bytes),
-            JournalWriter=functools.partial(SimWriter, rng=self.rng, is_slow=is_slow),
+            WriteAheadLog=functools.partial(WatchedWal, name=self.name, oracle=self.oracle),
+            WalFile=functools.partial(WalFile, preallocate_bytes=preallocate_bytes),
+            WalWriter=functools.partial(SimWriter, rng=self.rng, is_slow=is_slow),
             ThreadPoolExecutor=SimExecutor,
             PeerTransport=type("_Transport", (SimTransport,), {"network": self.network}),
             SnapshotStore=functools.partial(SnapshotStore, chunk_bytes=chunk_bytes),

@@ -6,7 +6,7 @@ step.
 
 from typing import Any
 
-from tiflow.raft.storage.journal import Journal, Recovered
+from tiflow.raft.storage.wal import Recovered, WriteAheadLog
 from tiflow.raft.wire import raft_pb2 as pb
 
 
@@ -89,28 +89,28 @@ class Oracle:
 
     # --- called by the simulation
 
-    def recovered(self, name: str, journal: Journal) -> None:
+    def recovered(self, name: str, wal: WriteAheadLog) -> None:
         """Check durability: after a restart, a member has its term, its vote and the acknowledged entries."""
         term = self._sent_terms.get(name, 0)
-        if journal.term < term:
-            raise Violation(f"{name} restarted with term {journal.term}, but had sent messages of term {term}")
-        vote = self._votes.get((name, journal.term))
-        if vote is not None and journal.vote not in (vote, "?"):
-            raise Violation(f"{name} restarted with vote {journal.vote} in term {term}, but had voted for {vote}")
-        if journal.last_index < self._acknowledged.get(name, 0):
+        if wal.term < term:
+            raise Violation(f"{name} restarted with term {wal.term}, but had sent messages of term {term}")
+        vote = self._votes.get((name, wal.term))
+        if vote is not None and wal.vote not in (vote, "?"):
+            raise Violation(f"{name} restarted with vote {wal.vote} in term {term}, but had voted for {vote}")
+        if wal.last_index < self._acknowledged.get(name, 0):
             raise Violation(
-                f"{name} restarted with {journal.last_index} entries, but had acknowledged {self._acknowledged[name]}"
+                f"{name} restarted with {wal.last_index} entries, but had acknowledged {self._acknowledged[name]}"
             )
 
     def has_lost_data(self, name: str) -> bool:
         return name in self._wiped
 
-    def may_vote_again(self, name: str, journal: Journal) -> None:
+    def may_vote_again(self, name: str, wal: WriteAheadLog) -> None:
         """Check that a member that lost its disk has all committed entries again that it had acknowledged."""
         acked_in, last = self._lost_acks.pop(name, (0, 0))
-        for index in range(journal.first_index, last + 1):
+        for index in range(wal.first_index, last + 1):
             term, known_in = self._committed.get(index, (0, acked_in + 1))
-            if known_in <= acked_in and journal.term_of(index) != term:
+            if known_in <= acked_in and wal.term_of(index) != term:
                 raise Violation(f"{name} may vote again, but lacks entry {index}, which it had acknowledged")
 
     def committed(self, name: str, index: int, term: int, current_term: int) -> None:
@@ -118,14 +118,14 @@ class Oracle:
         if known[0] != term:
             raise Violation(f"{name} committed entry {index} with term {term}, another member with term {known[0]}")
 
-    def leads(self, name: str, journal: Journal, term: int) -> None:
+    def leads(self, name: str, wal: WriteAheadLog, term: int) -> None:
         """Check election safety and leader completeness."""
         leader, _ = self.leaders.setdefault(term, (name, self.step))
         if leader != name:
             raise Violation(f"two leaders in term {term}: {leader} and {name}")
-        for index in range(max(journal.first_index, 1), max(self._committed, default=0) + 1):
+        for index in range(max(wal.first_index, 1), max(self._committed, default=0) + 1):
             entry_term, known_in = self._committed.get(index, (0, term))
-            if known_in < term and journal.term_of(index) != entry_term:
+            if known_in < term and wal.term_of(index) != entry_term:
                 raise Violation(f"{name} leads term {term} without the committed entry {index} of term {entry_term}")
 
     def confirmed(self, name: str, term: int, asked: int) -> None:
@@ -138,8 +138,8 @@ class Oracle:
                 )
 
 
-class WatchedJournal(Journal):
-    """The journal of a member, which reports each change to the oracle."""
+class WatchedWal(WriteAheadLog):
+    """The write-ahead log of a member, which reports each change to the oracle."""
 
     def __init__(self, recovered: Recovered, submit: Any, *, name: str, oracle: Oracle) -> None:
         super().__init__(recovered, submit)

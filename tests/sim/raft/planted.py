@@ -22,8 +22,8 @@ from tiflow.raft.consensus.persist_first import HeldTransport
 from tiflow.raft.consensus.replication import Replication
 from tiflow.raft.driver import RaftDriver
 from tiflow.raft.node import RaftNode
-from tiflow.raft.storage.journal import JournalFile, Recovered
 from tiflow.raft.storage.snapshot import SnapshotStore, _SnapshotWriter
+from tiflow.raft.storage.wal import Recovered, WalFile
 
 
 class Edit(Struct, frozen=True):
@@ -70,7 +70,7 @@ PLANTS: Final[dict[str, Plant]] = {
             Edit(
                 Core,
                 "_SyncObj__raftCommitIndex",
-                "min(self._commit_known, self._journal.durable_index)",
+                "min(self._commit_known, self._wal.durable_index)",
                 "self._commit_known",
             ),
         ),
@@ -80,23 +80,23 @@ PLANTS: Final[dict[str, Plant]] = {
         (Edit(Core, "_SyncObj__applyLogEntries", "min(self._SyncObj__raftCommitIndex,", "min(self._commit_known,"),),
         seeds=(0, 2),
     ),
-    # the journal
+    # the write-ahead log
     "no-fsync": Plant(
-        (Edit(JournalFile, "_append", "os.fdatasync(self._fd)", "pass"),),
+        (Edit(WalFile, "_append", "os.fdatasync(self._fd)", "pass"),),
         changes={"power": 0.01},
         seeds=(1, 2, 3),
     ),
-    "no-fsync-at-start": Plant((Edit(JournalFile, "__init__", "os.fdatasync(self._fd)", "pass"),)),  # scripted
+    "no-fsync-at-start": Plant((Edit(WalFile, "__init__", "os.fdatasync(self._fd)", "pass"),)),  # scripted
     "torn-tail-kept": Plant(
         (
-            Edit(JournalFile, "_cut_tail", "file.truncate(offset)", "pass"),
-            Edit(JournalFile, "_recover", "return offset", "return len(data)"),
+            Edit(WalFile, "_cut_tail", "file.truncate(offset)", "pass"),
+            Edit(WalFile, "_recover", "return offset", "return len(data)"),
         ),
         changes={"power": 0.02},
         seeds=(165, 176, 185),
     ),
     "damage-skipped": Plant(
-        (Edit(JournalFile, "_recover", "not newest or not is_torn(data, offset)", "not newest"),),
+        (Edit(WalFile, "_recover", "not newest or not is_torn(data, offset)", "not newest"),),
         changes={"flip": 0.01, "kill": 0.01},
         seeds=(1, 2),
     ),
@@ -133,7 +133,7 @@ PLANTS: Final[dict[str, Plant]] = {
             Edit(
                 Replication,
                 "_advance_commit",
-                " and self._journal.term_of(majority_index) == self.raftCurrentTerm",
+                " and self._wal.term_of(majority_index) == self.raftCurrentTerm",
                 "",
             ),
         ),
@@ -180,7 +180,7 @@ PLANTS: Final[dict[str, Plant]] = {
             Edit(
                 Core,
                 "_catch_up",
-                "commit >= self._catch_up_target[1] and self._journal.term_of(commit) == term",
+                "commit >= self._catch_up_target[1] and self._wal.term_of(commit) == term",
                 "True",
             ),
         ),
@@ -188,7 +188,7 @@ PLANTS: Final[dict[str, Plant]] = {
         seeds=(2, 4, 5),
     ),
     "catches-up-with-old-term": Plant(
-        (Edit(Core, "_catch_up", " and self._journal.term_of(commit) == term", ""),),
+        (Edit(Core, "_catch_up", " and self._wal.term_of(commit) == term", ""),),
         changes={
             "wipe": 0.01,
             "kill": 0.02,
@@ -214,7 +214,7 @@ PLANTS: Final[dict[str, Plant]] = {
     "damaged-snapshot-ignored": Plant(
         (
             Edit(SnapshotStore, "load", 'raise SnapshotDamaged(f"{error}; {remedy}") from None', "return None"),
-            Edit(Core, "_restore", "self._journal.first_index > 1", "False"),
+            Edit(Core, "_restore", "self._wal.first_index > 1", "False"),
         ),
         changes=_SNAPSHOTS | {"flip": 0.01, "kill": 0.01},
         seeds=(4, 6),

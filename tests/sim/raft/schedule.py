@@ -14,8 +14,8 @@ import tiflow.base.files
 import tiflow.raft.consensus.election
 import tiflow.raft.consensus.slowness
 import tiflow.raft.storage.disk
-import tiflow.raft.storage.journal
 import tiflow.raft.storage.snapshot
+import tiflow.raft.storage.wal
 from tests.sim.raft.disk import SECTOR_BYTES, SimOs, SimPath
 from tests.sim.raft.loop import Clock
 from tests.sim.raft.weather import draw
@@ -45,7 +45,7 @@ def simulation(*, long_timeouts: bool = True) -> Iterator[Clock]:
         with (
             mock.patch.object(pysyncobj.syncobj, "monotonicTime", clock),
             mock.patch.object(tiflow.base.files, "os", files),
-            mock.patch.object(tiflow.raft.storage.journal, "os", files),
+            mock.patch.object(tiflow.raft.storage.wal, "os", files),
             mock.patch.object(tiflow.raft.storage.snapshot, "os", files),
             mock.patch.object(tiflow.raft.storage.disk, "os", files),
             mock.patch.object(Starvation, "SHARE_MAX", 0),  # it reads the real clocks

@@ -55,7 +55,7 @@ class Weather:
     double: float = 0.0
     shuffle: float = 0.0
     late: float = 0.0
-    preallocate_bytes: int = 0  # preallocation of journal segments; not chosen by the seed
+    preallocate_bytes: int = 0  # preallocation of write-ahead log segments; not chosen by the seed
     #: whether timeouts grow with delays, and a start waits for peers. Both prevent elections, which find most bugs
     long_timeouts: bool = False
     rates: tuple[tuple[str, float], ...] = ()

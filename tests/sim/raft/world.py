@@ -208,31 +208,31 @@ class World:
     def _check_progress(self, member: Member) -> None:
         node = member.node
         assert node is not None
-        core, journal = node._core, node._journal
+        core, wal = node._core, node._wal
         applied, term = core.raftLastApplied, core.raftCurrentTerm
         if applied != member.applied_seen:
-            if applied > max(1, journal.durable_index):
-                raise Violation(f"{member.name} applied {applied} entries, but has {journal.durable_index} on disk")
+            if applied > max(1, wal.durable_index):
+                raise Violation(f"{member.name} applied {applied} entries, but has {wal.durable_index} on disk")
             if applied < member.applied_seen:
                 raise Violation(f"{member.name}: the applied index decreased from {member.applied_seen} to {applied}")
             for index in range(member.applied_seen + 1, applied + 1):
-                entry_term = journal.term_of(index)
+                entry_term = wal.term_of(index)
                 if entry_term is not None:
                     self.oracle.committed(member.name, index, entry_term, term)
             member.applied_seen = applied
         if member.leads:
             known = core._commit_known
-            if member.commit_seen[0] == term and known != member.commit_seen[1] and journal.term_of(known) != term:
+            if member.commit_seen[0] == term and known != member.commit_seen[1] and wal.term_of(known) != term:
                 raise Violation(f"{member.name} committed entry {known} by counting, but it is not of term {term}")
             member.commit_seen = (term, known)
         if member.leads and self.oracle.leaders.get(term, ("",))[0] != member.name:
             self.note("leads", member.name, f"term {term}")
-            self.oracle.leads(member.name, journal, term)
+            self.oracle.leads(member.name, wal, term)
         if not core.may_vote and not member.is_learner and not self.oracle.has_lost_data(member.name):
             raise Violation(f"{member.name} became a learner, but has lost nothing")
         if member.is_learner and node._identity is not None and node._identity.may_vote:
             self.note("caught up", member.name, "")
-            self.oracle.may_vote_again(member.name, journal)
+            self.oracle.may_vote_again(member.name, wal)
             member.is_learner = False
 
     def _check_match(self, leader: Member, peer: Member, match: int) -> None:
@@ -240,7 +240,7 @@ class World:
         if leader.node is None or peer.node is None:
             return
         session = leader.transport.session_of(peer.name)
-        own, other = leader.node._journal, peer.node._journal
+        own, other = leader.node._wal, peer.node._wal
         if session is None or session is not peer.transport.session_of(leader.name) or other.term > own.term:
             return
         if match >= other.first_index and (

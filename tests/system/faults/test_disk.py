@@ -28,7 +28,7 @@ def disks(tmp_path: Path) -> Iterator[Disks]:
         yield disks
 
 
-def journals(cluster: Cluster, name: str) -> list[Path]:
+def wal_segments(cluster: Cluster, name: str) -> list[Path]:
     return sorted((cluster.data_dir(name) / "raft").glob("journal-*.log"))
 
 
@@ -137,7 +137,7 @@ def test_a_write_that_fails_on_a_full_disk_loses_nothing(new_cluster: NewCluster
     submissions.wait_for_more()
     old = cluster.wait_leader()
 
-    with strace.inject(cluster.pid(old), "pwrite64", "error=ENOSPC", journals(cluster, old)):
+    with strace.inject(cluster.pid(old), "pwrite64", "error=ENOSPC", wal_segments(cluster, old)):
         cluster.wait_leader(other_than=old)
         submissions.wait_for_more()
         eventually(lambda: cluster.status_of(old).disk == "full")
@@ -165,7 +165,7 @@ def test_a_master_exits_when_its_disk_fails_and_can_be_restarted(
     submissions.wait_for_more()
     old = cluster.wait_leader()
 
-    with strace.inject(cluster.pid(old), call, f"error={error}:when=1", journals(cluster, old)):
+    with strace.inject(cluster.pid(old), call, f"error={error}:when=1", wal_segments(cluster, old)):
         assert cluster.wait(old) == 5
     cluster.wait_leader(other_than=old)
     submissions.wait_for_more()
@@ -184,7 +184,7 @@ def test_a_leader_whose_fsync_hangs_is_replaced_before_it_returns(new_cluster: N
     submissions.wait_for_more()
     old = cluster.wait_leader()
 
-    with strace.inject(cluster.pid(old), "fdatasync", "delay_enter=60000000", journals(cluster, old)):
+    with strace.inject(cluster.pid(old), "fdatasync", "delay_enter=60000000", wal_segments(cluster, old)):
         cluster.wait_leader(other_than=old)
         submissions.wait_for_more()
         eventually(lambda: "raft_disk_stalled" in cluster.log(old))

@@ -1,7 +1,7 @@
 """Masters persist before they send: no vote and no acknowledgement is sent before its fdatasync has returned.
 
-Each master runs under strace from the start. The trace shows what it wrote to its journal, and what it sent to its
-peers.
+Each master runs under strace from the start. The trace shows what it wrote to its write-ahead log, and what it sent
+to its peers.
 """
 
 import re
@@ -16,7 +16,7 @@ from tests.support import strace
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tiflow.raft.network.direct import TICKET_BYTES
-from tiflow.raft.storage.journal import MAGIC, Recovered, decode_record
+from tiflow.raft.storage.wal import MAGIC, Recovered, decode_record
 from tiflow.raft.wire import raft_pb2 as pb
 
 NewCluster = Callable[..., Cluster]
@@ -113,9 +113,9 @@ class Checker:
     votes: int = 0
     broken: list[str] = field(default_factory=list)
 
-    def sync(self, journal: bytes) -> None:
+    def sync(self, wal: bytes) -> None:
         durable, offset = Recovered(entries=[]), 0
-        while (found := decode_record(journal, offset)) is not None:
+        while (found := decode_record(wal, offset)) is not None:
             durable.replay(found[0])
             offset = found[2]
         self.durable = durable
@@ -142,21 +142,21 @@ class Checker:
 def examine(trace: Path, name: str) -> Checker:
     """Check the trace of a master. `name`: its advertised address."""
     checker = Checker(name)
-    journal, journal_fd = b"", -1
+    wal, wal_fd = b"", -1
     connections: dict[int, Connection] = {}
-    events: list[tuple[int, bytes | pb.Message]] = []  #: (place in the trace, synced journal or sent message)
+    events: list[tuple[int, bytes | pb.Message]] = []  #: (place in the trace, synced write-ahead log or sent message)
     for call in calls(trace):
         fd = int(re.match(r"-?\d*", call.arguments)[0] or -1)  # type: ignore[index]
         if call.name == "openat" and re.search(rb"journal-\d+\.log$", strings(call.arguments)):
             if "O_WRONLY" in call.arguments:
-                journal_fd = call.result
+                wal_fd = call.result
         elif call.name == "close":
             connections.pop(fd, None)
-        elif call.name == "pwrite64" and fd == journal_fd and call.result > 0:
+        elif call.name == "pwrite64" and fd == wal_fd and call.result > 0:
             place = int(call.arguments.rpartition(", ")[2].partition(")")[0]) - len(MAGIC)
-            journal = journal[:place].ljust(place, b"\0") + strings(call.arguments)[: call.result]
-        elif call.name == "fdatasync" and fd == journal_fd and call.result == 0:
-            events.append((call.end, journal))
+            wal = wal[:place].ljust(place, b"\0") + strings(call.arguments)[: call.result]
+        elif call.name == "fdatasync" and fd == wal_fd and call.result == 0:
+            events.append((call.end, wal))
         elif call.name in ("write", "writev") and call.result > 0:
             data = strings(call.arguments)[: call.result]
             messages = connections.setdefault(fd, Connection()).take(data, name)

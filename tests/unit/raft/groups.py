@@ -19,8 +19,8 @@ from pysyncobj.transport import Transport
 from tiflow.raft.consensus.core import Core
 from tiflow.raft.consensus.library import LEADER, Peer, RaftLimits, RaftTiming
 from tiflow.raft.consensus.persist_first import HeldTransport
-from tiflow.raft.storage.journal import Journal, JournalFile, JournalRecord
 from tiflow.raft.storage.snapshot import SnapshotStore
+from tiflow.raft.storage.wal import WalFile, WalRecord, WriteAheadLog
 from tiflow.raft.wire import raft_pb2 as pb
 
 NEVER = 10**9
@@ -283,9 +283,9 @@ class PlainGroup(Group):
         # the library leaves a partly received snapshot open, and the warning would fail a later test
         if incoming := core._SyncObj__serializer._Serializer__incomingTransmissionFile:
             incoming.close()
-        journal = core._SyncObj__raftLog
-        if isinstance(journal, FileJournal):
-            journal._destroy()
+        wal = core._SyncObj__raftLog
+        if isinstance(wal, FileJournal):
+            wal._destroy()
 
     def node(self, name, other):
         return Node(other)
@@ -338,7 +338,7 @@ class PlainGroup(Group):
     def snapshot_path(self, name):
         return self.directory / name / "dump"
 
-    def journal_path(self, name):
+    def wal_path(self, name):
         return self.directory / name / "journal"
 
     def vote_path(self, name):
@@ -346,17 +346,17 @@ class PlainGroup(Group):
 
     def lose_tail(self, name, last):
         """Remove the entries after `last` from the disk of a stopped member, but keep its commit index."""
-        journal = FileJournal(str(self.journal_path(name)))
-        journal.deleteEntriesFrom(last + 1 - journal[0][1])
-        journal._destroy()
+        wal = FileJournal(str(self.wal_path(name)))
+        wal.deleteEntriesFrom(last + 1 - wal[0][1])
+        wal._destroy()
 
 
 # --- our subclass
 
 
 class OurTransport(HeldTransport):
-    def __init__(self, journal, name, group):
-        super().__init__(journal)
+    def __init__(self, wal, name, group):
+        super().__init__(wal)
         self.name = name
         self.group = group
 
@@ -370,8 +370,8 @@ class OurTransport(HeldTransport):
 class OurCore(Core):
     """A core with the other objects of its node."""
 
-    file: JournalFile
-    journal: Journal
+    file: WalFile
+    wal: WriteAheadLog
     machine: History
     disk: list
 
@@ -380,7 +380,7 @@ _OUR_KINDS = {"append_entries": "append_entries", "append_reply": "next_node_idx
 
 
 class OurGroup(Group):
-    """The core, journal and snapshots of our nodes, without event loop and sockets."""
+    """The core, write-ahead log and snapshots of our nodes, without event loop and sockets."""
 
     plain = False
     machine = History
@@ -388,17 +388,17 @@ class OurGroup(Group):
     def _make(self, name):
         directory = self.directory / name
         disk = []
-        file = JournalFile(directory, fsync=self.options.get("fsync", False))
-        journal = Journal(file.recovered, lambda ops, position: disk.append((ops, position)))
+        file = WalFile(directory, fsync=self.options.get("fsync", False))
+        wal = WriteAheadLog(file.recovered, lambda ops, position: disk.append((ops, position)))
         others = {other: Peer(other) for other in self.names if other != name}
         try:
             core = OurCore(
                 name,
                 others.values(),
-                journal=journal,
+                wal=wal,
                 snapshots=SnapshotStore(directory, run=self._run, fsync=False, chunk_bytes=64),
                 machine=self.machine(),
-                transport=OurTransport(journal, name, self),
+                transport=OurTransport(wal, name, self),
                 rng=random.Random(name),
                 timing=RaftTiming(),
                 limits=RaftLimits(
@@ -409,7 +409,7 @@ class OurGroup(Group):
         except BaseException:
             file.close()
             raise
-        core.file, core.journal, core.disk, core.machine = file, journal, disk, core._machine
+        core.file, core.wal, core.disk, core.machine = file, wal, disk, core._machine
         return core
 
     def _run(self, work, done):
@@ -441,17 +441,17 @@ class OurGroup(Group):
     def write(self, name):
         """Perform the pending writes of `name`."""
         core = self.cores[name]
-        core.journal.flush()
+        core.wal.flush()
         while core.disk:
             ops, position = core.disk.pop(0)
             core.file.write(ops)
-            core.journal.mark_durable(position)
+            core.wal.mark_durable(position)
         core._raft_transport.release()
 
     def tick(self, name):
         core = self.cores[name]
         core._onTick()
-        core.journal.flush()
+        core.wal.flush()
         if name not in self.slow:
             self.write(name)
 
@@ -459,7 +459,7 @@ class OurGroup(Group):
         if receiver in self.cores:
             core = self.cores[receiver]
             core._raft_transport.receive(core.peers[sender], pb.Message.FromString(message))
-            core.journal.flush()
+            core.wal.flush()
             if receiver not in self.slow:
                 self.write(receiver)
 
@@ -498,14 +498,14 @@ class OurGroup(Group):
     def snapshot_path(self, name):
         return self.directory / name / "snapshot"
 
-    def journal_path(self, name):
+    def wal_path(self, name):
         return max((self.directory / name).glob("journal-*.log"))
 
-    vote_path = journal_path
+    vote_path = wal_path
 
     def lose_tail(self, name, last):
-        file = JournalFile(self.directory / name, fsync=False)
-        file.write([JournalRecord(2, 0, (last + 1).to_bytes(8, "little"))])
+        file = WalFile(self.directory / name, fsync=False)
+        file.write([WalRecord(2, 0, (last + 1).to_bytes(8, "little"))])
         file.close()
 
 

@@ -32,7 +32,7 @@ class Counter:
         self.count = int(data)
 
 
-def journal_bytes(directory):
+def wal_bytes(directory):
     total = 0
     for path in directory.glob("journal-*"):
         try:
@@ -44,7 +44,7 @@ def journal_bytes(directory):
 
 @pytest.mark.tier(2)
 @pytest.mark.parametrize("limit", [{"snapshot_bytes": TRIGGER_BYTES}, {"snapshot_entries": 256}])
-async def test_the_size_of_the_journal_is_limited_even_while_a_follower_is_down(make_cluster, monkeypatch, limit):
+async def test_the_size_of_the_wal_is_limited_even_while_a_follower_is_down(make_cluster, monkeypatch, limit):
     monkeypatch.setattr(conftest, "History", Counter)
     cluster = make_cluster(**limit)
     await cluster.start()
@@ -63,7 +63,7 @@ async def test_the_size_of_the_journal_is_limited_even_while_a_follower_is_down(
     for _ in range(ENTRIES // 64):
         await asyncio.gather(*(leader.propose(b"x" * ENTRY_BYTES) for _ in range(64)))
         for name in worst:
-            worst[name] = max(worst[name], journal_bytes(cluster.directory / name))
+            worst[name] = max(worst[name], wal_bytes(cluster.directory / name))
         # otherwise the size would depend on how many batches arrive while a thread writes a snapshot
         await until(lambda: all(map(is_idle, cluster.nodes.values())), "no snapshot is being written")
 
@@ -72,4 +72,4 @@ async def test_the_size_of_the_journal_is_limited_even_while_a_follower_is_down(
     assert leader.status().first_index > ENTRIES // 2
     await cluster.start(down)
     await until(lambda: cluster.machines[down].__dict__.get("count") == ENTRIES // 64 * 64 + 1, "it has caught up")
-    assert journal_bytes(cluster.directory / down) <= LIMIT_BYTES
+    assert wal_bytes(cluster.directory / down) <= LIMIT_BYTES

@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.raft.groups import OurGroup, patch_clock
 from tiflow.raft.consensus.replication import BATCH_S, LOADED_BATCH_S
-from tiflow.raft.storage.journal import LOAD_ENTRIES, LOAD_PAUSE_S
+from tiflow.raft.storage.wal import LOAD_ENTRIES, LOAD_PAUSE_S
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.codec import BadMessage
 
@@ -174,4 +174,4 @@ def test_batches_are_rarer_only_while_the_log_is_under_load(make_group):
     assert count_receivers(b"x") == 2
 
     group.clock.now += LOAD_PAUSE_S
-    assert not group.cores["A"]._journal.under_load
+    assert not group.cores["A"]._wal.under_load

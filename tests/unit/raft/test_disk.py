@@ -8,11 +8,11 @@ import threading
 import pytest
 
 from tests.unit.raft.conftest import SHORT_TIMEOUTS, until
-from tests.unit.raft.test_journal import indices, recovered
+from tests.unit.raft.test_wal import indices, recovered
 from tiflow.errors import NoSpace, Unavailable
 from tiflow.raft.storage.disk import DiskGuard, DiskSpace
-from tiflow.raft.storage.journal import JournalFile, JournalRecord, Rotate, entry_record
-from tiflow.raft.storage.writer import JournalWriter
+from tiflow.raft.storage.wal import Rotate, WalFile, WalRecord, entry_record
+from tiflow.raft.storage.writer import WalWriter
 
 MIB = 1 << 20
 
@@ -55,9 +55,9 @@ def volume(monkeypatch):
 @pytest.fixture
 def written(tmp_path, volume):
     """A writer, the positions that it has reported as durable, and its errors."""
-    file = JournalFile(tmp_path, fsync=False)
+    file = WalFile(tmp_path, fsync=False)
     durable, failed = [], []
-    writer = JournalWriter(file, durable.append, failed.append, DiskGuard(tmp_path, 0))
+    writer = WalWriter(file, durable.append, failed.append, DiskGuard(tmp_path, 0))
     yield writer, durable, failed
     writer.stop()
     file.close()
@@ -110,16 +110,16 @@ async def test_a_writer_that_waits_for_room_can_be_stopped(tmp_path, volume, wri
 
 
 def test_without_room_for_a_new_segment_the_current_one_is_continued(tmp_path, monkeypatch):
-    file = JournalFile(tmp_path, fsync=False)
+    file = WalFile(tmp_path, fsync=False)
     entry = (b"\x00a", 1, 1)
-    file.write([JournalRecord(3, 7, b"me"), entry_record(entry)])
+    file.write([WalRecord(3, 7, b"me"), entry_record(entry)])
 
     def full(path, content, *, fsync):
         path.with_suffix(".tmp").write_bytes(content[:5])
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr("tiflow.raft.storage.journal.write_atomically", full)
-    file.write([Rotate((JournalRecord(3, 7, b"me"),), [entry]), entry_record((b"\x00b", 2, 1))])
+    monkeypatch.setattr("tiflow.raft.storage.wal.write_atomically", full)
+    file.write([Rotate((WalRecord(3, 7, b"me"),), [entry]), entry_record((b"\x00b", 2, 1))])
     file.close()
 
     assert [path.name for path in tmp_path.iterdir()] == ["journal-0000000000000001.log"]
@@ -151,7 +151,7 @@ async def test_a_leader_with_a_nearly_full_disk_transfers_leadership_to_a_follow
     old = await cluster.leader()
     short, roomy = await cluster.followers()
     set_space(cluster.nodes[short], "low")
-    await until(lambda: cluster.nodes[short]._journal.space.short, "the follower has noticed")
+    await until(lambda: cluster.nodes[short]._wal.space.short, "the follower has noticed")
 
     set_space(old, "low")
 
@@ -165,13 +165,13 @@ async def test_a_single_master_rejects_commands_while_its_disk_is_nearly_full(ma
     node = await cluster.leader()
 
     set_space(node, "low")
-    await until(lambda: node.status().disk.state == node._journal.space.state == "low", "the node has noticed")
+    await until(lambda: node.status().disk.state == node._wal.space.state == "low", "the node has noticed")
     with pytest.raises(NoSpace, match=r"m1: has 5,242,880 bytes free, but 67,108,864 are needed"):
         await node.propose(b"too much")
     await node.barrier()  # reads still work
 
     set_space(node, "ok")
-    await until(lambda: node._journal.space.state == "ok", "there is room")
+    await until(lambda: node._wal.space.state == "ok", "there is room")
     assert await node.propose(b"again") == 1
 
 

@@ -17,8 +17,8 @@ import pytest
 
 from tests.unit.raft.groups import PowerCut
 from tiflow.raft.consensus.library import Fatal
-from tiflow.raft.storage.journal import DropOlder, JournalDamaged, JournalFile, Rotate, decode_record, entry_record
 from tiflow.raft.storage.snapshot import SnapshotDamaged
+from tiflow.raft.storage.wal import DropOlder, Rotate, WalDamaged, WalFile, decode_record, entry_record
 
 #: the library does not close its files
 pytestmark = [pytest.mark.tier(2), pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")]
@@ -98,11 +98,11 @@ def test_a_damaged_vote_is_not_ignored(group, how):
         group.give("C", "A", vote)
         assert list(group.leaders().values()) == [1, 1]  # two leaders in term 1
     else:
-        with pytest.raises(JournalDamaged):
+        with pytest.raises(WalDamaged):
             group.start("C")
 
 
-# --- a damaged journal
+# --- a damaged write-ahead log
 
 
 def _overwrite(path, offset, data):
@@ -112,13 +112,13 @@ def _overwrite(path, offset, data):
 
 
 @pytest.mark.parametrize("damage", ["a flipped bit", "the first page", "a size"])
-def test_a_damaged_journal_is_refused(group, damage):
+def test_a_damaged_wal_is_refused(group, damage):
     group.lead("A")
     for number in range(10):
         group.propose("A", f"entry-{number}")
     group.run(3)
     group.crash("B")
-    path = group.journal_path("B")
+    path = group.wal_path("B")
     place = path.read_bytes().index(b"entry-5")
     if damage == "a flipped bit":
         _overwrite(path, place, b"f")
@@ -129,7 +129,7 @@ def test_a_damaged_journal_is_refused(group, damage):
         _overwrite(path, size, bytes(place - size))
 
     if not group.plain:
-        with pytest.raises(JournalDamaged, match=path.name):
+        with pytest.raises(WalDamaged, match=path.name):
             group.start("B")
     elif damage == "a flipped bit":
         group.isolate("B")
@@ -166,18 +166,18 @@ def test_a_crash_during_compaction_loses_no_entry(tmp_path, monkeypatch):
     again._destroy()
 
     (tmp_path / "ours").mkdir()
-    file = JournalFile(tmp_path / "ours", fsync=False)
+    file = WalFile(tmp_path / "ours", fsync=False)
     file.write([entry_record(entry) for entry in entries])
     monkeypatch.setattr(Path, "rename", crash)
     with pytest.raises(_CrashedError):
         file.write([Rotate((), entries[100:]), DropOlder(keep=1)])
     file.close()
-    reopened = JournalFile(tmp_path / "ours", fsync=False)
+    reopened = WalFile(tmp_path / "ours", fsync=False)
     assert reopened.recovered.entries == entries
     reopened.close()
 
 
-def test_the_size_of_a_journal_is_unlimited(tmp_path):
+def test_the_size_of_a_wal_is_unlimited(tmp_path):
     beyond = 1 << 32
     plain = pysyncobj.journal.FileJournal(str(tmp_path / "plain"))
     os.truncate(tmp_path / "plain", beyond + 4096)  # sparse
@@ -190,7 +190,7 @@ def test_the_size_of_a_journal_is_unlimited(tmp_path):
     plain._destroy()
 
     (tmp_path / "ours").mkdir()
-    file = JournalFile(tmp_path / "ours", fsync=False, preallocate_bytes=0)
+    file = WalFile(tmp_path / "ours", fsync=False, preallocate_bytes=0)
     file._synced = beyond  # like after 4 GiB in one segment
     file.write([entry_record((b"\0x", 1, 1))])
     file.close()
@@ -202,15 +202,15 @@ def test_the_size_of_a_journal_is_unlimited(tmp_path):
 
 _FILL = """
 import sys, pysyncobj.journal
-journal = pysyncobj.journal.FileJournal(sys.argv[1] + "/journal")
+wal = pysyncobj.journal.FileJournal(sys.argv[1] + "/journal")
 for index in range(1, 10000):
-    journal.add(b"x" * 1000, index, 1)
+    wal.add(b"x" * 1000, index, 1)
 """
 _FILL_OURS = """
 import sys
 from pathlib import Path
-from tiflow.raft.storage.journal import JournalFile, entry_record
-file = JournalFile(Path(sys.argv[1]))
+from tiflow.raft.storage.wal import WalFile, entry_record
+file = WalFile(Path(sys.argv[1]))
 try:
     for index in range(1, 10000):
         file.write([entry_record((b"x" * 1000, index, 1))])

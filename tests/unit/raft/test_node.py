@@ -18,7 +18,7 @@ from tiflow.raft.api import Member
 from tiflow.raft.consensus.library import Fatal, now_s
 from tiflow.raft.network.transport import PeerTransport
 from tiflow.raft.storage.identity import Identity, save_identity
-from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, JournalDamaged
+from tiflow.raft.storage.wal import ENTRY_BYTES_MAX, WalDamaged
 
 
 async def propose(node, *entries):
@@ -418,14 +418,16 @@ async def test_a_directory_can_be_used_by_one_process_only(make_cluster):
         await cluster.make("m1").start()
 
 
-async def test_a_directory_without_its_journal_is_refused(make_cluster):
+async def test_a_directory_without_its_wal_is_refused(make_cluster):
     cluster = make_cluster(["m1"])
     await cluster.start()
     await cluster.stop()
     for path in (cluster.directory / "m1").glob("journal-*"):
         path.unlink()
 
-    with pytest.raises(FailedPrecondition, match="its journal, which holds the votes of this master, is missing"):
+    with pytest.raises(
+        FailedPrecondition, match="its write-ahead log, which holds the votes of this master, is missing"
+    ):
         await cluster.start()
 
 
@@ -441,7 +443,7 @@ async def test_a_log_without_an_identity_is_refused(make_cluster):
         await cluster.start()
 
 
-async def test_a_damaged_journal_prevents_the_start(make_cluster):
+async def test_a_damaged_wal_prevents_the_start(make_cluster):
     cluster = make_cluster(["m1"])
     await cluster.start()
     await propose(await cluster.leader(), *numbered(10))
@@ -451,7 +453,7 @@ async def test_a_damaged_journal_prevents_the_start(make_cluster):
     data[60] ^= 1
     path.write_bytes(data)
 
-    with pytest.raises(JournalDamaged, match=path.name):
+    with pytest.raises(WalDamaged, match=path.name):
         await cluster.start()
 
 

@@ -17,7 +17,7 @@ from tiflow.spec.steps import CALL, SIGNAL
 
 
 def check(state: State) -> None:
-    assert not state.journal
+    assert not state.undo_log
     assert not state.archive_changes
     for call in state.calls.values():
         _check_call(state, call)

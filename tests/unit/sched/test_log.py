@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tests.unit.sched import invariants
 from tests.unit.sched.support import Cluster
 from tiflow.errors import Internal, ResourceExhausted
-from tiflow.raft.storage.journal import ENTRY_BYTES_MAX
+from tiflow.raft.storage.wal import ENTRY_BYTES_MAX
 from tiflow.sched import entries
 from tiflow.sched.actions import duties, jobs, settling
 from tiflow.sched.actions.inputs import InputSource

@@ -139,7 +139,7 @@ class RepairService:
         sources = await self._jobs.find_failed_sources(state, job)
 
         def retry(state: State, *, is_trial: bool) -> None:
-            since = len(state.journal)
+            since = len(state.undo_log)
             retries.retry(state, job.request.id, job.uid, request.token, by=caller.name, how=how, sources=sources)
             if is_trial:
                 state.undo(since)

@@ -94,7 +94,7 @@ def _add_rows(state: State, rows: Rows) -> None:
         table = state.tables[name]
         for row in some_rows:
             table.put(row)
-    state.journal.clear()
+    state.undo_log.clear()
 
 
 def job_row(state: State, job: Call, code: str = "", change: int = 0) -> JobRow:

@@ -26,8 +26,8 @@ from tiflow.sched.state.state import State
 from tiflow.views.records import MasterInfo
 from tiflow.views.upgrade import check_ready, pending_upgrade
 
-#: Every release deletes `journal-*.tmp` when it opens the journal, and only the same release writes the file again.
-#: So a downgrade resets the timer, even if no master of the new release was running at that time.
+#: Every release deletes `journal-*.tmp` when it opens the write-ahead log, and only the same release writes the file
+#: again. So a downgrade resets the timer, even if no master of the new release was running at that time.
 TIMER_FILE = "journal-upgrade.tmp"
 CHECK_S = 0.5
 
@@ -35,8 +35,8 @@ log = structlog.get_logger()
 
 
 class UpgradeTimer:
-    """Tracks how long this master has been running this release. Create the timer before the journal in `directory`
-    is opened, and call `update` afterwards. If `finalize_after` is None, finalizing is always manual."""
+    """Tracks how long this master has been running this release. Create the timer before the write-ahead log in
+    `directory` is opened, and call `update` afterwards. If `finalize_after` is None, finalizing is always manual."""
 
     def __init__(
         self, directory: Path, machine: ReplicaMachine, clock: TimeSource, finalize_after: Duration | None

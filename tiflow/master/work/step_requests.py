@@ -323,7 +323,7 @@ def _try_to_begin(
         return False
     if (holder.uid, spec.number) in state.steps:
         return True
-    since = len(state.journal)
+    since = len(state.undo_log)
     try:
         if remote is None and admitted.lost_job is not None:
             _meet_lost_job(state, admitted, spec, admitted.lost_job)

@@ -1,4 +1,4 @@
-"""The Raft core: pysyncobj's election and replication loop with our journal, snapshots, transport and safety rules.
+"""The Raft core: pysyncobj's election and replication loop with our write-ahead log, snapshots, transport and safety rules.
 
 The core never blocks and does not depend on asyncio: the caller drives it with `_onTick` and with messages, and the
 core requests a tick with `wake`. It overrides name-mangled private methods, so the library is pinned to the audited
@@ -21,8 +21,8 @@ from tiflow.raft.api import ExternalState, StateMachine
 from tiflow.raft.consensus.library import FOLLOWER, LEADER, Fatal, Peer, RaftLimits, RaftTiming, now_s
 from tiflow.raft.consensus.replication import Replication
 from tiflow.raft.storage.disk import is_no_space, is_shortage
-from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, Journal
 from tiflow.raft.storage.snapshot import Snapshot, SnapshotStore
+from tiflow.raft.storage.wal import ENTRY_BYTES_MAX, WriteAheadLog
 from tiflow.raft.wire.codec import NO_OP, REGULAR, Message
 
 log = structlog.get_logger()
@@ -59,7 +59,7 @@ class Core(Replication):
         name: str,
         others: Iterable[Peer],
         *,
-        journal: Journal,
+        wal: WriteAheadLog,
         snapshots: SnapshotStore,
         machine: StateMachine,
         transport: Transport,
@@ -70,7 +70,7 @@ class Core(Replication):
         external: ExternalState | None = None,
     ) -> None:
         self._external = external or ExternalState()
-        self._journal = journal
+        self._wal = wal
         self._snapshots = snapshots
         self._machine = machine
         self._raft_transport = transport
@@ -149,7 +149,7 @@ class Core(Replication):
     @property
     def has_applied_all(self) -> bool:
         """Whether this member is the leader and has applied its whole log, so that replies change nothing."""
-        return self.state == LEADER and self.raftLastApplied == self._journal.last_index
+        return self.state == LEADER and self.raftLastApplied == self._wal.last_index
 
     @property
     def following(self) -> bool:
@@ -172,7 +172,7 @@ class Core(Replication):
 
     def lacks(self, index: int, term: int) -> bool:
         """Whether this committed entry is neither in the log nor in the snapshot."""
-        return index >= self._journal.first_index and self._journal.term_of(index) != term
+        return index >= self._wal.first_index and self._wal.term_of(index) != term
 
     def become_learner(self) -> None:
         """Stop leading, campaigning and voting until this member has caught up."""
@@ -214,7 +214,7 @@ class Core(Replication):
 
     def hand_over(self, peer: Peer) -> bool:
         """Ask `peer` to start an election now. Return False if it does not have the complete log yet."""
-        if self.match_index(peer) != self._journal.last_index:
+        if self.match_index(peer) != self._wal.last_index:
             return False
         self._raft_transport.send(peer, {"type": "timeout_now", "term": self.raftCurrentTerm})
         return True
@@ -232,8 +232,8 @@ class Core(Replication):
     # ---- replacements for objects of the library; the setters ignore the objects that its constructor creates
 
     @property
-    def _SyncObj__raftLog(self) -> Journal:
-        return self._journal
+    def _SyncObj__raftLog(self) -> WriteAheadLog:
+        return self._wal
 
     @_SyncObj__raftLog.setter
     def _SyncObj__raftLog(self, value: object) -> None: ...
@@ -257,7 +257,7 @@ class Core(Replication):
 
     @property
     def _SyncObj__raftCommitIndex(self) -> int:
-        return min(self._commit_known, self._journal.durable_index)
+        return min(self._commit_known, self._wal.durable_index)
 
     @_SyncObj__raftCommitIndex.setter
     def _SyncObj__raftCommitIndex(self, value: int) -> None:
@@ -279,8 +279,8 @@ class Core(Replication):
             self._handle_vote(node, message)
         elif kind in ("request_vote", "timeout_now") and not self.may_vote:
             log.info("raft_vote_refused", sender=node.id, reason="this member lost data and has not caught up")
-        elif kind == "timeout_now" and self._journal.space.short:
-            log.info("raft_leadership_refused", sender=node.id, disk=self._journal.space.state)
+        elif kind == "timeout_now" and self._wal.space.short:
+            log.info("raft_leadership_refused", sender=node.id, disk=self._wal.space.state)
         else:
             super()._SyncObj__onMessageReceived(node, message)
 
@@ -290,11 +290,11 @@ class Core(Replication):
         """Append all proposals since the last tick at once (group commit)."""
         if self.state == LEADER and self._proposals:
             term = self.raftCurrentTerm
-            index = self._journal.last_index
+            index = self._wal.last_index
             while self._proposals:
                 command, answer = self._proposals.popleft()
                 index += 1
-                self._journal.add(command, index, term)
+                self._wal.add(command, index, term)
                 self._waiting[index] = (term, answer)
             self._send_to_majority()
         while self._proposals:
@@ -329,11 +329,11 @@ class Core(Replication):
         until = min(self._SyncObj__raftCommitIndex, applied + APPLY_MAX)
         if until <= applied:
             return False
-        place = applied + 1 - self._journal.first_index
+        place = applied + 1 - self._wal.first_index
         if place < 0:
-            raise Fatal(f"entry {applied + 1} is missing: the log begins at entry {self._journal.first_index}")
+            raise Fatal(f"entry {applied + 1} is missing: the log begins at entry {self._wal.first_index}")
         began_s, began_cpu_s = now_s(), thread_time()
-        for command, index, term in self._journal[place : place + until - applied]:
+        for command, index, term in self._wal[place : place + until - applied]:
             reply = self._SyncObj__doApplyCommand(command)
             self._SyncObj__raftLastApplied = index
             self._bytes_since_snapshot += len(command)
@@ -365,13 +365,11 @@ class Core(Replication):
         """Restore the state and the log from the disk."""
         snapshot = self._snapshots.load()
         if snapshot is None:
-            if self._journal.first_index > 1:
-                raise Fatal(f"the log begins at entry {self._journal.first_index}, but the snapshot is missing")
+            if self._wal.first_index > 1:
+                raise Fatal(f"the log begins at entry {self._wal.first_index}, but the snapshot is missing")
             return
-        if snapshot.index < self._journal.first_index:
-            raise Fatal(
-                f"the log begins at entry {self._journal.first_index}, but the snapshot ends at {snapshot.index}"
-            )
+        if snapshot.index < self._wal.first_index:
+            raise Fatal(f"the log begins at entry {self._wal.first_index}, but the snapshot ends at {snapshot.index}")
         self._adopt(snapshot)
 
     def _adopt(self, snapshot: Snapshot) -> None:
@@ -379,7 +377,7 @@ class Core(Replication):
             self._machine.restore(snapshot.body)
         except Exception as error:
             raise Fatal(f"the state machine cannot restore snapshot {snapshot.index}: {error!r}") from error
-        self._journal.adopt_snapshot(snapshot.index, snapshot.term)
+        self._wal.adopt_snapshot(snapshot.index, snapshot.term)
         self._SyncObj__raftLastApplied = snapshot.index
         self._commit_known = max(self._commit_known, snapshot.index)
         self._bytes_since_snapshot, self._replay_s = 0, 0.0
@@ -407,10 +405,10 @@ class Core(Replication):
         self.snapshot_error = None
         self._bytes_since_snapshot, self._replay_s = 0, 0.0
         index = self.raftLastApplied
-        term = self._journal.term_of(index)
+        term = self._wal.term_of(index)
         assert term is not None
         self._keep_from = self._first_kept_index(index)
-        self._journal.rotate(self._keep_from)
+        self._wal.rotate(self._keep_from)
         try:
             self._snapshots.begin(index, term, self._machine.snapshot())
         except OSError as error:
@@ -425,16 +423,16 @@ class Core(Replication):
 
     def _first_kept_index(self, index: int) -> int:
         size = 0
-        oldest = max(self._journal.first_index, index - self._limits.kept_entries)
+        oldest = max(self._wal.first_index, index - self._limits.kept_entries)
         for candidate in range(index, oldest, -1):
-            size += len(self._journal[candidate - self._journal.first_index][0])
+            size += len(self._wal[candidate - self._wal.first_index][0])
             if size > self._limits.kept_bytes:
                 return candidate
         return oldest
 
     def _on_snapshot_saved(self, index: int) -> None:
-        self._journal.compact(self._keep_from)
-        log.info("raft_snapshot_saved", index=index, log_entries=len(self._journal))
+        self._wal.compact(self._keep_from)
+        log.info("raft_snapshot_saved", index=index, log_entries=len(self._wal))
 
     def _on_snapshot_failed(self, error: BaseException) -> None:
         if is_shortage(error):
@@ -442,7 +440,8 @@ class Core(Replication):
             self._snapshots.abort()
             self._snapshot_not_before = now_s() + SNAPSHOT_RETRY_S
             self.snapshot_error = error
-            # retry the snapshot, unless the disk is full: then each attempt would add a segment to the journal
+            # retry the snapshot, unless the disk is full: then each attempt would add a segment to the write-ahead
+            # log
             if not is_no_space(error):
                 self._bytes_since_snapshot = self._limits.snapshot_bytes
             return
@@ -463,7 +462,7 @@ class Core(Replication):
             self._SyncObj__sendNextNodeIdx(node, snapshot_offset=offset)
             return
         self._received = None  # the file of that snapshot is about to be replaced
-        if self._journal.space.short or self._disk_stalled:
+        if self._wal.space.short or self._disk_stalled:
             return  # the leader starts over when there is room again
         try:
             received = self._snapshots.receive(offset, data, last=last, verified=verified)
@@ -488,8 +487,8 @@ class Core(Replication):
                 return
             self._snapshots.install(result)
             self._adopt(result)
-            self._journal.rotate(result.index)
-            self._journal.compact(result.index)
+            self._wal.rotate(result.index)
+            self._wal.compact(result.index)
             self._deadline = now_s() + self._SyncObj__generateRaftTimeout()
             log.info("raft_snapshot_installed", index=result.index, sender=node.id)
         if self.raftCurrentTerm == term and self._SyncObj__raftLeader == node:
@@ -505,6 +504,6 @@ class Core(Replication):
         if self._catch_up_target is None or self._catch_up_target[0] != term:
             self._catch_up_target = (term, leader_commit)
         commit = self._SyncObj__raftCommitIndex
-        if commit >= self._catch_up_target[1] and self._journal.term_of(commit) == term:
+        if commit >= self._catch_up_target[1] and self._wal.term_of(commit) == term:
             self.may_vote = True
             log.info("raft_member_caught_up", commit_index=commit)

@@ -8,8 +8,8 @@ from pysyncobj import SyncObj
 from pysyncobj.transport import Transport
 
 from tiflow.raft.consensus.library import CANDIDATE, DISK_STALL_S, FOLLOWER, LEADER, Peer, RaftTiming, now_s
-from tiflow.raft.storage.journal import Journal
 from tiflow.raft.storage.snapshot import SnapshotStore
+from tiflow.raft.storage.wal import WriteAheadLog
 from tiflow.raft.wire.codec import Message
 
 log = structlog.get_logger()
@@ -29,7 +29,7 @@ class Election(SyncObj):  # type: ignore[misc]
     The deadline expires only after a successful pre-vote, or when the leader asks for an election.
     """
 
-    _journal: Journal
+    _wal: WriteAheadLog
     _snapshots: SnapshotStore
     _raft_transport: Transport
     _rng: Random
@@ -96,9 +96,9 @@ class Election(SyncObj):  # type: ignore[misc]
     def _onTick(self, timeToWait: float = 0.0) -> None:
         now = now_s()
         self._adapt_timeouts()
-        if self.state == LEADER and self.peers and (self._disk_stalled or self._journal.space.state == "full"):
-            waiting_s = round(self._journal.waiting_s(), 1)
-            log.error("raft_disk_stalled", waiting_s=waiting_s, disk=self._journal.space.state, action="resigning")
+        if self.state == LEADER and self.peers and (self._disk_stalled or self._wal.space.state == "full"):
+            waiting_s = round(self._wal.waiting_s(), 1)
+            log.error("raft_disk_stalled", waiting_s=waiting_s, disk=self._wal.space.state, action="resigning")
             self.resign()
         if self.state != LEADER and not self._campaign_now and now >= self._deadline:
             self._request_pre_votes(now)
@@ -111,7 +111,7 @@ class Election(SyncObj):  # type: ignore[misc]
 
     @property
     def _disk_stalled(self) -> bool:
-        return self._journal.waiting_s() > max(DISK_STALL_S, _STALL_DELAYS * self._delay_s)
+        return self._wal.waiting_s() > max(DISK_STALL_S, _STALL_DELAYS * self._delay_s)
 
     def _request_pre_votes(self, now: float) -> None:
         if self._awaits_peers(now):
@@ -129,8 +129,8 @@ class Election(SyncObj):  # type: ignore[misc]
             "type": "pre_vote",
             "term": self.raftCurrentTerm,
             "id": self._pre_vote_id,
-            "last_log_index": self._journal.last_index,
-            "last_log_term": self._journal[-1][2],
+            "last_log_index": self._wal.last_index,
+            "last_log_term": self._wal[-1][2],
         }
         for peer in self.peers.values():
             self._raft_transport.send(peer, message)
@@ -144,7 +144,7 @@ class Election(SyncObj):  # type: ignore[misc]
 
     def _handle_pre_vote_request(self, peer: Peer, message: Message) -> None:
         now = now_s()
-        ours = (self._journal[-1][2], self._journal.last_index)
+        ours = (self._wal[-1][2], self._wal.last_index)
         up_to_date = (message["last_log_term"], message["last_log_index"]) >= ours
         granted = (
             self.may_vote and up_to_date and message["term"] >= self.raftCurrentTerm and self._leader_timed_out(now)

@@ -1,4 +1,4 @@
-"""A transport that persists first: messages that depend on the journal are sent only after it is on disk."""
+"""A transport that persists first: messages that depend on the write-ahead log are sent only after it is on disk."""
 
 from collections import deque
 from typing import Final
@@ -7,38 +7,38 @@ from pysyncobj.transport import Transport
 
 from tiflow.raft.consensus.library import Peer
 from tiflow.raft.consensus.slowness import Slowness
-from tiflow.raft.storage.journal import Journal
+from tiflow.raft.storage.wal import WriteAheadLog
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.codec import Message, decode, encode
 
-# Message types that depend on the journal. A leader's appends are not among them, because the leader counts its own
-# copy of an entry only once that copy is durable.
+# Message types that depend on the write-ahead log. A leader's appends are not among them, because the leader counts
+# its own copy of an entry only once that copy is durable.
 _PERSIST_FIRST: Final = frozenset({"request_vote", "response_vote", "next_node_idx"})
 
 
 class HeldTransport(Transport):  # type: ignore[misc]
-    """Delays votes, vote requests and acknowledgements until the journal records behind them are on disk."""
+    """Delays votes, vote requests and acknowledgements until the write-ahead log records behind them are on disk."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, wal: WriteAheadLog) -> None:
         super().__init__(None, None, [])
-        self._journal = journal
+        self._wal = wal
         self.slowness = Slowness()
         self._held: deque[tuple[int, Peer, pb.Message]] = deque()
 
     def send(self, node: Peer, message: Message) -> bool:
         # encode the current term, so that a leader can recognize replies that belong to another term
-        encoded = encode(message, message.get("term") or self._journal.term)
+        encoded = encode(message, message.get("term") or self._wal.term)
         if self.slowness:
             encoded.delay_ms = round(self.slowness.own_s() * 1000)
-        if message["type"] in _PERSIST_FIRST and self._journal.durable_position < self._journal.position:
-            self._held.append((self._journal.position, node, encoded))
+        if message["type"] in _PERSIST_FIRST and self._wal.durable_position < self._wal.position:
+            self._held.append((self._wal.position, node, encoded))
         else:
             self.emit(node, encoded)
         return True
 
     def release(self) -> None:
-        """Send the delayed messages whose journal records are on disk now."""
-        while self._held and self._held[0][0] <= self._journal.durable_position:
+        """Send the delayed messages whose write-ahead log records are on disk now."""
+        while self._held and self._held[0][0] <= self._wal.durable_position:
             _, node, encoded = self._held.popleft()
             self.emit(node, encoded)
 

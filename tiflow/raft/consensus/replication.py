@@ -12,7 +12,7 @@ from typing import Final
 from tiflow.raft.consensus.election import Election
 from tiflow.raft.consensus.library import LEADER, Fatal, Peer, RaftLimits, now_s
 from tiflow.raft.storage.disk import is_shortage
-from tiflow.raft.storage.journal import Entry
+from tiflow.raft.storage.wal import Entry
 from tiflow.raft.wire.codec import BadMessage, Message
 
 BATCH_S: Final = 0.01  # interval of appends to the followers that are not needed for a majority
@@ -71,29 +71,29 @@ class Replication(Election):
         commits up to the end of its log. So remove the entries that the log already has, and limit the commit index
         to the entries that this append verifies.
         """
-        journal = self._journal
+        wal = self._wal
         entries: list[Entry] = message["entries"]
         previous: int = message["prevLogIdx"]
-        first, last = journal.first_index, journal.last_index
+        first, last = wal.first_index, wal.last_index
         if previous < first:
             covered = first - previous  # entries in our snapshot, and therefore committed
-            if len(entries) < covered or entries[covered - 1][2] != journal[0][2]:
+            if len(entries) < covered or entries[covered - 1][2] != wal[0][2]:
                 return message
             return self._sanitize_append(
-                message | {"prevLogIdx": first, "prevLogTerm": journal[0][2], "entries": entries[covered:]}
+                message | {"prevLogIdx": first, "prevLogTerm": wal[0][2], "entries": entries[covered:]}
             )
-        if journal.term_of(previous) != message["prevLogTerm"]:
+        if wal.term_of(previous) != message["prevLogTerm"]:
             return message  # the library rejects the append, and its reply says at which index to continue
         verified = previous + len(entries)
         matching = 0
-        while matching < len(entries) and journal.term_of(entries[matching][1]) == entries[matching][2]:
+        while matching < len(entries) and wal.term_of(entries[matching][1]) == entries[matching][2]:
             matching += 1
         self._verified = verified
         commit = max(self._commit_known, min(message["commit_index"], verified))
         if matching == len(entries):
             return message | {
                 "prevLogIdx": last,
-                "prevLogTerm": journal[-1][2],
+                "prevLogTerm": wal[-1][2],
                 "entries": [],
                 "commit_index": commit,
             }
@@ -104,7 +104,7 @@ class Replication(Election):
             )
         return message | {
             "prevLogIdx": cut - 1,
-            "prevLogTerm": journal.term_of(cut - 1),
+            "prevLogTerm": wal.term_of(cut - 1),
             "entries": entries[matching:],
             "commit_index": commit,
         }
@@ -121,9 +121,9 @@ class Replication(Election):
             next_index = self._verified + 1  # not the end of the log, which has not been compared
         elif reset:
             # both logs contain the committed entries; the library's hints can contradict each other forever
-            next_index = max(self._SyncObj__raftCommitIndex, self._journal.first_index) + 1
+            next_index = max(self._SyncObj__raftCommitIndex, self._wal.first_index) + 1
         else:
-            next_index = nextNodeIdx or self._journal.last_index + 1
+            next_index = nextNodeIdx or self._wal.last_index + 1
         if self._disk_stalled:
             return  # the reply would have to wait for the disk, like the previous ones
         self._raft_transport.send(
@@ -140,7 +140,7 @@ class Replication(Election):
 
     def _onTick(self, timeToWait: float = 0.0) -> None:
         if self.state == LEADER:
-            if self._commit_known < self._journal.last_index:
+            if self._commit_known < self._wal.last_index:
                 self._advance_commit()
             self._remember_acknowledgements()
         super()._onTick(timeToWait)
@@ -148,7 +148,7 @@ class Replication(Election):
     def _remember_acknowledgements(self) -> None:
         for name, peer in self.peers.items():
             index = min(self._SyncObj__raftMatchIndex[peer], self._commit_known)
-            if index > self.acknowledged.get(name, (0, 0))[0] and (term := self._journal.term_of(index)):
+            if index > self.acknowledged.get(name, (0, 0))[0] and (term := self._wal.term_of(index)):
                 self.acknowledged[name] = (index, term)
 
     def _advance_commit(self) -> None:
@@ -160,16 +160,16 @@ class Replication(Election):
         if not matched:
             return  # single member: the library commits
         majority_index = matched[(len(matched) + 1) // 2 - 1]  # this member has the entry, too
-        if majority_index > self._commit_known and self._journal.term_of(majority_index) == self.raftCurrentTerm:
+        if majority_index > self._commit_known and self._wal.term_of(majority_index) == self.raftCurrentTerm:
             self._SyncObj__raftCommitIndex = majority_index
-            self._journal.setRaftCommitIndex(self._SyncObj__raftCommitIndex)
+            self._wal.setRaftCommitIndex(self._SyncObj__raftCommitIndex)
 
     def _handle_append_reply(self, node: Peer, message: Message) -> None:
         if message["term"] != self.raftCurrentTerm or self.state != LEADER:
             return  # a reply to the leader of another term says nothing about this log
         next_index: dict[Peer, int] = self._SyncObj__raftNextIndex
         sent_up_to = next_index[node]
-        requested, last = message["next_node_idx"], self._journal.last_index
+        requested, last = message["next_node_idx"], self._wal.last_index
         if (message["success"] or message["reset"]) and not 1 < requested <= last + 1:
             raise BadMessage(f"the peer requests entry {requested}, but the log ends at entry {last}")
         super()._SyncObj__onMessageReceived(node, message)
@@ -184,9 +184,7 @@ class Replication(Election):
             self._snapshots.cancel(node.id)
         else:
             self._snapshots.acknowledge(node.id, message["snapshot_offset"])
-        if next_index[node] <= self._journal.last_index and (
-            node.id not in self._postponed or not message["success"]
-        ):
+        if next_index[node] <= self._wal.last_index and (node.id not in self._postponed or not message["success"]):
             self._send_entries(node, heartbeat=False)
 
     # ---- sending
@@ -213,7 +211,7 @@ class Replication(Election):
         self._plan_next_append()
 
     def _batch_s(self) -> float:
-        if self._journal.under_load:
+        if self._wal.under_load:
             return min(LOADED_BATCH_S, self._timing.heartbeat_s)  # a batch also serves as a heartbeat
         return BATCH_S
 
@@ -232,13 +230,12 @@ class Replication(Election):
         if not self.isNodeConnected(peer):
             return
         next_index: dict[Peer, int] = self._SyncObj__raftNextIndex
-        if next_index[peer] <= self._journal.first_index:
+        if next_index[peer] <= self._wal.first_index:
             self._send_snapshot(peer, heartbeat=heartbeat)
             return
         sent = not heartbeat
         while not sent or (
-            next_index[peer] <= self._journal.last_index
-            and self._raft_transport.backlog_bytes(peer) < BACKLOG_BYTES_MAX
+            next_index[peer] <= self._wal.last_index and self._raft_transport.backlog_bytes(peer) < BACKLOG_BYTES_MAX
         ):
             entries = self._entries_from(next_index[peer])
             previous = next_index[peer] - 1
@@ -250,7 +247,7 @@ class Replication(Election):
                     "commit_index": self._SyncObj__raftCommitIndex,
                     "round": self.round,
                     "prevLogIdx": previous,
-                    "prevLogTerm": self._journal.term_of(previous),
+                    "prevLogTerm": self._wal.term_of(previous),
                     "entries": entries,
                 },
             )
@@ -258,8 +255,8 @@ class Replication(Election):
             sent = True
 
     def _entries_from(self, index: int) -> list[Entry]:
-        place = index - self._journal.first_index
-        entries = self._journal[place : place + APPEND_ENTRIES_MAX]
+        place = index - self._wal.first_index
+        entries = self._wal[place : place + APPEND_ENTRIES_MAX]
         size = 0
         for count, entry in enumerate(entries):
             size += len(entry[0])
@@ -275,7 +272,7 @@ class Replication(Election):
                 return  # the next heartbeat tries again
             raise
         if transfer is None:
-            raise Fatal(f"the log begins at entry {self._journal.first_index}, but there is no snapshot")
+            raise Fatal(f"the log begins at entry {self._wal.first_index}, but there is no snapshot")
         sent = not heartbeat
         while not transfer.finished and transfer.sent - transfer.acknowledged < SNAPSHOT_WINDOW_BYTES:
             self._send_chunk(peer, (transfer.index, *self._snapshots.next_chunk(transfer)))

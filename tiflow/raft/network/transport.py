@@ -28,7 +28,7 @@ from tiflow.raft.network.channel import open_channel
 from tiflow.raft.network.direct import TICKET_BYTES, DirectConnection, Listener, connect
 from tiflow.raft.network.handshake import Greeting, refusal
 from tiflow.raft.network.streams import GrpcStream, Stream
-from tiflow.raft.storage.journal import Journal
+from tiflow.raft.storage.wal import WriteAheadLog
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire import raft_pb2_grpc
 from tiflow.raft.wire.codec import BadMessage
@@ -101,7 +101,7 @@ class PeerTransport(HeldTransport):
         name: str,
         members: tuple[Member, ...],
         peers: dict[str, Peer],
-        journal: Journal,
+        wal: WriteAheadLog,
         greet: Callable[[], Greeting],
         greeted: Callable[[], None],
         received: Callable[[], None],
@@ -111,7 +111,7 @@ class PeerTransport(HeldTransport):
     ) -> None:
         """`direct_address` is the host:port for direct connections, or "" to accept none. Raises FailedPrecondition
         if the port is not available."""
-        super().__init__(journal)
+        super().__init__(wal)
         self._name = name
         self._links = {m.name: _Link(m, peers[m.name]) for m in members if m.name != name}
         self._greet = greet

@@ -25,8 +25,8 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.storage.journal import write_atomically
 from tiflow.raft.storage.roster import Roster, propose
+from tiflow.raft.storage.wal import write_atomically
 
 FILE_NAME: Final = "identity.json"
 #: marks the directories that this version can read

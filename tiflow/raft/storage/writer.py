@@ -1,4 +1,4 @@
-"""The thread that writes the journal, so that a slow disk does not block the event loop."""
+"""The thread that writes the write-ahead log, so that a slow disk does not block the event loop."""
 
 import contextlib
 import queue
@@ -9,7 +9,7 @@ from typing import Final
 
 from tiflow.daemon.histogram import Histogram
 from tiflow.raft.storage.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
-from tiflow.raft.storage.journal import JournalFile, Op
+from tiflow.raft.storage.wal import Op, WalFile
 
 #: how long the event loop may block for a write; on a busy machine, a wakeup from the writer thread takes longer
 WAIT_S: Final = 0.002
@@ -19,9 +19,9 @@ ROOMY_BYTES: Final = 1 << 30
 ROOMY_PAUSE_S: Final = 0.1
 
 
-class JournalWriter:
-    """Writes batches to the journal in a dedicated thread, in the order in which they were submitted. All waiting
-    batches are written at once.
+class WalWriter:
+    """Writes batches to the write-ahead log in a dedicated thread, in the order in which they were submitted. All
+    waiting batches are written at once.
 
     The thread calls `on_durable(position)` after a write and `failed(error)` after an error; after an error it writes
     nothing more. With a `guard`, a full disk is not an error: the thread waits for room.
@@ -29,7 +29,7 @@ class JournalWriter:
 
     def __init__(
         self,
-        file: JournalFile,
+        file: WalFile,
         on_durable: Callable[[int], None],
         failed: Callable[[BaseException], None],
         guard: DiskGuard | None = None,
@@ -48,7 +48,7 @@ class JournalWriter:
         self._lock = threading.Lock()  # protects `_position` and `_waiter`
         self._stopping = threading.Event()
         self._queue: queue.SimpleQueue[tuple[list[Op], int] | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name="raft-journal", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="raft-wal", daemon=True)
         self._thread.start()
 
     def submit(self, ops: list[Op], position: int) -> None:

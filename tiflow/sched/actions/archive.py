@@ -30,7 +30,7 @@ def archive_batch(state: State, is_entry_late: Callable[[], bool] = lambda: Fals
 
     This must be the first action of a log entry, because each master archives the rows that it has before the entry.
     """
-    assert not state.journal
+    assert not state.undo_log
     ended = state.index.ended
     excess = ended.size - state.bounds.ended_jobs_max
     if any(is_short_of_memory(state, project) for project in state.index.usage):

@@ -127,11 +127,11 @@ def review_leases(state: State, uid: str) -> None:
 
 def review_slice(state: State, chore: Chore) -> None:
     most = state.bounds.slice_rows
-    writes_max = len(state.journal) + most  # the items of one lost lease may need many rows
+    writes_max = len(state.undo_log) + most  # the items of one lost lease may need many rows
     uids = state.index.leased_on(chore.executor)
     first = bisect_left(uids, min(chore.cursor, default=0))
     for number, uid in enumerate(uids[first:]):
-        if number == most or len(state.journal) >= writes_max:
+        if number == most or len(state.undo_log) >= writes_max:
             state.chores.put(replace(chore, cursor=(uid,)))
             return
         _review_lease(state, state.calls[uid], state.executors.get(chore.executor))

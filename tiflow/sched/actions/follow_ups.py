@@ -128,7 +128,7 @@ def start(state: State, request: CallRequest, id_prefix: str, level: Level = Lev
     assert request.cause is not None
     if request.cause.depth > DEPTH_MAX:
         return None
-    since = len(state.journal)
+    since = len(state.undo_log)
     try:
         return jobs.create(state, replace(request, id=f"{id_prefix}-{state.new_uid():x}"), level=level)
     except Rejected:

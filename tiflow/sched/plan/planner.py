@@ -65,7 +65,7 @@ class Planner:
 
         # These five belong to the present plan.
         self._lifted: set[Blocker] = set()  #: the blockers that time or the end of a call has lifted
-        self._followed_writes = 0  #: a position in the journal
+        self._followed_writes = 0  #: a position in the undo log
         self._visits_min = 0
         self._visits_max = 0
         self._writes_max = 0
@@ -94,7 +94,7 @@ class Planner:
         self._followed_writes = 0
         self._visits_min = self.visits + ROUNDS_MIN
         self._visits_max = self.visits + VISITS_MAX
-        self._writes_max = len(state.journal) + WRITES_MAX
+        self._writes_max = len(state.undo_log) + WRITES_MAX
         if self.is_idle:
             self._serve_only_queue(transaction)
         if state.index.lanes or not self.is_idle:
@@ -126,7 +126,7 @@ class Planner:
     def _has_budget(self) -> bool:
         if self.visits >= self._visits_min and self._conditions.is_entry_late():
             return False
-        return self.visits < self._visits_max and len(self._state.journal) < self._writes_max
+        return self.visits < self._visits_max and len(self._state.undo_log) < self._writes_max
 
     # ---- serving queues
 
@@ -272,7 +272,7 @@ class Planner:
             return
         if reply.value:
             self._waker.wake_groups(Awaited.ROOM)
-        self._followed_writes = len(state.journal)  # a preemption frees no room until the calls have stopped
+        self._followed_writes = len(state.undo_log)  # a preemption frees no room until the calls have stopped
         if blocked.is_whole_lane:
             path = path[:-1]
         keeps_turn = obstacle.reason is Reason.SLOTS and not state.index.free  # for the next free slot
@@ -300,7 +300,7 @@ class Planner:
     def _follow_writes(self) -> None:
         """Add and remove queues, and wake blockers, as the new writes of the transaction require."""
         state = self._state
-        for table, key, old in state.journal[self._followed_writes :]:
+        for table, key, old in state.undo_log[self._followed_writes :]:
             if table is state.calls:
                 self._follow_call(old, table.get(key))
             elif table is state.apps or (table is state.cluster and old is not None and old.is_paused):
@@ -313,7 +313,7 @@ class Planner:
             elif table.name in _ROOM_TABLES:
                 self._waker.wake_groups(*Awaited)
                 self._spares.wake_all()
-        self._followed_writes = len(state.journal)
+        self._followed_writes = len(state.undo_log)
 
     def _follow_call(self, old: Call | None, new: Call | None) -> None:
         if new is not None and new.phase is Phase.QUEUED:

@@ -46,7 +46,7 @@ class Recalls:
         self._priority = lanes[0].priority
 
     def _search(self, state: State, lanes: list[Lane]) -> None:
-        writes_max = len(state.journal) + WRITES_MAX
+        writes_max = len(state.undo_log) + WRITES_MAX
         cleared = Counter[Lane]()
         unwanted: set[tuple[str, Lane, bool]] = set()  # seats that agree in executor, lane and turn are alike
         oldest_first = sorted(min(fences) for fences in state.index.prefetched.values())  # these seats move on first
@@ -71,7 +71,7 @@ class Recalls:
                 cleared[lane] += 1
             if cleared[lane] == state.index.lane_items[lane]:
                 lanes = [other for other in lanes if other != lane]
-            if not lanes or len(state.journal) >= writes_max:
+            if not lanes or len(state.undo_log) >= writes_max:
                 return
 
 
@@ -81,7 +81,7 @@ def take_back_slow(state: State) -> bool:
     Such calls delay even work that has a seat of its own, because short calls spread over all slots of their
     executor. Besides, other executors may be idle.
     """
-    writes_max = len(state.journal) + WRITES_MAX
+    writes_max = len(state.undo_log) + WRITES_MAX
     for fence in sorted(map(min, state.index.prefetched.values()))[:SEATS_MAX]:
         first = state.calls[state.index.fences[fence]]
         assert first.lease is not None
@@ -91,7 +91,7 @@ def take_back_slow(state: State) -> bool:
         items = sum(state.index.prefetched[seat.id].values())
         if known is not None and items * known.run_us > 1_000 * PREFETCH_TURN_MS:
             _take_back(state, seat)
-        if len(state.journal) >= writes_max:
+        if len(state.undo_log) >= writes_max:
             return True
     return False
 
@@ -107,7 +107,7 @@ def _take_back(state: State, seat: Seat) -> bool:
     A range keeps its slot until its first item has begun, or two maps that are slow to load could displace each other
     forever.
     """
-    writes = len(state.journal)
+    writes = len(state.undo_log)
     for fence in sorted(state.index.prefetched[seat.id]):
         call = state.calls[state.index.fences[fence]]
         lease = call.lease
@@ -115,4 +115,4 @@ def _take_back(state: State, seat: Seat) -> bool:
         has_progress = lease.begun or lease.left != bitsets.full(call.count)
         if has_progress or lease.prefetched == lease.left:
             calls.interrupt(state, call, Code.GIVEN_BACK)
-    return len(state.journal) > writes
+    return len(state.undo_log) > writes

@@ -14,7 +14,7 @@ def follow_writes(state: State) -> None:
     """Review the seats whose leases have changed in this transaction."""
     index = state.index
     changed: dict[int, Seat] = {}
-    for table, _, old in state.journal:
+    for table, _, old in state.undo_log:
         if table is state.calls and old is not None and old.lease is not None:
             changed[old.lease.seat.id] = old.lease.seat
     for seat in changed.values():

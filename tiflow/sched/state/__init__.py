@@ -9,7 +9,7 @@ The rows are defined in five modules:
 - `cluster` has the rows that outlive calls, such as templates, limits and executors.
 - `schedules` has schedules and backfills, and `access` has tokens, revocations and secrets.
 
-`state.State` holds one `table.Table` for each type of row. A table records each write in the journal, from which the
+`state.State` holds one `table.Table` for each type of row. A table records each write in the undo log, from which the
 leader makes a log entry. It also passes the old and the new row to `index.Index`, which keeps the `queues` of waiting
 calls, the `loads` of the executors, the timers, and the memory that each project uses (`sizes`).
 `sharing` reduces that memory. `callees` tells whether two templates run the same function.

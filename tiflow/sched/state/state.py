@@ -70,7 +70,7 @@ class State:
     """The rows, and the indexes that follow from them.
 
     Attributes:
-        journal: The writes of the open transaction, oldest first. It is empty between two log entries, so all other
+        undo_log: The writes of the open transaction, oldest first. It is empty between two log entries, so all other
             code sees only committed rows.
         is_expired: Whether the state contains only one job, which was read from the metadata database, and
             therefore has no results and no steps.
@@ -82,7 +82,7 @@ class State:
         self.next_uid = 1
         self.clock = Clock()
         self.is_expired = False
-        self.journal: list[Write] = []
+        self.undo_log: list[Write] = []
         self.tables: dict[str, Table[Any, Any]] = {}
 
         # This table comes first, so that `entries.cluster_of` finds its row at the beginning of a snapshot.
@@ -137,7 +137,7 @@ class State:
         self.rebuild_index()
 
     def _table(self, name: str, row_type: type[Row], *key_fields: str) -> Table[Any, Row]:
-        table: Table[Any, Row] = Table(name, row_type, key_fields, self.journal)
+        table: Table[Any, Row] = Table(name, row_type, key_fields, self.undo_log)
         self.tables[name] = table
         return table
 
@@ -217,9 +217,9 @@ class State:
         self.next_uid = max(self.next_uid, first_fence(clock.wall_ms))
 
     def changes(self, since: int = 0) -> dict[str, list[Change]]:
-        """Return the net effect of the writes from position `since` of the journal, by the name of the table."""
+        """Return the net effect of the writes from position `since` of the undo log, by the name of the table."""
         first_rows: dict[tuple[str, Any], Any] = {}
-        for table, key, old in self.journal[since:]:
+        for table, key, old in self.undo_log[since:]:
             first_rows.setdefault((table.name, key), old)
         changes: dict[str, list[Change]] = {}
         for (name, key), old in first_rows.items():
@@ -250,9 +250,9 @@ class State:
         return bugs
 
     def undo(self, since: int, *, rebuilds_index: bool = False) -> None:
-        """Undo the writes from position `since` of the journal."""
+        """Undo the writes from position `since` of the undo log."""
         bugs = self.store(self.changes(since), backwards=True)
-        del self.journal[since:]
+        del self.undo_log[since:]
         if rebuilds_index and not bugs:
             self.rebuild_index()
 

@@ -32,12 +32,12 @@ class Table(dict[Key, Row], Generic[Key, Row]):
             no index depends on has no such function.
     """
 
-    def __init__(self, name: str, row_type: type[Row], key_fields: tuple[str, ...], journal: list[Write]) -> None:
+    def __init__(self, name: str, row_type: type[Row], key_fields: tuple[str, ...], undo_log: list[Write]) -> None:
         self.name = name
         self.row_type = row_type
         self.key_of: Callable[[Any], Any] = attrgetter(*key_fields)
         self.reindex: Callable[[Row | None, Row | None], None] | None = None
-        self._journal = journal
+        self._undo_log = undo_log
         self._field_names = row_type.__struct_fields__
         self._decode = _decoder(row_type, key_fields)
         self._checked: tuple[Raw, Any] | None = None  #: the newest result of `encode`, and its decoded form
@@ -46,7 +46,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
         """Add a row, or replace the row that has the same key. Return the row."""
         key = self.key_of(row)
         old = self.get(key)
-        self._journal.append((self, key, old))
+        self._undo_log.append((self, key, old))
         self[key] = row
         try:
             if self.reindex is not None:
@@ -58,7 +58,7 @@ class Table(dict[Key, Row], Generic[Key, Row]):
     def delete(self, key: Key) -> None:
         """Delete the row with this key. Raises KeyError."""
         old = self.pop(key)
-        self._journal.append((self, key, old))
+        self._undo_log.append((self, key, old))
         try:
             if self.reindex is not None:
                 self.reindex(old, None)

@@ -109,7 +109,7 @@ def add_parts(
             answers.append(SEND_AGAIN)  # the client stops that once it has the news of the job's end
             continue
 
-        since = len(state.journal)
+        since = len(state.undo_log)
         try:
             name = _add_part(state, submitter.principal, job, part, found, task)
         except Rejected as error:

@@ -59,7 +59,7 @@ def _running(state: State, job: Call, duration_ms: Millis) -> Call:
 def follow_writes(state: State) -> None:
     """Pause or resume the grace periods of the workflows whose calls have changed in this transaction."""
     affected: set[int] = set()
-    for table, uid, old in state.journal:
+    for table, uid, old in state.undo_log:
         if table is not state.calls:
             continue
         _add_with_owners(state, uid, affected)

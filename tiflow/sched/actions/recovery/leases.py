@@ -64,9 +64,9 @@ def end_expired(state: State, uid: str, incarnation: int, silent_ms: Millis) -> 
         return None
 
     # A chore could run after the executor has come back, so the leader asks for each slice instead.
-    writes_max = len(state.journal) + state.bounds.slice_rows
+    writes_max = len(state.undo_log) + state.bounds.slice_rows
     for call_uid, duration_ms in list(durations.items()):
-        if duration_ms <= silent_ms and len(state.journal) < writes_max:
+        if duration_ms <= silent_ms and len(state.undo_log) < writes_max:
             executors.lose(state, state.calls[call_uid], Ending.LEASE_EXPIRED)
             del durations[call_uid]
     return min(durations.values())

@@ -66,7 +66,7 @@ def create(state: State, request: CallRequest, role: Role, items: Items | None) 
     """Create the run for a scheduled time. Return the run, or the reason why the cluster has refused it."""
     if items is not None and items.error:
         return Outcome(Code.ITEMS_UNREADABLE, message=items.error[:ERROR_CHARS_MAX])
-    since = len(state.journal)
+    since = len(state.undo_log)
     try:
         run = jobs.create(state, request)
     except Rejected as error:

@@ -72,7 +72,7 @@ def _start_next_run(state: State, run: Call, oldest: Signal) -> Call | None:
         InputSource(row.source, row.position, row.outcome, row.is_only_awaited, row.has_items, row.job_id)
         for row in inputs.inputs_of(state, run.uid)
     ]
-    since = len(state.journal)
+    since = len(state.undo_log)
     try:
         return jobs.create(state, request, sources, Level.DONE)
     except Rejected as error:

@@ -9,39 +9,39 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow.raft.storage.journal import (
+from tiflow.raft.storage.wal import (
     ENTRY,
     ENTRY_BYTES_MAX,
     INDEX,
     MAGIC,
     PREALLOCATE_BYTES,
-    Journal,
-    JournalDamaged,
-    JournalFile,
-    JournalRecord,
+    WalDamaged,
+    WalFile,
+    WalRecord,
+    WriteAheadLog,
     _decode_header,
     _encode,
     entry_record,
     is_torn,
 )
-from tiflow.raft.storage.writer import JournalWriter
+from tiflow.raft.storage.writer import WalWriter
 
 
 class Log:
-    """A journal and its file. `flush` writes immediately."""
+    """A write-ahead log and its file. `flush` writes immediately."""
 
     def __init__(self, directory):
-        self.file = JournalFile(directory, fsync=False)
-        self.journal = Journal(self.file.recovered, self._submit)
+        self.file = WalFile(directory, fsync=False)
+        self.wal = WriteAheadLog(self.file.recovered, self._submit)
 
     def _submit(self, ops, position):
         self.file.write(ops)
-        self.journal.mark_durable(position)
+        self.wal.mark_durable(position)
 
     def add(self, *indices, term=1):
         for index in indices:
-            self.journal.add(b"\x00entry%d" % index, index, term)
-        self.journal.flush()
+            self.wal.add(b"\x00entry%d" % index, index, term)
+        self.wal.flush()
 
     def close(self):
         self.file.close()
@@ -55,11 +55,11 @@ def directory(tmp_path_factory):
 def recovered(directory):
     log = Log(directory)
     log.close()
-    return log.journal
+    return log.wal
 
 
-def indices(journal):
-    return [index for _, index, _ in journal[:]]
+def indices(wal):
+    return [index for _, index, _ in wal[:]]
 
 
 def newest(directory):
@@ -90,51 +90,51 @@ def killed(log, directory):
 def test_entries_term_vote_and_commit_index_survive_a_restart(directory):
     log = Log(directory)
     log.add(1, 2, 3)
-    log.journal.setCurrentTerm(7, "m2")
-    log.journal.setRaftCommitIndex(2)
-    log.journal.onOneSecondTimer()
-    log.journal.flush()
+    log.wal.setCurrentTerm(7, "m2")
+    log.wal.setRaftCommitIndex(2)
+    log.wal.onOneSecondTimer()
+    log.wal.flush()
     log.close()
 
-    journal = recovered(directory)
+    wal = recovered(directory)
 
-    assert journal[:] == [(b"\x00entry1", 1, 1), (b"\x00entry2", 2, 1), (b"\x00entry3", 3, 1)]
-    assert (journal.term, journal.vote, journal.getRaftCommitIndex()) == (7, "m2", 2)
+    assert wal[:] == [(b"\x00entry1", 1, 1), (b"\x00entry2", 2, 1), (b"\x00entry3", 3, 1)]
+    assert (wal.term, wal.vote, wal.getRaftCommitIndex()) == (7, "m2", 2)
 
 
 def test_nothing_is_durable_before_it_is_written(directory):
     handed = []
-    file = JournalFile(directory, fsync=False)
-    journal = Journal(file.recovered, lambda ops, position: handed.append((ops, position)))
+    file = WalFile(directory, fsync=False)
+    wal = WriteAheadLog(file.recovered, lambda ops, position: handed.append((ops, position)))
 
-    journal.add(b"\x00a", 1, 1)
-    journal.flush()
+    wal.add(b"\x00a", 1, 1)
+    wal.flush()
 
-    assert (journal.durable_index, journal.durable_position, len(handed)) == (0, 0, 1)
+    assert (wal.durable_index, wal.durable_position, len(handed)) == (0, 0, 1)
     file.close()
 
 
 def test_a_truncated_entry_is_not_durable_after_its_batch_is_written(directory):
     handed = []
-    file = JournalFile(directory, fsync=False)
-    journal = Journal(file.recovered, lambda ops, position: handed.append((ops, position)))
+    file = WalFile(directory, fsync=False)
+    wal = WriteAheadLog(file.recovered, lambda ops, position: handed.append((ops, position)))
     for index in (1, 2, 3):
-        journal.add(b"\x00a", index, 1)
-    journal.flush()
-    journal.deleteEntriesFrom(1)
+        wal.add(b"\x00a", index, 1)
+    wal.flush()
+    wal.deleteEntriesFrom(1)
 
-    journal.mark_durable(handed[0][1])
+    wal.mark_durable(handed[0][1])
 
-    assert journal.durable_index == 1
+    assert wal.durable_index == 1
     file.close()
 
 
 def test_a_large_torn_write_is_detected_quickly(monkeypatch):
     """Although a later record could begin at each of its bytes."""
     payload = INDEX.pack(1) + Random(1).randbytes(ENTRY_BYTES_MAX)
-    data = MAGIC + _encode(JournalRecord(ENTRY, 1, payload), 0)[:-1]
+    data = MAGIC + _encode(WalRecord(ENTRY, 1, payload), 0)[:-1]
     decode_header = Mock(wraps=_decode_header)
-    monkeypatch.setattr("tiflow.raft.storage.journal._decode_header", decode_header)
+    monkeypatch.setattr("tiflow.raft.storage.wal._decode_header", decode_header)
 
     assert is_torn(data, len(MAGIC))
 
@@ -144,9 +144,9 @@ def test_a_large_torn_write_is_detected_quickly(monkeypatch):
 def test_a_commit_hint_never_exceeds_the_log(directory):
     log = Log(directory)
     log.add(1, 2)
-    log.journal.setRaftCommitIndex(9)
-    log.journal.onOneSecondTimer()
-    log.journal.flush()
+    log.wal.setRaftCommitIndex(9)
+    log.wal.onOneSecondTimer()
+    log.wal.flush()
     log.close()
 
     assert recovered(directory).getRaftCommitIndex() == 2
@@ -155,7 +155,7 @@ def test_a_commit_hint_never_exceeds_the_log(directory):
 def test_a_truncation_and_the_later_entries_survive_a_restart(directory):
     log = Log(directory)
     log.add(1, 2, 3, 4)
-    log.journal.deleteEntriesFrom(2)
+    log.wal.deleteEntriesFrom(2)
     log.add(3, term=2)
     log.close()
 
@@ -165,25 +165,25 @@ def test_a_truncation_and_the_later_entries_survive_a_restart(directory):
 def test_a_snapshot_starts_a_segment_and_removes_the_older_ones(directory):
     log = Log(directory)
     log.add(1, 2, 3, 4, 5)
-    log.journal.setCurrentTerm(3, "m1")
-    log.journal.rotate(keep_from=4)
+    log.wal.setCurrentTerm(3, "m1")
+    log.wal.rotate(keep_from=4)
     log.add(6)
-    log.journal.compact(keep_from=4)
+    log.wal.compact(keep_from=4)
     log.add(7)
     log.close()
 
-    journal = recovered(directory)
+    wal = recovered(directory)
 
-    assert indices(journal) == [4, 5, 6, 7]
-    assert (journal.term, journal.vote) == (3, "m1")
+    assert indices(wal) == [4, 5, 6, 7]
+    assert (wal.term, wal.vote) == (3, "m1")
     assert len(list(directory.glob("journal-*.log"))) == 1
 
 
 def test_a_crash_before_older_segments_are_removed_loses_no_entry(directory):
     log = Log(directory)
     log.add(1, 2, 3, 4, 5)
-    log.journal.rotate(keep_from=4)
-    log.journal.deleteEntriesFrom(4)
+    log.wal.rotate(keep_from=4)
+    log.wal.deleteEntriesFrom(4)
     log.add(5, 6, term=2)
     log.close()
 
@@ -200,7 +200,7 @@ def test_a_start_syncs_data_that_a_killed_process_left_in_the_page_cache(directo
     for function in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, function, lambda fd: synced.append(os.readlink(f"/proc/self/fd/{fd}")))
 
-    JournalFile(directory).close()
+    WalFile(directory).close()
 
     assert synced == [str(newest(directory)), str(directory)]
 
@@ -208,15 +208,15 @@ def test_a_start_syncs_data_that_a_killed_process_left_in_the_page_cache(directo
 def test_a_missing_segment_is_refused(directory):
     log = Log(directory)
     log.add(1, 2)
-    log.journal.rotate(keep_from=1)
+    log.wal.rotate(keep_from=1)
     log.add(3)
-    log.journal.rotate(keep_from=1)
+    log.wal.rotate(keep_from=1)
     log.add(4)
     log.close()
     sorted(directory.glob("journal-*.log"))[1].unlink()
 
-    with pytest.raises(JournalDamaged, match="segment 2, which precedes it, is missing"):
-        JournalFile(directory, fsync=False)
+    with pytest.raises(WalDamaged, match="segment 2, which precedes it, is missing"):
+        WalFile(directory, fsync=False)
 
 
 @pytest.mark.parametrize("missing", [1, 10, 29, 40])
@@ -237,15 +237,15 @@ def test_a_batch_with_a_missing_sector_is_cut_off(directory):
     log.add(1)
     before = written(directory)
     for index in range(2, 200):
-        log.journal.add(b"\x00" + b"x" * 50, index, 1)
-    log.journal.flush()
+        log.wal.add(b"\x00" + b"x" * 50, index, 1)
+    log.wal.flush()
     log.close()
     lose_a_sector(directory, before)
 
-    journal = recovered(directory)
+    wal = recovered(directory)
 
-    assert 1 in indices(journal)
-    assert len(journal) < 20
+    assert 1 in indices(wal)
+    assert len(wal) < 20
 
 
 @pytest.mark.parametrize("room", [False, True])
@@ -255,17 +255,17 @@ def test_records_after_a_torn_write_do_not_reappear(directory, room):
     log.add(1)
     before = written(directory)
     for index in range(2, 40):
-        log.journal.add(b"\x00" + b"x" * 2000, index, 1)
-    log.journal.flush()
+        log.wal.add(b"\x00" + b"x" * 2000, index, 1)
+    log.wal.flush()
     log.close()
     lose_a_sector(directory, before)
     with newest(directory).open("ab") as file:
         file.write(bytes(8192 if room else 0))
 
     log = Log(directory)
-    kept = log.journal.last_index
-    log.journal.add(b"\x00" + b"y" * 2000, kept + 1, 2)  # of the same size
-    log.journal.flush()
+    kept = log.wal.last_index
+    log.wal.add(b"\x00" + b"y" * 2000, kept + 1, 2)  # of the same size
+    log.wal.flush()
     copy = killed(log, directory)
 
     assert 1 <= kept < 5
@@ -283,8 +283,8 @@ def test_zeros_in_place_of_synced_records_are_refused(directory):
     data[1024:1536] = bytes(512)
     path.write_bytes(data)
 
-    with pytest.raises(JournalDamaged) as caught:
-        JournalFile(directory, fsync=False)
+    with pytest.raises(WalDamaged) as caught:
+        WalFile(directory, fsync=False)
 
     assert caught.value.path == path
     assert 0 < caught.value.offset < 1024 + 512
@@ -294,20 +294,20 @@ def test_damage_at_the_end_of_an_older_segment_is_refused(directory):
     log = Log(directory)
     log.add(1, 2)
     first = newest(directory)
-    log.journal.rotate(keep_from=1)
+    log.wal.rotate(keep_from=1)
     log.add(3)
     log.close()
     first.write_bytes(first.read_bytes()[:-1])
 
-    with pytest.raises(JournalDamaged, match=first.name):
-        JournalFile(directory, fsync=False)
+    with pytest.raises(WalDamaged, match=first.name):
+        WalFile(directory, fsync=False)
 
 
-def test_a_file_that_is_not_a_journal_is_refused(directory):
+def test_a_file_that_is_not_a_wal_is_refused(directory):
     (directory / "journal-0000000000000001.log").write_bytes(b"something else")
 
-    with pytest.raises(JournalDamaged, match="not a journal"):
-        JournalFile(directory, fsync=False)
+    with pytest.raises(WalDamaged, match="not a write-ahead log"):
+        WalFile(directory, fsync=False)
 
 
 def test_a_write_does_not_change_the_size_of_the_file(directory):
@@ -320,8 +320,8 @@ def test_a_write_does_not_change_the_size_of_the_file(directory):
         sizes.add(newest(directory).stat().st_size)
 
     assert sizes == {PREALLOCATE_BYTES}
-    log.journal.add(b"\x00" + b"x" * PREALLOCATE_BYTES, 200, 1)
-    log.journal.flush()
+    log.wal.add(b"\x00" + b"x" * PREALLOCATE_BYTES, 200, 1)
+    log.wal.flush()
     assert newest(directory).stat().st_size == 2 * PREALLOCATE_BYTES
     copy = killed(log, directory)
     assert indices(recovered(copy)) == indices(recovered(directory)) == list(range(1, 201))
@@ -338,14 +338,14 @@ def test_writes_succeed_without_preallocation(directory, monkeypatch):
     log = Log(directory)
     log.add(1, 2)
     first = newest(directory)
-    log.journal.rotate(keep_from=1)
+    log.wal.rotate(keep_from=1)
     log.add(3)
 
     assert first.stat().st_size == len(first.read_bytes().rstrip(b"\0"))
     assert indices(recovered(killed(log, directory))) == [1, 2, 3]
 
 
-def test_a_journal_on_a_failed_disk_can_be_closed(directory, monkeypatch):
+def test_a_wal_on_a_failed_disk_can_be_closed(directory, monkeypatch):
     def fail(fd, length):
         raise OSError(errno.EIO, "I/O error")
 
@@ -363,7 +363,7 @@ def test_only_the_newest_segment_is_longer_than_its_records(directory):
     log = Log(directory)
     log.add(1, 2)
     first = newest(directory)
-    log.journal.rotate(keep_from=1)
+    log.wal.rotate(keep_from=1)
     log.add(3)
 
     assert first.stat().st_size == len(first.read_bytes().rstrip(b"\0"))
@@ -371,8 +371,8 @@ def test_only_the_newest_segment_is_longer_than_its_records(directory):
     assert indices(recovered(copy)) == [1, 2, 3]
     with (copy / first.name).open("ab") as file:
         file.write(bytes(100))
-    with pytest.raises(JournalDamaged, match=first.name):
-        JournalFile(copy, fsync=False)
+    with pytest.raises(WalDamaged, match=first.name):
+        WalFile(copy, fsync=False)
 
 
 @settings(max_examples=150, deadline=None)
@@ -382,7 +382,7 @@ def test_every_flipped_bit_is_detected(tmp_path_factory, data, room):
     log = Log(directory)
     log.add(1, 2, 3)
     log.add(4, 5)
-    log.journal.setCurrentTerm(2, "m3")
+    log.wal.setCurrentTerm(2, "m3")
     log.add(6, term=2)
     log.close()
     path = newest(directory)
@@ -391,8 +391,8 @@ def test_every_flipped_bit_is_detected(tmp_path_factory, data, room):
     content[bit // 8] ^= 1 << bit % 8
     path.write_bytes(content + bytes(4096 if room else 0))
 
-    with pytest.raises(JournalDamaged):
-        JournalFile(directory, fsync=False)
+    with pytest.raises(WalDamaged):
+        WalFile(directory, fsync=False)
 
 
 @settings(max_examples=50, deadline=None)
@@ -407,7 +407,7 @@ def test_a_flipped_bit_after_the_records_removes_no_record(tmp_path_factory, bit
     room[bit // 8] ^= 1 << bit % 8
     path.write_bytes(path.read_bytes() + room)
 
-    with contextlib.suppress(JournalDamaged):
+    with contextlib.suppress(WalDamaged):
         assert indices(recovered(directory)) == [1, 2, 3]
 
 
@@ -425,10 +425,10 @@ def test_after_a_crash_during_a_write_a_prefix_of_its_records_remains(tmp_path_f
     path = newest(directory)
     path.write_bytes(path.read_bytes() + batch[:length])
 
-    journal = recovered(directory)
+    wal = recovered(directory)
 
-    assert indices(journal) == list(range(1, len(journal) + 1))
-    assert len(journal) >= 3
+    assert indices(wal) == list(range(1, len(wal) + 1))
+    assert len(wal) >= 3
 
 
 @settings(max_examples=100, deadline=None)
@@ -451,17 +451,17 @@ def test_after_a_crash_any_combination_of_sectors_gives_a_prefix_of_the_records(
             content[start : sector + 512] = bytes(sector + 512 - start)
     path.write_bytes(content)
 
-    journal = recovered(directory)
+    wal = recovered(directory)
 
-    assert indices(journal) == list(range(1, len(journal) + 1))
-    assert len(journal) >= 3
+    assert indices(wal) == list(range(1, len(wal) + 1))
+    assert len(wal) >= 3
 
 
 def test_a_failed_write_is_reported_and_never_retried(directory):
-    file = JournalFile(directory, fsync=False)
+    file = WalFile(directory, fsync=False)
     durable, failed = [], []
     file.close()  # every write fails from now on
-    writer = JournalWriter(file, durable.append, failed.append)
+    writer = WalWriter(file, durable.append, failed.append)
 
     writer.submit([entry_record((b"\x00a", 1, 1))], 1)
     writer.submit([entry_record((b"\x00b", 2, 1))], 2)

@@ -5,14 +5,14 @@
 
 `synced` is the offset up to which the segment was known to be on disk when the record was written. It distinguishes a
 torn write from damage: bytes before the `synced` offset of a later record were on disk once. A torn write at the end
-is cut off, because its records were never acknowledged. A damaged journal is refused, because the damaged records may
-have been acknowledged.
+is cut off, because its records were never acknowledged. A damaged write-ahead log is refused, because the damaged
+records may have been acknowledged.
 
 The newest segment is preallocated: a sync is faster if the write did not change the size of the file, because the
 file system then has no metadata to write. The zeros at the end are cut off when the segment is closed.
 
-`Journal` is the list to which pysyncobj appends. It keeps the entries in memory and submits records in batches.
-`JournalFile` writes a batch with one fdatasync (group commit), in the thread of writer.py. A failed write or sync is
+`WriteAheadLog` is the list to which pysyncobj appends. It keeps the entries in memory and submits records in batches.
+`WalFile` writes a batch with one fdatasync (group commit), in the thread of writer.py. A failed write or sync is
 never retried, because we cannot know what the kernel keeps after the error. The exception is a write that ran out of
 space: the part that was already written is cut off, and the write is retried.
 """
@@ -62,8 +62,8 @@ ENTRY, TRUNCATE, STATE, COMMIT, BASE = 1, 2, 3, 4, 5
 Entry = tuple[bytes, int, int]
 
 
-class JournalDamaged(FailedPrecondition):
-    """Journal data that was already on disk has changed or is missing."""
+class WalDamaged(FailedPrecondition):
+    """Write-ahead log data that was already on disk has changed or is missing."""
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
         super().__init__(
@@ -74,7 +74,7 @@ class JournalDamaged(FailedPrecondition):
         self.offset = offset
 
 
-class JournalRecord(Struct, frozen=True):
+class WalRecord(Struct, frozen=True):
     kind: int
     term: int
     payload: bytes
@@ -83,7 +83,7 @@ class JournalRecord(Struct, frozen=True):
 class Rotate(NamedTuple):
     """An operation that starts a new segment with the records `state` and a copy of `entries`."""
 
-    state: tuple[JournalRecord, ...]
+    state: tuple[WalRecord, ...]
     entries: list[Entry]
 
 
@@ -93,7 +93,7 @@ class DropOlder(NamedTuple):
     keep: int
 
 
-Op = JournalRecord | Rotate | DropOlder
+Op = WalRecord | Rotate | DropOlder
 
 
 class Recovered(Struct):
@@ -104,7 +104,7 @@ class Recovered(Struct):
     vote: str | None = None
     commit: int = 1
 
-    def replay(self, record: JournalRecord) -> None:
+    def replay(self, record: WalRecord) -> None:
         """Apply the next record. Raises ValueError if it is inconsistent with the previous records."""
         if record.kind == ENTRY:
             (index,) = INDEX.unpack_from(record.payload)
@@ -130,8 +130,8 @@ class Recovered(Struct):
 NO_OP: Final = b"\x01"
 
 
-class JournalFile:
-    """The segments in a directory. Raises JournalDamaged and OSError. Only `write` may run in another thread."""
+class WalFile:
+    """The segments in a directory. Raises WalDamaged and OSError. Only `write` may run in another thread."""
 
     def __init__(self, directory: Path, *, fsync: bool = True, preallocate_bytes: int = PREALLOCATE_BYTES) -> None:
         self.recovered = Recovered()
@@ -160,7 +160,7 @@ class JournalFile:
         """Perform all of `ops` durably. After an OSError, `write` must not be called again."""
         buffer: list[bytes] = []
         for op in ops:
-            if isinstance(op, JournalRecord):
+            if isinstance(op, WalRecord):
                 buffer.append(_encode(op, self._synced))
                 continue
             self._append(buffer)
@@ -264,14 +264,14 @@ class JournalFile:
         numbers = [int(NAME.fullmatch(path.name)[1]) for path in paths]  # type: ignore[index]
         for before, after, path in zip(numbers, numbers[1:], paths[1:], strict=False):
             if after != before + 1:
-                raise JournalDamaged(path, 0, f"segment {after - 1}, which precedes it, is missing")
+                raise WalDamaged(path, 0, f"segment {after - 1}, which precedes it, is missing")
         return paths
 
     def _recover(self, path: Path, *, newest: bool) -> int:
         """Replay a segment and return the offset at which its records end."""
         data = path.read_bytes()
         if data[: len(MAGIC)] != MAGIC:
-            raise JournalDamaged(path, 0, "not a journal of this version")
+            raise WalDamaged(path, 0, "not a write-ahead log of this version")
         offset = len(MAGIC)
         while offset < len(data):
             found = decode_record(data, offset)
@@ -279,14 +279,14 @@ class JournalFile:
                 if newest and data_end(data, offset) == offset:
                     break
                 if not newest or not is_torn(data, offset):
-                    raise JournalDamaged(path, offset, "a record that was on disk does not match its checksum")
+                    raise WalDamaged(path, offset, "a record that was on disk does not match its checksum")
                 self._cut_tail(path, offset)
                 break
             record, _, end = found
             try:
                 self.recovered.replay(record)
             except ValueError as error:
-                raise JournalDamaged(path, offset, str(error)) from None
+                raise WalDamaged(path, offset, str(error)) from None
             offset = end
         return offset
 
@@ -301,14 +301,14 @@ def _raise(error: OSError) -> None:
     raise error
 
 
-def entry_record(entry: Entry) -> JournalRecord:
+def entry_record(entry: Entry) -> WalRecord:
     command, index, term = entry
-    return JournalRecord(ENTRY, term, INDEX.pack(index) + command)
+    return WalRecord(ENTRY, term, INDEX.pack(index) + command)
 
 
 def initial_records(term: int, index: int, last_term: int) -> list[Op]:
     """Return the records of an empty log in `term`, after a snapshot that ends at `index` with `last_term`."""
-    return [JournalRecord(STATE, term, b""), JournalRecord(BASE, last_term, INDEX.pack(index))]
+    return [WalRecord(STATE, term, b""), WalRecord(BASE, last_term, INDEX.pack(index))]
 
 
 def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
@@ -329,7 +329,7 @@ def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
         sync_directory(path.parent)
 
 
-def _encode(record: JournalRecord, synced: int) -> bytes:
+def _encode(record: WalRecord, synced: int) -> bytes:
     payload = record.payload
     header = _HEADER.pack(len(payload), zlib.crc32(payload), record.kind, record.term, synced)
     return header + _CRC.pack(zlib.crc32(header)) + payload
@@ -344,7 +344,7 @@ def _decode_header(data: bytes, offset: int) -> tuple[int, int, int, int, int] |
     return _HEADER.unpack(header)
 
 
-def decode_record(data: bytes, offset: int) -> tuple[JournalRecord, int, int] | None:
+def decode_record(data: bytes, offset: int) -> tuple[WalRecord, int, int] | None:
     """Return the record at `offset`, its `synced` offset, and the offset after it; None if the record is invalid."""
     header = _decode_header(data, offset)
     if header is None:
@@ -354,7 +354,7 @@ def decode_record(data: bytes, offset: int) -> tuple[JournalRecord, int, int] | 
     payload = data[begin : begin + length]
     if length > _PAYLOAD_BYTES_MAX or len(payload) != length or zlib.crc32(payload) != crc:
         return None
-    return JournalRecord(kind, term, payload), synced, begin + length
+    return WalRecord(kind, term, payload), synced, begin + length
 
 
 def data_end(data: bytes, offset: int) -> int:
@@ -381,7 +381,7 @@ def is_torn(data: bytes, offset: int) -> bool:
     return any(not any(data[begin:stop]) for begin, stop in itertools.pairwise(edges))
 
 
-class Journal:
+class WriteAheadLog:
     """The log, the term and the vote, with pysyncobj's journal interface. Use it only in the event loop's thread.
 
     `position` counts the records that were appended, and `durable_position` counts the records on disk. `flush`
@@ -463,8 +463,8 @@ class Journal:
         The new segment and a snapshot of the earlier entries together make the older segments redundant.
         """
         state = (
-            JournalRecord(STATE, self.term, (self.vote or "").encode()),
-            JournalRecord(COMMIT, 0, INDEX.pack(self._commit)),
+            WalRecord(STATE, self.term, (self.vote or "").encode()),
+            WalRecord(COMMIT, 0, INDEX.pack(self._commit)),
         )
         kept = self._entries[max(0, keep_from - self.first_index) :]
         self._append(Rotate(state, kept))
@@ -485,7 +485,7 @@ class Journal:
         if self.term_of(index) != term:
             self._entries = [(NO_OP, index, term)]
             self.log_bytes = 1
-            self._append(JournalRecord(BASE, term, INDEX.pack(index)))
+            self._append(WalRecord(BASE, term, INDEX.pack(index)))
             # the pending batches no longer contain entries of this log
             self._in_flight = deque((position, index, since) for position, _, since in self._in_flight)
             self.durable_index = index
@@ -504,7 +504,7 @@ class Journal:
         if place >= len(self._entries):
             return
         cut = self._entries[place][1]
-        self._append(JournalRecord(TRUNCATE, 0, INDEX.pack(cut)))
+        self._append(WalRecord(TRUNCATE, 0, INDEX.pack(cut)))
         self.log_bytes -= sum(len(entry[0]) for entry in self._entries[place:])
         del self._entries[place:]
         self.durable_index = min(self.durable_index, cut - 1)
@@ -522,7 +522,7 @@ class Journal:
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
         self.term, self.vote = term, vote
-        self._append(JournalRecord(STATE, term, (vote or "").encode()))
+        self._append(WalRecord(STATE, term, (vote or "").encode()))
 
     def getCurrentTerm(self) -> int:
         return self.term
@@ -541,7 +541,7 @@ class Journal:
         # only a hint, which lets a restarted member apply its log before it has found a leader
         if self._commit != self._commit_written:
             self._commit_written = self._commit
-            self._append(JournalRecord(COMMIT, 0, INDEX.pack(self._commit)))
+            self._append(WalRecord(COMMIT, 0, INDEX.pack(self._commit)))
 
     def _destroy(self) -> None:
         self.flush()
