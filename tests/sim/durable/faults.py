@@ -57,7 +57,7 @@ class Faults:
         world, name = self._world, self._rng.choice(EXECUTORS)
         world.apply(executors.expire, name, world.state.executors[name].incarnation)
         for one in world.processes if self._rng.random() < 0.5 else ():
-            if one.seat.executor == name:
+            if one.allocation.executor == name:
                 one.kill()
         world.register(name)
 

@@ -16,7 +16,7 @@ from tiflow.python import running
 from tiflow.python.raised import CallFailed, CleanupFailed
 from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.calls import Seat
+from tiflow.sched.state.calls import Allocation
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TIMED_OUT, TaskSpec
 from tiflow.spec.steps import SHOWN_AFTER_MS, RunningStep, StepReply, StepRequest, StepSpec
@@ -54,9 +54,9 @@ class Process:
 
     current: ClassVar["Process"]
 
-    def __init__(self, model: "Model", calls: StepCalls, seat: Seat, assignment: pb.Assignment) -> None:
+    def __init__(self, model: "Model", calls: StepCalls, allocation: Allocation, assignment: pb.Assignment) -> None:
         spec = msgpack.decode(assignment.spec, type=TaskSpec)
-        self.model, self.seat, self.assignment = model, seat, assignment
+        self.model, self.allocation, self.assignment = model, allocation, assignment
         self.uid, self.fence, self.is_function = assignment.job_uid, assignment.placement, spec.is_workflow
         self.stopped, self.unwinds, self.is_leaving = False, True, False
         self.stop_reason: str | None = None
@@ -113,8 +113,13 @@ class Process:
             return False
         return (assignment.job_uid, assignment.spec) == (self.uid, self.assignment.spec)
 
-    def unpark(self, calls: StepCalls, seat: Seat, assignment: pb.Assignment) -> None:
-        self._calls, self.seat, self.assignment, self.fence = calls, seat, assignment, assignment.placement
+    def unpark(self, calls: StepCalls, allocation: Allocation, assignment: pb.Assignment) -> None:
+        self._calls, self.allocation, self.assignment, self.fence = (
+            calls,
+            allocation,
+            assignment,
+            assignment.placement,
+        )
         self.end, self.told, self._call_id = None, b"", 0
         job = self.model.jobs[self.uid]  # a restore replaces the model of the job, and parked processes outlast it
         self.strays, self.history = job.strays, job.history

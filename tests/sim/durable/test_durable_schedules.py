@@ -172,7 +172,7 @@ def test_a_request_whose_job_is_deleted_before_it_is_served_ends_its_process():
     with simulation(Random(0)) as world:
         world.submit("gone", [["sleep", 5]])
         (process,) = world.processes
-        session = Session(process.seat.executor)
+        session = Session(process.allocation.executor)
 
         world.requests.take(session, [pb.StepCall(placement=process.fence, request=b"\x80")])
         world.apply(jobs.cancel, "gone", force=True)

@@ -175,7 +175,7 @@ def ask_after_a_restore(world: World, request: StepRequest) -> Call:
     world.submit("order", [["sleep", 5]])
     (process,) = world.processes
     Disasters(world, Random(0)).move()
-    session = Session(process.seat.executor)
+    session = Session(process.allocation.executor)
 
     world.requests.take(session, [pb.StepCall(placement=process.fence, request=msgpack.encode(request))])
     while not session.replies:

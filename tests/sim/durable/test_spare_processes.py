@@ -22,7 +22,7 @@ def test_functions_in_spare_processes_run_no_steps_and_violate_no_invariant(monk
         return room_on(state, conditions, load, demand, shunned)
 
     def count_step(replay: Replay, *step):
-        counts["steps in a spare process"] += replay._process.seat.is_spare and replay.history.crash is None
+        counts["steps in a spare process"] += replay._process.allocation.is_spare and replay.history.crash is None
         return perform(replay, *step)
 
     def count_wait(history: WorkflowHistory, number: int):

@@ -240,15 +240,15 @@ class World:
         self.model.check_grant(call)
         assignment, task = assignment_of(self.state, call)
         assignment.spec = task.data
-        calls, seat = self.calls[call.lease.seat.executor], call.lease.seat
+        calls, allocation = self.calls[call.lease.seat.executor], call.lease.seat
         waiting = [one for one in self.parked or () if one not in self.processes and one.can_run(assignment)]
         if waiting and self._parking.random() < 0.7:  # otherwise the job overtakes its parked processes
             process = self._parking.choice(waiting)
             self.parked.remove(process)
-            process.unpark(calls, seat, assignment)
+            process.unpark(calls, allocation, assignment)
             self.model.counts["unparked"] += 1
         else:
-            process = Process(self.model, calls, seat, assignment)
+            process = Process(self.model, calls, allocation, assignment)
             process.parked = self.parked
         self.processes.append(process)
 
@@ -323,16 +323,16 @@ class World:
     def report(self, process: Process) -> None:
         self.processes.remove(process)
         process.pass_on_told()
-        seat = process.seat
+        allocation = process.allocation
         self._send_report(
-            partial(record_event, executor=seat.executor, incarnation=seat.incarnation, event=process.end)
+            partial(record_event, executor=allocation.executor, incarnation=allocation.incarnation, event=process.end)
         )
 
     def report_start(self, process: Process) -> None:
         """Executors report this only for a task that lasts."""
-        seat, start = process.seat, process.assignment.start
+        allocation, start = process.allocation, process.assignment.start
         event = pb.TaskEvent(placement=process.fence, start=start, stop=start + 1, kind="started")
-        self.apply(record_event, executor=seat.executor, incarnation=seat.incarnation, event=event)
+        self.apply(record_event, executor=allocation.executor, incarnation=allocation.incarnation, event=event)
 
     def _send_report(self, action: Action) -> None:
         """As in the session of an executor, the steps that processes have left behind go first."""
@@ -354,7 +354,7 @@ class World:
     def _must_stop(self, process: Process) -> bool:
         call = call_with_fence(self.state, process.fence)
         if call is None:  # a suspended workflow leaves by itself
-            return self.state.executors[process.seat.executor].incarnation != process.seat.incarnation
+            return self.state.executors[process.allocation.executor].incarnation != process.allocation.incarnation
         return call.lease.stop not in (None, Code.GIVEN_BACK)
 
     # ---- clients

@@ -36,7 +36,7 @@ class Attempt:
         self.executor = executor
         self.dispatch = dispatch  #: the newest
         self.grant = grant
-        self.uid, self.fence, self.seat = call.uid, call.lease.fence, call.lease.seat
+        self.uid, self.fence, self.allocation = call.uid, call.lease.fence, call.lease.seat
         self.bit = 1 << offset
         self.index = call.position + offset if call.kind is Kind.ITEMS else 0
         self.transit_ms = executor.world.now_ms - dispatch.sent_at_ms
@@ -104,7 +104,7 @@ class Executor:
         if not self._is_in_outage(outage):
             return
         begun = [attempt for attempt in self.attempts if attempt.began_at_ms is not None]
-        kept = [attempt for attempt in begun if self._has_long_lease(attempt.seat)]
+        kept = [attempt for attempt in begun if self._has_long_lease(attempt.allocation)]
         if not kept:
             self.world.note("lost leases", self.uid)
             self.restart()
@@ -122,8 +122,8 @@ class Executor:
             if attempt.began_at_ms is not None and attempt.grant.work.program is None:
                 require(attempt.fence in state.index.fences, attempt, "still runs after the leader has given it up")
 
-    def _has_long_lease(self, seat):
-        fences = [attempt.fence for attempt in self._in_seat(seat) if attempt.began_at_ms is not None]
+    def _has_long_lease(self, allocation):
+        fences = [attempt.fence for attempt in self._in_allocation(allocation) if attempt.began_at_ms is not None]
         return self._long_leases.end_of(fences) > self.world.now_ms / 1_000
 
     def _connect(self, outage):
@@ -216,15 +216,15 @@ class Executor:
             elif attempt.is_waiting:
                 self.world.after(0, self._wake, attempt)
         self._give_back(given_back)
-        self._fill_seat(lease.seat)
+        self._fill_allocation(lease.seat)
 
-    def _in_seat(self, seat):
-        return [attempt for attempt in self.attempts if attempt.seat.id == seat.id]
+    def _in_allocation(self, allocation):
+        return [attempt for attempt in self.attempts if attempt.allocation.id == allocation.id]
 
-    def _fill_seat(self, seat):
-        waiting = [attempt for attempt in self._in_seat(seat) if attempt.process is None]
+    def _fill_allocation(self, allocation):
+        waiting = [attempt for attempt in self._in_allocation(allocation) if attempt.process is None]
         self._give_back([attempt for attempt in waiting if attempt.expires_at_ms <= self.world.now_ms])
-        sharing = self._in_seat(seat)
+        sharing = self._in_allocation(allocation)
         if sharing and sharing[0].grant.options.calls_per_worker == 1:
             del sharing[1:]
         for attempt in sharing:
@@ -245,13 +245,13 @@ class Executor:
     def _announce(self, attempt):
         if attempt in self.attempts:
             self._report([attempt], None)
-            if len(self._in_seat(attempt.seat)) > 2:
-                self._clear_seat(attempt)
-            self.world.after(MEDIUM_MS, self._clear_seat, attempt)
+            if len(self._in_allocation(attempt.allocation)) > 2:
+                self._clear_allocation(attempt)
+            self.world.after(MEDIUM_MS, self._clear_allocation, attempt)
 
-    def _clear_seat(self, attempt):
+    def _clear_allocation(self, attempt):
         if attempt in self.attempts:
-            self._give_back([other for other in self._in_seat(attempt.seat) if other.process is None])
+            self._give_back([other for other in self._in_allocation(attempt.allocation) if other.process is None])
 
     # ---- processes
 
@@ -288,7 +288,7 @@ class Executor:
         else:
             for message in ending:
                 self._send(message)
-        self._fill_seat(attempt.seat)
+        self._fill_allocation(attempt.allocation)
 
     def _report_successes(self, fence, run_ms):
         successes = sorted(self._successes.pop(fence, ()), key=lambda success: success[0].bit)
@@ -310,7 +310,7 @@ class Executor:
         self.oracle.begin(attempt)
         world.after(SHORT_MS, self._announce, attempt)
 
-        if attempt.seat.is_spare and world.chance(0.05):
+        if attempt.allocation.is_spare and world.chance(0.05):
             world.note("spins", attempt)
             while True:
                 yield None
@@ -333,7 +333,7 @@ class Executor:
         return self._outcome_of(attempt)
 
     def _block(self, attempt):
-        self.oracle.blocked_seats.add(attempt.seat.id)
+        self.oracle.blocked_allocations.add(attempt.allocation.id)
         for is_blocked in (True, False):
             attempt.is_blocked = is_blocked
             items = sum(other.bit for other in self.attempts if other.fence == attempt.fence and other.is_blocked)

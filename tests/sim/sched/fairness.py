@@ -31,11 +31,11 @@ class Fairness:
         self._is_first_grant = True
         return self._serve(*arguments)
 
-    def grant(self, state, call, count, seat, template, options):
-        if self._is_first_grant and not seat.is_spare and self._knows_all_queues():
-            self._check(state, call, seat)
+    def grant(self, state, call, count, allocation, template, options):
+        if self._is_first_grant and not allocation.is_spare and self._knows_all_queues():
+            self._check(state, call, allocation)
         self._is_first_grant = False
-        return self._grant(state, call, count, seat, template, options)
+        return self._grant(state, call, count, allocation, template, options)
 
     def _knows_all_queues(self):
         """The planner finds and wakes queues in slices, and looks for free memory only now and then."""
@@ -43,14 +43,14 @@ class Fairness:
         may_poll_memory = self._masters.oracle.has_limited_memory and planner._waker.alarms
         return planner._old_queues is None and not (planner._waker.pending or may_poll_memory)
 
-    def _check(self, state, call, seat):
-        conditions, load, lane = self._masters.conditions, state.index.loads[seat.executor], lane_of(call)
-        is_joining = seat.id in load.seats
+    def _check(self, state, call, allocation):
+        conditions, load, lane = self._masters.conditions, state.index.loads[allocation.executor], lane_of(call)
+        is_joining = allocation.id in load.allocations
         if conditions.reservations.by_lane or (is_joining and load.free_slots > 0):
             return
         demands = list(filter(None, (fit.demand_of(state, other) for other in state.index.lanes)))
         has_rates = any(state.limits[limit.name].rate for demand in demands for limit in demand.options.limits)
-        slots = _slots_beside(state, seat)
+        slots = _slots_beside(state, allocation)
         for demand in demands:
             other = demand.lane
             if other == lane and call.keys and not (is_joining or has_rates) and len(demand.options.limits) == 1:
@@ -60,7 +60,7 @@ class Fairness:
             if other.priority != lane.priority:
                 self._world.counts["compared priorities"] += 1
                 require(lane.priority > other.priority, lane, f"overtakes the higher priority of {other}")
-            elif is_joining and state.clock.now_ms < seat.refill_until_ms:
+            elif is_joining and state.clock.now_ms < allocation.refill_until_ms:
                 continue
             elif other.project != lane.project:
                 own, others = (slots[one.project] / find_project(state, one.project).weight for one in (lane, other))
@@ -83,13 +83,13 @@ class Fairness:
         require(served_slots <= waiting_slots, served, problem)
 
 
-def _slots_beside(state, seat):
-    """Return the slots of each project, function and key, as if a seat were free."""
+def _slots_beside(state, allocation):
+    """Return the slots of each project, function and key, as if an allocation were free."""
     held = set()
     for uid in state.index.fences.values():
         call = state.calls[uid]
         lease, request = call.lease, call.request
-        if lease.seat.id != seat.id and not lease.seat.is_spare and lease.left & ~lease.blocked:
+        if lease.seat.id != allocation.id and not lease.seat.is_spare and lease.left & ~lease.blocked:
             keys = tuple(key for _, key in call.holds)
             held |= {(name, lease.seat.id) for name in (request.project, request.function, (request.function, keys))}
     return Counter(name for name, _ in held)

@@ -25,7 +25,7 @@ def check_nothing_could_start(state, conditions):
         for queue in queues.values():
             call = state.calls[queue.head]
             why = explain(state, conditions, call)
-            if why is not None and why.obstacle is None and why.room >= why.seats:
+            if why is not None and why.obstacle is None and why.room >= why.slots:
                 raise Violation(f"the leader sleeps although this call could start: {call}")
 
 

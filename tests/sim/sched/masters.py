@@ -318,9 +318,9 @@ class Masters:
             self._dispatch(call)
 
     def _dispatch(self, call):
-        state, seat = self.state, call.lease.seat
-        session = self.sessions.get(seat.executor)
-        if session is None or seat.incarnation != state.executors[seat.executor].incarnation:
+        state, allocation = self.state, call.lease.seat
+        session = self.sessions.get(allocation.executor)
+        if session is None or allocation.incarnation != state.executors[allocation.executor].incarnation:
             return
         whole, gang = call, None
         if call.kind is Kind.ITEMS:

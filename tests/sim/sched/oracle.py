@@ -106,7 +106,7 @@ class Oracle:
         self.grants = {}  #: by fence
         self.archive = {}  #: by uid, the rows of a job that is not in the state
         self.joins = {}  #: by the name of a step, the job that the step waits for
-        self.blocked_seats = set()  #: the ids of the seats that have ever given up their slot
+        self.blocked_allocations = set()  #: the ids of the allocations that have ever given up their slot
         self.spare_attempts = set()  #: uid, attempt and `cleanup_from` of each grant of a spare process
         # What operators have set.
         self.version = ""
@@ -244,17 +244,18 @@ class Oracle:
     def _check_room(self, attempt):
         executor, options = attempt.executor, attempt.grant.options
         running = [other for other in executor.attempts if other.began_at_ms is not None]
-        sharing = [other for other in running if other.seat.id == attempt.seat.id]
+        sharing = [other for other in running if other.allocation.id == attempt.allocation.id]
         require(len(sharing) <= options.calls_per_worker, attempt, "its process has too many calls")
         used = Counter()
-        for other in {other.seat.id: other for other in running}.values():
+        for other in {other.allocation.id: other for other in running}.values():
             amounts = dict(other.grant.options.resources)
             gpu = amounts.pop("gpu", 0)
-            require(len(other.seat.devices) == -(-gpu // DEVICE), other, "has the wrong number of GPUs")
-            used.update({device: min(gpu, DEVICE) for device in other.seat.devices})
-            if other.seat.is_spare:
+            require(len(other.allocation.devices) == -(-gpu // DEVICE), other, "has the wrong number of GPUs")
+            used.update({device: min(gpu, DEVICE) for device in other.allocation.devices})
+            if other.allocation.is_spare:
                 used.update(amounts, spares=1)
-            elif other.seat.id not in self.blocked_seats:  # a blocked call continues without waiting for room
+            # A blocked call continues without waiting for room.
+            elif other.allocation.id not in self.blocked_allocations:
                 used.update(amounts, slots=1)
         capacity = {"cpu": float("inf"), "slots": executor.slots, "spares": 1} | executor.capacity
         capacity |= dict.fromkeys(range(capacity.get("gpu", 0) // DEVICE), DEVICE)

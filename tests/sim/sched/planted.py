@@ -9,7 +9,7 @@ from tiflow.sched.actions.busy import grace, holding, newest_arguments, spare_tu
 from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
-from tiflow.sched.plan import fit, gpus, seats, shares, spares
+from tiflow.sched.plan import allocations, fit, gpus, shares, spares
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.callees import Callee
@@ -66,7 +66,9 @@ PLANTS = {
         (Edit(attempts, "retry_or_close", "options.at_most_once", "options.at_most_once and code is not Code.LOST"),),
         changes=ONCE,
     ),
-    "at-most-once-is-prefetched": Plant((Edit(seats, "capacity", "options.at_most_once", "False"),), changes=ONCE),
+    "at-most-once-is-prefetched": Plant(
+        (Edit(allocations, "capacity", "options.at_most_once", "False"),), changes=ONCE
+    ),
     "items-share-a-result": Plant(
         (Edit(results, "outcome_of_item", "position - result.position", "0"),),
         changes={"activities": ("start_map",), "functions": ("short",)},
@@ -138,7 +140,7 @@ PLANTS = {
         changes=CROWDED,
     ),
     "spare-granted-twice": Plant(
-        (Edit(spares, "_with_free_spare", " and not load.spare_seats", ""),),
+        (Edit(spares, "_with_free_spare", " and not load.spare_allocations", ""),),
         changes=CROWDED,
     ),
     "freed-spare-wakes-nothing": Plant(
@@ -234,7 +236,7 @@ PLANTS = {
         seeds=(20,),
     ),
     "shared-process-has-several-leases": Plant(
-        (Edit(leases, "durations_ms", "uid: by_seat[seat]", "uid: state.calls[uid].lease.ttl_ms"),),
+        (Edit(leases, "durations_ms", "uid: by_allocation[allocation]", "uid: state.calls[uid].lease.ttl_ms"),),
         changes=LONG_LEASES | {"functions": ("async",)},
         seeds=(206,),
     ),

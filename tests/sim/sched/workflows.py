@@ -95,7 +95,7 @@ class Replay:
         self.work = attempt.grant.work
         self.holder = LeaseHolder(attempt.uid, attempt.fence)
         self.is_cleanup = 0 < attempt.dispatch.call.cleanup_from <= attempt.fence
-        self.is_spare = attempt.seat.is_spare
+        self.is_spare = attempt.allocation.is_spare
         self.steps = {}  #: by number, as of the newest reply
         self.order = 0  #: of the newest change among them
         self.handled = []  #: the numbers of the failed steps after which the function has continued

@@ -313,7 +313,7 @@ def test_short_calls_are_sent_ahead_only_once_they_are_known_to_be_short(site: S
 
 
 @pytest.mark.parametrize(("run_us", "calls", "batches"), [(100, 10, [10]), (200, 60, [15] * 4), (500, 10, [4, 4, 2])])
-def test_short_calls_take_further_seats_only_for_batches_that_are_worth_it(
+def test_short_calls_take_further_allocations_only_for_batches_that_are_worth_it(
     site: Site, run_us: int, calls: int, batches: list[int]
 ) -> None:
     site.join("a", 2)
@@ -380,9 +380,9 @@ def test_async_calls_fill_one_process_before_they_take_another_slot(site: Site) 
     for _ in range(7):
         site.start("fetch")
 
-    seats = [call.lease.seat.id for call in site.running()]
+    allocations = [call.lease.seat.id for call in site.running()]
 
-    assert seats == [seats[0]] * 3 + [seats[-1]] * 3
+    assert allocations == [allocations[0]] * 3 + [allocations[-1]] * 3
 
 
 @pytest.mark.parametrize(
@@ -561,7 +561,7 @@ def check_nothing_waits_beside_room(site: Site) -> None:
     for queues in site.state.index.lanes.values():
         for queue in queues.values():
             why = site.why(queue.head)
-            assert why.obstacle is not None or why.room < why.seats, site[queue.head]
+            assert why.obstacle is not None or why.room < why.slots, site[queue.head]
 
 
 @pytest.mark.parametrize("seed", [3, 234])

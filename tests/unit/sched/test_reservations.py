@@ -218,7 +218,7 @@ def test_a_reservation_leaves_an_executor_whose_call_never_ends(site: Site) -> N
     site.machine_with("b")
     service = site.start("small")
     large = site.start("large")
-    assert list(site.why(large).reservation.seats) == ["b"]
+    assert list(site.why(large).reservation.allocations) == ["b"]
 
     ends_until_start(site, large, forever=(service,))
 
@@ -311,7 +311,7 @@ def test_room_is_reserved_where_timeouts_promise_the_shortest_wait(site: Site) -
 
     reservation = site.why(site.start("large")).reservation
 
-    assert (list(reservation.seats), reservation.free_by_ms) == (["b"], site.clock.wall_ms + 10_000)
+    assert (list(reservation.allocations), reservation.free_by_ms) == (["b"], site.clock.wall_ms + 10_000)
 
 
 def test_a_borrower_is_preempted_only_when_the_reserving_call_can_start(site: Site) -> None:

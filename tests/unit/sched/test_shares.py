@@ -33,7 +33,7 @@ def leased(site: Site, function: str) -> list[Call]:
     return [call for call in site.running() if call.request.function == function]
 
 
-def seat_sizes(site: Site, function: str = "f") -> list[int]:
+def allocation_sizes(site: Site, function: str = "f") -> list[int]:
     return list(Counter(call.lease.seat.id for call in leased(site, function)).values())
 
 
@@ -100,7 +100,7 @@ def test_one_medium_call_is_prefetched_for_each_slot_once_none_is_free(
 
     site.start_many(calls, overrides=own(**options))
 
-    assert seat_sizes(site) == expected
+    assert allocation_sizes(site) == expected
 
 
 @pytest.mark.parametrize(("after_ms", "expected"), [(50, [2]), (150, [1])])
@@ -111,7 +111,7 @@ def test_no_call_is_prefetched_behind_an_overdue_call(after_ms: int, expected: l
 
     site.start()
 
-    assert seat_sizes(site) == expected
+    assert allocation_sizes(site) == expected
 
 
 def test_two_backlogs_settle_at_their_shares_and_both_prefetch() -> None:
@@ -121,7 +121,7 @@ def test_two_backlogs_settle_at_their_shares_and_both_prefetch() -> None:
 
     site.finish(12)
 
-    assert sorted([seat_sizes(site, "f"), seat_sizes(site, "g")]) == [[2, 2], [2, 2, 2]]
+    assert sorted([allocation_sizes(site, "f"), allocation_sizes(site, "g")]) == [[2, 2], [2, 2, 2]]
 
 
 def test_no_call_is_prefetched_while_a_poorer_function_waits_behind_a_richer_one() -> None:
@@ -134,7 +134,7 @@ def test_no_call_is_prefetched_while_a_poorer_function_waits_behind_a_richer_one
 
     site.start("f", overrides=elsewhere)
 
-    assert seat_sizes(site) == [1]
+    assert allocation_sizes(site) == [1]
 
 
 def test_a_higher_priority_ends_the_turn_of_an_async_process() -> None:
@@ -173,7 +173,7 @@ def test_an_urgent_call_takes_the_next_vacancy_and_the_prefetched_calls_keep_the
     assert [call.uid for call in site.finish(11)] == [running, urgent, *prefetched]
 
 
-def test_each_search_clears_one_seat_for_each_urgent_call() -> None:
+def test_each_search_clears_one_allocation_for_each_urgent_call() -> None:
     site = site_with(3, f=MEDIUM_US)
     site.start_many(6)
 
@@ -231,10 +231,10 @@ def test_calls_that_wait_for_their_limit_key_do_not_disturb_prefetching() -> Non
     site.report(leased(site, "sync")[0])
     site.report(leased(site, "f")[0])
 
-    assert (recalled(site), seat_sizes(site)) == ([], [2, 2])
+    assert (recalled(site), allocation_sizes(site)) == ([], [2, 2])
 
 
-def test_a_search_continues_past_seats_that_are_stuck_in_long_calls() -> None:
+def test_a_search_continues_past_allocations_that_are_stuck_in_long_calls() -> None:
     site = site_with(4, f=SHORT_US)
     site.start_many(8)
     for call in [call for call in site.running() if not call.is_prefetched][:2]:
@@ -245,7 +245,7 @@ def test_a_search_continues_past_seats_that_are_stuck_in_long_calls() -> None:
     assert len(recalled(site)) == 3
 
 
-def test_a_search_does_not_compare_each_seat_with_work_that_waits_for_other_executors() -> None:
+def test_a_search_does_not_compare_each_allocation_with_work_that_waits_for_other_executors() -> None:
     site = site_with(40, f=MEDIUM_US)
     site.start(items=80)
 

@@ -12,7 +12,7 @@ from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.plan.seats import is_medium
+from tiflow.sched.plan.allocations import is_medium
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
@@ -61,7 +61,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         encoded = EncodedTaskSpec.of(task)
         _encoded_specs.add(key, encoded, 2 * len(encoded.data))
 
-    seat = lease.seat
+    allocation = lease.seat
     message = pb.Assignment(
         placement=lease.fence,
         job_id=job.request.id,
@@ -73,20 +73,20 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         attempt=call.attempt,
         failures=call.failures,
         losses=len(call.lost_on),
-        devices=seat.devices,
-        is_spare=seat.is_spare,
+        devices=allocation.devices,
+        is_spare=allocation.is_spare,
         priority=call.priority,
         is_whole_job=call is job and (call.kind is Kind.CALL or call.attempt == 1),
     )
-    if seat.sharing_key and task.calls_per_worker > 1:
-        message.worker = str(seat.id)
-    elif seat.sharing_key:
-        message.tentative = state.index.loads[seat.executor].seats[seat.id].items > 1
+    if allocation.sharing_key and task.calls_per_worker > 1:
+        message.worker = str(allocation.id)
+    elif allocation.sharing_key:
+        message.tentative = state.index.loads[allocation.executor].allocations[allocation.id].items > 1
         message.is_medium = is_medium(state, call)
         # Short calls may spread over the executor's idle slots, unless they would then exceed a bound.
         project = state.projects.get(job.request.project)
-        if seat.resources or (project is not None and project.slots_max) or message.is_medium:
-            message.seat = seat.id
+        if allocation.resources or (project is not None and project.slots_max) or message.is_medium:
+            message.seat = allocation.id
     for overrides in (job.request.overrides, call.request.overrides):
         if overrides is not None and overrides.values.headers:
             message.headers = json.encode(dict(overrides.values.headers)).decode()

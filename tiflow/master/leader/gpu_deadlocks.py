@@ -10,7 +10,7 @@ from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.lookup import call_with_fence, options_of, template_of
 from tiflow.sched.plan import fit
 from tiflow.sched.plan.fit import Demand
-from tiflow.sched.state.calls import Call, Kind, Phase, Seat
+from tiflow.sched.state.calls import Allocation, Call, Kind, Phase
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.queues import lane_of
 from tiflow.sched.state.state import State
@@ -60,26 +60,26 @@ class GpuDeadlocks:
         At first, all blocked holders of GPUs are suspected. A holder whose calls fit beside the other suspects will
         end, so it is cleared, which may leave room for further calls.
         """
-        seats: dict[int, Seat] = {}
+        allocations: dict[int, Allocation] = {}
         needed: dict[int, list[Call]] = {}
         for fence in awaited:
             holder = call_with_fence(state, fence)
             if holder is not None and holder.lease is not None and holder.lease.blocked and holder.lease.seat.devices:
-                seats[fence] = holder.lease.seat
+                allocations[fence] = holder.lease.seat
                 needed[fence] = _needed_calls(state, fence, awaited)
         while True:
             starved = {}
-            for fence in seats:
+            for fence in allocations:
                 for call in needed[fence]:
-                    if self._is_kept_out(state, call, list(seats.values())):
+                    if self._is_kept_out(state, call, list(allocations.values())):
                         starved[fence] = call
                         break
-            if len(starved) == len(seats):
+            if len(starved) == len(allocations):
                 return starved
-            seats = {fence: seats[fence] for fence in starved}
+            allocations = {fence: allocations[fence] for fence in starved}
 
-    def _is_kept_out(self, state: State, call: Call, seats: list[Seat]) -> bool:
-        """Whether a queued call would fit on idle executors, but not beside these blocked seats."""
+    def _is_kept_out(self, state: State, call: Call, allocations: list[Allocation]) -> bool:
+        """Whether a queued call would fit on idle executors, but not beside these blocked allocations."""
         template, options = template_of(state, call), options_of(state, call)
         if template is None or "gpu" not in dict(options.resources):
             return False
@@ -91,11 +91,11 @@ class GpuDeadlocks:
                 continue
             load = Load(executor, executor.slots)
             idle_room += _room(load, demand)
-            for seat in seats:
-                if seat.executor == uid:
-                    load.count_items(seat, 1, 0, 1)
+            for allocation in allocations:
+                if allocation.executor == uid:
+                    load.count_items(allocation, 1, 0, 1)
             room += _room(load, demand)
-        return room < demand.seats <= idle_room
+        return room < demand.slots <= idle_room
 
 
 def _room(load: Load, demand: Demand) -> int:

@@ -45,8 +45,8 @@ class ProgressTracker:
             call = call_with_fence(state, report.placement)
             if call is None or call.lease is None:
                 continue
-            seat = call.lease.seat
-            if (seat.executor, seat.incarnation) != (session.executor_uid, session.incarnation):
+            allocation = call.lease.seat
+            if (allocation.executor, allocation.incarnation) != (session.executor_uid, session.incarnation):
                 continue
             location = location_of(state, call)
             job, first = location.job, location.index

@@ -70,11 +70,11 @@ def executor_info(
 def placed_count(state: State, uid: str) -> int:
     """Return the number of tasks that have a slot of an executor. It is 0 only if the executor has no lease."""
     load = state.index.loads.get(uid)
-    if load is None or not load.seats:
+    if load is None or not load.allocations:
         return 0
     count = 0
-    for seat_id, use in load.seats.items():
-        prefetched = sum(state.index.prefetched.get(seat_id, {}).values())
+    for allocation_id, use in load.allocations.items():
+        prefetched = sum(state.index.prefetched.get(allocation_id, {}).values())
         count += max(1, use.items - prefetched)
     return count
 

@@ -344,7 +344,7 @@ def _explain_queued(
     filters = _filters(state, call, found, alive)
     candidates = filters[-1].leaves
     if found.obstacle is not None:
-        explanation = _held_explanation(subject, _held_by_obstacle(state, found.obstacle, found.seats, clock))
+        explanation = _held_explanation(subject, _held_by_obstacle(state, found.obstacle, found.slots, clock))
         return replace(explanation, executors=len(alive), filters=filters, candidates=candidates)
 
     if candidates:
@@ -376,7 +376,7 @@ def _explain_queued(
     return _with_reservation(state, explanation, found, clock)
 
 
-def _held_by_obstacle(state: State, obstacle: Obstacle, seats: int, clock: Clock) -> _Held:
+def _held_by_obstacle(state: State, obstacle: Obstacle, slots: int, clock: Clock) -> _Held:
     subject = obstacle.subject
     if obstacle.reason is Reason.APP_PAUSED:
         name = bare(subject)
@@ -397,8 +397,8 @@ def _held_by_obstacle(state: State, obstacle: Obstacle, seats: int, clock: Clock
     most, free = state.projects[subject].slots_max, fit.free_quota(state, subject)
     if free <= 0:
         text = f"project {subject} has reached its quota of {most} slots"
-    elif free < seats:
-        text = f"the gang needs {seats} slots at once, and project {subject} has a quota of {most} slots"
+    elif free < slots:
+        text = f"the gang needs {slots} slots at once, and project {subject} has a quota of {most} slots"
     else:
         text = f"project {subject} keeps the rest of its quota of slots for a job that has waited longer"
     return _Held("quota", text, f"project quota ({most} slots)")
@@ -438,7 +438,7 @@ def _with_reservation(
     reservation = found.reservation
     if explanation.cause != "executors" or reservation is None:
         return explanation
-    names = sorted(state.executors[uid].name for uid in reservation.seats if uid in state.executors)
+    names = sorted(state.executors[uid].name for uid in reservation.allocations if uid in state.executors)
     text = f"room is reserved on {', '.join(names[:NAMES_MAX])}"
     if len(names) > NAMES_MAX:
         text += f" and {len(names) - NAMES_MAX} other executors"
@@ -470,7 +470,7 @@ def _filters(state: State, call: Call, found: explain.WaitAnalysis, alive: list[
             amount = dict(options.resources)[subject]
             removes = sum(fit.capacity_of(executor.capacity, subject) < amount for executor in alive)
         filters.append(Filter(name, wants, removes, leaves))
-    if found.seats > 1:
+    if found.slots > 1:
         filters += _gang_filters(state, call, options, found, alive, leaves)
     return tuple(filters)
 
@@ -523,14 +523,14 @@ def _gang_filters(
             room = fit.free_room(Load(executor, executor.slots), demand)
             at_best += room if isinstance(room, int) else 0
 
-    wants = f"room for {found.seats} tasks at once"
+    wants = f"room for {found.slots} tasks at once"
     if not at_best:
         return []
-    if at_best < found.seats:
+    if at_best < found.slots:
         return [Filter("gang-size", f"{wants} (at most {at_best} fit, even when idle)", len(alive), 0)]
-    if found.room < found.seats:
+    if found.room < found.slots:
         return [Filter("gang", f"{wants} ({found.room} fit now)", len(alive), 0)]
-    return [Filter("gang", f"{wants} ({found.seats} fit now)", 0, leaves)]
+    return [Filter("gang", f"{wants} ({found.slots} fit now)", 0, leaves)]
 
 
 def _job_name(state: State, uid: int, project: str) -> str:

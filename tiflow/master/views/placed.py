@@ -64,7 +64,7 @@ def reserved_rooms(
             continue
         job_id = location_of(state, call).job.request.id if principal.sees(call.request.project) else ""
         free_in_ms = None if reservation.free_by_ms is None else max(0, reservation.free_by_ms - wall_ms)
-        for uid, seats in reservation.seats.items():
-            resources = {name: amount * len(seats) for name, amount in reservation.options.resources}
-            rooms[uid].append(ReservedRoom(job_id, len(seats), resources, free_in_ms))
+        for uid, allocations in reservation.allocations.items():
+            resources = {name: amount * len(allocations) for name, amount in reservation.options.resources}
+            rooms[uid].append(ReservedRoom(job_id, len(allocations), resources, free_in_ms))
     return rooms

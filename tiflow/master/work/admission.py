@@ -320,7 +320,7 @@ def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
 def _process_key(task: TaskSpec, project: str) -> str:
     """Return a digest of what the async calls of one function must have in common to share a process.
 
-    It covers what the executor applies once per process, and what the scheduler holds once per seat.
+    It covers what the executor applies once per process, and what the scheduler holds once per allocation.
     """
     work = task.work
     if task.calls_per_worker == 1 or not isinstance(work, Python) or not work.program.id:
@@ -337,8 +337,8 @@ def _process_key(task: TaskSpec, project: str) -> str:
         task.recycle_after,
         serial,
     )
-    seat = task.resources, task.selectors, task.calls_per_worker, task.preemptible, task.lease_ms
-    return blake2b(_encode((code, settings, seat)), digest_size=16).hexdigest()
+    allocation = task.resources, task.selectors, task.calls_per_worker, task.preemptible, task.lease_ms
+    return blake2b(_encode((code, settings, allocation)), digest_size=16).hexdigest()
 
 
 def _named(template: Template) -> Template:

@@ -144,14 +144,14 @@ def set_blocked(state: State, uid: int, fence: int, items: int, is_stalled: bool
 
 
 def may_block(state: State, lease: Lease, items: int) -> bool:
-    """Whether these items of a lease may be its blocked items. Each blocked seat is a process that takes memory."""
+    """Whether these items of a lease may be its blocked items. Each blocked allocation is a process that takes memory."""
     load = state.index.loads[lease.seat.executor]
-    use = load.seats[lease.seat.id]
+    use = load.allocations[lease.seat.id]
     blocked = use.blocked - lease.blocked.bit_count() + (items & lease.left).bit_count()
     if blocked < use.items or use.blocked == use.items:
         return True
     slots = 0 if load.executor is None else load.executor.slots
-    return load.blocked_seats < state.bounds.blocked_max + slots
+    return load.blocked_allocations < state.bounds.blocked_max + slots
 
 
 def _update_run_time(state: State, call: Call, lease: Lease, report: Report, code: Code) -> None:

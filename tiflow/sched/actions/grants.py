@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from tiflow.sched.actions import calls, limits
 from tiflow.sched.actions.busy import holding, spare_turns
 from tiflow.sched.actions.quotas import is_crowded, is_short_of_memory
-from tiflow.sched.state.calls import Call, Code, Hold, Kind, Lease, Outcome, Phase, Seat
+from tiflow.sched.state.calls import Allocation, Call, Code, Hold, Kind, Lease, Outcome, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
@@ -111,7 +111,9 @@ def _without_first(state: State, call: Call, count: int) -> Call:
     return replace(call, uid=state.new_uid(), position=call.position + count, count=call.count - count)
 
 
-def grant(state: State, call: Call, count: int, seat: Seat, template: Template, options: CallOptions) -> Call | None:
+def grant(
+    state: State, call: Call, count: int, allocation: Allocation, template: Template, options: CallOptions
+) -> Call | None:
     """Give a lease to the first `count` items of a queued call. Return the row of any other items."""
     wall_ms = state.clock.wall_ms
     rest = None
@@ -134,11 +136,11 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
     left = prefetched = (1 << count) - 1
     if options.calls_per_worker > 1:
         prefetched = 0
-    elif seat.id not in state.index.loads[seat.executor].seats:
-        prefetched &= ~1  # the first item of a new seat has the slot
+    elif allocation.id not in state.index.loads[allocation.executor].allocations:
+        prefetched &= ~1  # the first item of a new allocation has the slot
     lease = Lease(
         state.new_uid(),
-        seat,
+        allocation,
         wall_ms,
         left=left,
         is_first_holder=is_first_holder,
@@ -149,7 +151,7 @@ def grant(state: State, call: Call, count: int, seat: Seat, template: Template, 
         lease = replace(lease, ttl_ms=options.lease_ms)
     elif options.at_most_once:  # a short outage of the masters must not fail the call
         lease = replace(lease, ttl_ms=state.bounds.long_lease_ms)
-    if seat.is_spare:
+    if allocation.is_spare:
         lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.LOAD_MS_MAX)
     granted = replace(
         call,

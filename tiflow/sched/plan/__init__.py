@@ -4,8 +4,9 @@
 `shares` who holds the fewest slots), and passes the queue to `placing.serve`, the only code that places calls:
 
 1. `fit` checks the quotas and the limits of the call at the head of the queue.
-2. `seats` chooses an executor on which `fit` finds room, or a seat that short or async calls can share as long as no
-   `contenders` want its slot. `gpus` assigns the devices. Calls that run one at a time follow their `warmth`.
+2. `allocations` chooses an executor on which `fit` finds room, or an allocation that short or async calls can share
+   as long as no `contenders` want its slot. `gpus` assigns the devices. Calls that run one at a time follow their
+   `warmth`.
 3. `actions.grants` writes the leases.
 
 The planner writes to the state as it goes, so it keeps no account of what a plan has taken so far. If a step finds an

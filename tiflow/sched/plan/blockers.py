@@ -13,7 +13,7 @@ from enum import Enum, auto
 from heapq import heappop, heappush
 from itertools import count
 
-from tiflow.sched.plan import fit, seats
+from tiflow.sched.plan import allocations, fit
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
 from tiflow.sched.plan.turns import Blocker, BlockerGroup, Path, Turns
 from tiflow.sched.state.index import Bucket
@@ -53,12 +53,12 @@ def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
     if obstacle.reason not in fit.ROOM_REASONS:
         return Awaited.OTHER, (obstacle.reason, obstacle.subject)
 
-    shape: Hashable = (options.selectors, demand.seats, options.max_per_executor)
+    shape: Hashable = (options.selectors, demand.slots, options.max_per_executor)
     if not fit.could_ever_fit(state, conditions, demand):
         return Awaited.EXECUTOR, (shape, options.resources)
     # A lane has a line of its own if its room differs from that of similar lanes. Only few lanes can be in this case.
     is_capped = options.max_per_executor and demand.call.owner in state.index.owned_running
-    if is_capped or lane in conditions.reservations.by_lane or seats.count_shared(state, demand):
+    if is_capped or lane in conditions.reservations.by_lane or allocations.count_shared(state, demand):
         return Awaited.ROOM, lane
     resources = tuple((name, _rounded(amount)) for name, amount in options.resources)
     avoided = lane.avoided, conditions.refusing.get(lane.function)

@@ -21,9 +21,9 @@ class Claim(Struct):
     keys: tuple[str, ...]
     buckets: tuple[Bucket, ...]
     since_ms: Millis  #: log time at which the call was first blocked
-    #: Seats from this id on were opened while the claim watched. Their room has thus been free, although the call may
-    #: have been set aside at that moment.
-    first_new_seat: int = 0
+    #: Allocations from this id on were opened while the claim watched. Their room has thus been free, although the
+    #: call may have been set aside at that moment.
+    first_new_allocation: int = 0
     until_ms: Millis = 0  #: log time until which a place in each bucket is held back
 
 
@@ -51,10 +51,10 @@ class Claims:
             return None
         return claim
 
-    def add(self, claim: Claim, next_seat: int) -> None:
+    def add(self, claim: Claim, next_allocation: int) -> None:
         """Store a claim, and begin to watch its needs."""
         self.by_lane[claim.lane] = claim
-        claim.first_new_seat = next_seat
+        claim.first_new_allocation = next_allocation
         for bucket in claim.buckets:
             self._unseen.setdefault(bucket, set()).add(claim.lane)
 
@@ -70,12 +70,12 @@ class Claims:
                 return False
         return True
 
-    def hold(self, claim: Claim, now_ms: Millis, next_seat: int) -> None:
+    def hold(self, claim: Claim, now_ms: Millis, next_allocation: int) -> None:
         """Hold back the places of a claim for as long as its call has waited."""
         waited_ms = now_ms - claim.since_ms
         claim.until_ms = now_ms + waited_ms
         self._holders.update(dict.fromkeys(claim.buckets, claim))
-        self.add(claim, next_seat)  # before it holds them again, each need must be free again
+        self.add(claim, next_allocation)  # before it holds them again, each need must be free again
 
     def remove(self, claim: Claim) -> None:
         del self.by_lane[claim.lane]

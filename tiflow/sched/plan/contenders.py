@@ -1,8 +1,8 @@
 """Answers one question about a slot that is in use: would other work get this slot if it were free now?
 
-If so, the seat takes no further calls (`seats`), its prefetched calls are taken back (`recalls`), and its workflow
-gives way before the next timed step. Changing hands has a cost, so each of these holders first has a **turn**, during
-which it gives way only to a higher priority.
+If so, the allocation takes no further calls (`allocations`), its prefetched calls are taken back (`recalls`), and its
+workflow gives way before the next timed step. Changing hands has a cost, so each of these holders first has a
+**turn**, during which it gives way only to a higher priority.
 """
 
 from itertools import islice
@@ -14,7 +14,7 @@ from tiflow.sched.plan import fit, shares
 from tiflow.sched.plan.blockers import Awaited
 from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.plan.turns import Turns
-from tiflow.sched.state.calls import Call, Seat
+from tiflow.sched.state.calls import Allocation, Call
 from tiflow.sched.state.queues import Lane, lane_of
 from tiflow.sched.state.state import State
 
@@ -57,8 +57,8 @@ class Contenders:
                 break
         return sorted(lanes, key=_priority, reverse=True)[:LANES_MAX]
 
-    def first_for(self, seat: Seat, holder: Lane, lanes: list[Lane], has_turn: bool) -> Lane | None:
-        """Return the first of some `lanes()` that needs a seat and goes before its holder; None if no lane does."""
+    def first_for(self, allocation: Allocation, holder: Lane, lanes: list[Lane], has_turn: bool) -> Lane | None:
+        """Return the first of some `lanes()` that needs an allocation and goes before its holder; None if no lane does."""
         state = self._state
         for lane in lanes:
             if lane.priority < holder.priority:
@@ -68,22 +68,22 @@ class Contenders:
             if lane not in state.index.lanes:  # the tree already has the lanes of an entry that is not committed
                 continue
             demand = fit.demand_of(state, lane)
-            if demand is not None and self._needs_seat(demand, seat, holder.project):
+            if demand is not None and self._needs_allocation(demand, allocation, holder.project):
                 return lane
         return None
 
-    def want_slot(self, seat: Seat, holder: Lane, has_turn: bool) -> bool:
-        """Whether a seat must take no further calls of a lane."""
+    def want_slot(self, allocation: Allocation, holder: Lane, has_turn: bool) -> bool:
+        """Whether an allocation must take no further calls of a lane."""
         if len(self._state.index.lanes) == 1:
             return False
         lanes = self.lanes()
         if len(lanes) == LANES_MAX and lanes[-1].priority >= holder.priority and not has_turn:
             return True  # one of the lanes that were left out may want the slot
         others = [lane for lane in lanes if lane != holder]
-        return self.first_for(seat, holder, others, has_turn) is not None
+        return self.first_for(allocation, holder, others, has_turn) is not None
 
     def want_turn(self, workflow: Call) -> bool:
-        """Whether waiting work needs the seat of a running workflow, and has a right to it.
+        """Whether waiting work needs the allocation of a running workflow, and has a right to it.
 
         The turn counts from the reported start, because a short workflow may have waited on its executor.
         """
@@ -93,21 +93,21 @@ class Contenders:
         has_turn = not lease.begun or state.clock.wall_ms < lease.begun_at_ms + WORKFLOW_TURN_MS
         return self.first_for(lease.seat, lane_of(workflow), self.lanes(), has_turn) is not None
 
-    def _needs_seat(self, demand: Demand, seat: Seat, project: str) -> bool:
-        """Whether a seat of a project is in the way of a call. Waiting for a GPU must not slow all workflows down."""
+    def _needs_allocation(self, demand: Demand, allocation: Allocation, project: str) -> bool:
+        """Whether an allocation of a project is in the way of a call. Waiting for a GPU must not slow all workflows down."""
         state, conditions = self._state, self._conditions
         if fit.lane_obstacle(state, conditions, demand) is not None:
             return False
         if fit.project_obstacle(state, conditions, demand) is not None:
             return demand.lane.project == project
-        load = state.index.loads[seat.executor]
+        load = state.index.loads[allocation.executor]
         if load.executor is None or fit.mismatch(state, conditions, load.executor, demand) is not None:
             return False
-        if seat.executor in fit.shunned_executors(state, conditions, demand):
+        if allocation.executor in fit.shunned_executors(state, conditions, demand):
             return False
-        if demand.seats > 1 and demand.lane not in conditions.reservations.by_lane:
+        if demand.slots > 1 and demand.lane not in conditions.reservations.by_lane:
             return False  # without a reservation, other calls would take the slots as they become free
         room = fit.free_room(replace(load, free_slots=1), demand)
         if isinstance(room, int):
-            return load.free_slots < demand.seats
-        return room.subject in dict(seat.resources)
+            return load.free_slots < demand.slots
+        return room.subject in dict(allocation.resources)

@@ -16,12 +16,12 @@ from tiflow.sched.state.state import State
 
 
 class WaitAnalysis(Struct, frozen=True):
-    """If there is no obstacle and `room` is at least `seats`, the call only waits for its turn."""
+    """If there is no obstacle and `room` is at least `slots`, the call only waits for its turn."""
 
     obstacle: Obstacle | None  #: what holds the call back on every executor
     executors: Counter[Obstacle]  #: how many live executors have each obstacle
-    room: int  #: the seats that fit now
-    seats: int  #: the seats that the call needs at once
+    room: int  #: the allocations that fit now
+    slots: int  #: the slots that the call needs at once
     reservation: Reservation | None  #: the room that is held back for the head of the call's lane
 
 
@@ -46,4 +46,4 @@ def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | 
     obstacle = obstacle or fit.reserved_limit_obstacle(state, conditions, demand)
     obstacle = obstacle or fit.project_obstacle(state, conditions, demand)
     reservation = conditions.reservations.by_lane.get(lane)
-    return WaitAnalysis(obstacle, executors, total_room, demand.seats, reservation)
+    return WaitAnalysis(obstacle, executors, total_room, demand.slots, reservation)

@@ -116,8 +116,8 @@ class Demand(Struct, frozen=True):
     options: CallOptions
 
     @property
-    def seats(self) -> int:
-        """How many seats the call needs at the same time."""
+    def slots(self) -> int:
+        """How many slots the call needs at the same time."""
         if self.options.gang and self.call.kind is Kind.ITEMS:
             return self.call.count
         return 1
@@ -248,7 +248,7 @@ def free_quota(state: State, name: str) -> int:
 
 
 def project_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
-    """Return the quota that keeps a call from taking new seats. The call may still join a seat."""
+    """Return the quota that keeps a call from taking new allocations. The call may still join an allocation."""
     lane, reservations = demand.lane, conditions.reservations
     project = state.projects.get(lane.project)
     if project is None or not project.slots_max:
@@ -256,8 +256,8 @@ def project_obstacle(state: State, conditions: Conditions, demand: Demand) -> Ob
     free = free_quota(state, lane.project)
     for reservation in reservations.by_lane.values():
         if reservation.lane.project == lane.project and reservations.binds(state, reservation, lane):
-            free -= reservation.seat_count
-    if free < demand.seats:
+            free -= reservation.allocation_count
+    if free < demand.slots:
         return Obstacle(Reason.PROJECT_SLOTS, lane.project)
     return None
 
@@ -308,7 +308,7 @@ def capacity_of(capacity: Mapping[str, int], resource: str) -> int:
 def room_on(
     state: State, conditions: Conditions, load: Load, demand: Demand, shunned: Container[str]
 ) -> int | Obstacle:
-    """Return how many new seats for this call fit on a live executor, or why none fits."""
+    """Return how many new allocations for this call fit on a live executor, or why none fits."""
     executor = load.executor
     assert executor is not None
     obstacle = mismatch(state, conditions, executor, demand)
@@ -332,7 +332,7 @@ def room_on(
 
 
 def free_room(load: Load, demand: Demand) -> int | Obstacle:
-    """Return how many new seats for this call fit beside the seats of a load, or why none fits."""
+    """Return how many new allocations for this call fit beside the allocations of a load, or why none fits."""
     executor, options = load.executor, demand.options
     assert executor is not None
     room = load.free_slots
@@ -353,7 +353,7 @@ def free_room(load: Load, demand: Demand) -> int | Obstacle:
 
 
 def idle_room(state: State, conditions: Conditions, executor: Executor, demand: Demand) -> int:
-    """Return how many seats for this call would fit on an executor if it were idle."""
+    """Return how many allocations for this call would fit on an executor if it were idle."""
     if mismatch(state, conditions, executor, demand) is not None:
         return 0
     room = free_room(Load(executor, executor.slots), demand)
@@ -362,7 +362,7 @@ def idle_room(state: State, conditions: Conditions, executor: Executor, demand: 
 
 def could_ever_fit(state: State, conditions: Conditions, demand: Demand, shunned: Container[str] = ()) -> bool:
     """Whether the present executors could run a call once they are idle."""
-    missing = demand.seats
+    missing = demand.slots
     for uid, load in state.index.loads.items():
         if load.executor is not None and uid not in shunned:
             missing -= idle_room(state, conditions, load.executor, demand)

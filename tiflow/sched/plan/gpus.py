@@ -1,4 +1,4 @@
-"""Assigns GPUs. A seat takes whole devices or a fraction of one device, and no device is ever oversubscribed.
+"""Assigns GPUs. An allocation takes whole devices or a fraction of one device, and no device is ever oversubscribed.
 
 A fraction must fit on a single device, so an executor with 0.4 free on each of two devices has no room for 0.7.
 """
@@ -9,7 +9,7 @@ from tiflow.spec.model import DEVICE
 
 
 def room(load: Load, amount: int) -> int:
-    """Return how many more seats with this amount, in thousandths, fit on the devices of an executor."""
+    """Return how many more allocations with this amount, in thousandths, fit on the devices of an executor."""
     free = _free_shares(load)
     if amount < DEVICE:
         return sum(share // amount for share in free)
@@ -21,7 +21,7 @@ def is_fraction(resources: Resources) -> bool:
 
 
 def choose(load: Load, resources: Resources) -> tuple[int, ...]:
-    """Return the devices of a new seat, which must fit. A fraction takes the fullest device, to keep others whole."""
+    """Return the devices of a new allocation, which must fit. A fraction takes the fullest device, to keep others whole."""
     amount = dict(resources).get("gpu")
     if amount is None:
         return ()

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import gangs, grants
 from tiflow.sched.actions.lookup import options_of, template_of
-from tiflow.sched.plan import fit, seats, warmth
+from tiflow.sched.plan import allocations, fit, warmth
+from tiflow.sched.plan.allocations import IsWanted
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
-from tiflow.sched.plan.seats import IsWanted
-from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Seat
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Allocation, Call
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.queues import Lane
@@ -31,7 +31,7 @@ class Blocked(Struct, frozen=True):
 def serve(
     state: State, conditions: Conditions, lane: Lane, keys: tuple[str, ...], is_wanted: IsWanted
 ) -> Blocked | None:
-    """Grant one seat's worth of calls from the head of a queue, or all members of a gang.
+    """Grant one allocation's worth of calls from the head of a queue, or all members of a gang.
 
     A head that no longer belongs in its queue is moved instead. The result is None if the queue has changed.
     """
@@ -78,12 +78,12 @@ def serve(
 def _place_calls(
     state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted, serial: Bucket | None
 ) -> bool:
-    """Fill one seat. Async calls prefer a process that is running, and other calls prefer a free slot."""
-    calls_max = seats.capacity(state, demand)
+    """Fill one allocation. Async calls prefer a process that is running, and other calls prefer a free slot."""
+    calls_max = allocations.capacity(state, demand)
     shunned = fit.shunned_executors(state, conditions, demand)
     load = None
     if state.index.free and fit.project_obstacle(state, conditions, demand) is None:
-        candidates = seats.ranked_executors(state, conditions, demand)
+        candidates = allocations.ranked_executors(state, conditions, demand)
         if serial is not None:
             warmth.prefer(conditions, candidates, serial)
         for candidate in candidates:
@@ -93,27 +93,30 @@ def _place_calls(
     is_async = demand.options.calls_per_worker > 1
 
     if load is None or is_async:
-        use = seats.shared_seat(state, conditions, demand, calls_max, shunned, is_wanted)
+        use = allocations.shared_allocation(state, conditions, demand, calls_max, shunned, is_wanted)
         if use is not None:
             count = calls_max - use.items
             if not is_async:
-                count = min(count, seats.batch_size(state, demand.lane, waiting, seats.count_shared(state, demand)))
-            _fill(state, conditions, demand, use.seat, count)
+                count = min(
+                    count,
+                    allocations.batch_size(state, demand.lane, waiting, allocations.count_shared(state, demand)),
+                )
+            _fill(state, conditions, demand, use.allocation, count)
             return True
     if load is None:
         return False
-    seat = seats.open_seat(state, conditions, load, demand, is_shared=calls_max > 1)
+    allocation = allocations.open_allocation(state, conditions, load, demand, is_shared=calls_max > 1)
     if serial is not None:
-        warmth.remember(conditions, serial, seat.executor)
-    count = calls_max if seat.sharing_key else 1
+        warmth.remember(conditions, serial, allocation.executor)
+    count = calls_max if allocation.sharing_key else 1
     if not is_async and min(count, waiting) > 1:
         free_slots = sum(map(_free_slots, state.index.free.values()))
-        count = min(count, seats.batch_size(state, demand.lane, waiting, free_slots))
-    _fill(state, conditions, demand, seat, count)
+        count = min(count, allocations.batch_size(state, demand.lane, waiting, free_slots))
+    _fill(state, conditions, demand, allocation, count)
     return True
 
 
-def _fill(state: State, conditions: Conditions, demand: Demand, seat: Seat, count: int) -> None:
+def _fill(state: State, conditions: Conditions, demand: Demand, allocation: Allocation, count: int) -> None:
     """Grant up to `count` items from the head of a queue. A call with limits needs its own turn and check."""
     lane, first, template, options = demand.lane, demand.call, demand.template, demand.options
     if options.limits and not lane.has_limits_already:
@@ -121,7 +124,7 @@ def _fill(state: State, conditions: Conditions, demand: Demand, seat: Seat, coun
     call, rounds = first, 0
     while True:
         items = min(count, call.count, LEASE_ITEMS_MAX)
-        grants.grant(state, call, items, seat, template, options)
+        grants.grant(state, call, items, allocation, template, options)
         count -= items
         if not count or first.keys not in state.index.lanes.get(lane, ()):
             return
@@ -129,29 +132,29 @@ def _fill(state: State, conditions: Conditions, demand: Demand, seat: Seat, coun
         if rounds >= fit.ROUNDS_MIN and conditions.is_entry_late():
             return
         call = state.calls[state.index.lanes[lane][first.keys].head]
-        if (call.request.unique or call.lost_on) and seats.capacity(state, replace(demand, call=call)) == 1:
+        if (call.request.unique or call.lost_on) and allocations.capacity(state, replace(demand, call=call)) == 1:
             return
         if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):
             return
 
 
 def _place_gang(state: State, conditions: Conditions, demand: Demand) -> bool:
-    """Give each member of a gang a seat, if all of them fit."""
+    """Give each member of a gang an allocation, if all of them fit."""
     shunned = fit.shunned_executors(state, conditions, demand)
     rooms = Counter[str]()
     for uid, load in state.index.free.items():
         room = fit.room_on(state, conditions, load, demand, shunned)
         if isinstance(room, int):
             rooms[uid] = room
-    if rooms.total() < demand.seats or fit.project_obstacle(state, conditions, demand) is not None:
+    if rooms.total() < demand.slots or fit.project_obstacle(state, conditions, demand) is not None:
         return False
 
-    gangs.open_attempt(state, demand.call.owner, demand.seats)
+    gangs.open_attempt(state, demand.call.owner, demand.slots)
     rest: Call | None = demand.call
     while rest is not None:
-        ranked = seats.ranked_executors(state, conditions, demand)
+        ranked = allocations.ranked_executors(state, conditions, demand)
         load = next(load for load in ranked if load.executor is not None and rooms[load.executor.uid])
-        seat = seats.open_seat(state, conditions, load, demand, is_shared=False)
-        rooms[seat.executor] -= 1
-        rest = grants.grant(state, rest, 1, seat, demand.template, demand.options)
+        allocation = allocations.open_allocation(state, conditions, load, demand, is_shared=False)
+        rooms[allocation.executor] -= 1
+        rest = grants.grant(state, rest, 1, allocation, demand.template, demand.options)
     return True

@@ -5,7 +5,7 @@ from itertools import chain, islice
 from operator import attrgetter
 
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.plan import placing, seats
+from tiflow.sched.plan import allocations, placing
 from tiflow.sched.plan.blockers import Awaited, Waker, blocker_of
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason, queue_obstacle
@@ -206,7 +206,7 @@ class Planner:
         return self._lifted & {(limit.name, key) for limit in options.limits for key in ("", *keys)}
 
     def _serve_without_slots(self, transaction: Transaction) -> None:
-        """Visit the lanes that need no free slot, because they can share a seat, preempt calls or reserve room.
+        """Visit the lanes that need no free slot, because they can share an allocation, preempt calls or reserve room.
 
         Queues that wait for their keys are visited too. Until they are set aside, they would count as contenders.
         """
@@ -215,7 +215,7 @@ class Planner:
         if self._lifted:  # queues are woken in the order in which they were set aside, so a served one must be last
             lanes.sort(key=lambda lane: (-lane.priority, not self._is_in_line(lane)))
         for lane in lanes:
-            may_start = may_preempt(state, conditions, lane) or seats.has_shared_seat(state, lane)
+            may_start = may_preempt(state, conditions, lane) or allocations.has_shared_allocation(state, lane)
             if not (may_start or is_new_and_large(state, conditions, lane) or self._waits_for_key(lane)):
                 continue
             path = self._turns.first(_path_of(lane))

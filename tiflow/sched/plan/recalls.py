@@ -1,16 +1,16 @@
 """Takes prefetched calls back when `contenders` says that other work should get their slot, or if they are slow.
 
-The leader only asks. The executor gives back the calls that have not begun, and they return to their queue. The seat
-then ends with its running call, and the planner grants the slot as usual.
+The leader only asks. The executor gives back the calls that have not begun, and they return to their queue. The
+allocation then ends with its running call, and the planner grants the slot as usual.
 """
 
 from collections import Counter
 
 from tiflow.base import bitsets
 from tiflow.sched.actions import calls
+from tiflow.sched.plan.allocations import is_overdue
 from tiflow.sched.plan.contenders import Contenders
-from tiflow.sched.plan.seats import is_overdue
-from tiflow.sched.state.calls import Code, Seat
+from tiflow.sched.state.calls import Allocation, Code
 from tiflow.sched.state.queues import Lane, lane_of
 from tiflow.sched.state.state import State
 from tiflow.sched.transaction import Transaction
@@ -22,12 +22,13 @@ PREFETCH_TURN_MS = 500
 #: The time between two searches, unless a higher priority arrives. No alarm is needed, because an executor that has
 #: prefetched calls soon reports that they have begun or ended, or gives them back.
 SEARCH_EVERY_MS = 100
-SEATS_MAX, WRITES_MAX = 256, 150  #: a search ends after it has checked this many seats, or written this many rows
-MISSES_MAX = 512  #: it also ends after this many comparisons of a lane with a seat that no lane wants
+#: A search ends after it has checked this many allocations, or written this many rows.
+ALLOCATIONS_MAX, WRITES_MAX = 256, 150
+MISSES_MAX = 512  #: it also ends after this many comparisons of a lane with an allocation that no lane wants
 
 
 class Recalls:
-    """Each search clears one seat for each waiting call, so a single urgent call does not disturb a whole cluster."""
+    """Each search clears one allocation for each waiting call, so a single urgent call does not disturb a whole cluster."""
 
     def __init__(self, state: State, contenders: Contenders) -> None:
         self._state = state
@@ -48,25 +49,26 @@ class Recalls:
     def _search(self, state: State, lanes: list[Lane]) -> None:
         writes_max = len(state.undo_log) + WRITES_MAX
         cleared = Counter[Lane]()
-        unwanted: set[tuple[str, Lane, bool]] = set()  # seats that agree in executor, lane and turn are alike
-        oldest_first = sorted(min(fences) for fences in state.index.prefetched.values())  # these seats move on first
-        for fence in oldest_first[:SEATS_MAX]:
+        unwanted: set[tuple[str, Lane, bool]] = set()  # allocations that agree in executor, lane and turn are alike
+        # These allocations move on first.
+        oldest_first = sorted(min(fences) for fences in state.index.prefetched.values())
+        for fence in oldest_first[:ALLOCATIONS_MAX]:
             first = state.calls[state.index.fences[fence]]
             assert first.lease is not None
-            seat, holder = first.lease.seat, lane_of(first)
+            allocation, holder = first.lease.seat, lane_of(first)
             has_turn = state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_TURN_MS
-            if (seat.executor, holder, has_turn) in unwanted:
+            if (allocation.executor, holder, has_turn) in unwanted:
                 continue
             if len(unwanted) * len(lanes) >= MISSES_MAX:
                 return
             others = [lane for lane in lanes if not _queues_behind(lane, holder)]
-            lane = self._contenders.first_for(seat, holder, others, has_turn)
+            lane = self._contenders.first_for(allocation, holder, others, has_turn)
             if lane is None:
-                unwanted.add((seat.executor, holder, has_turn))
+                unwanted.add((allocation.executor, holder, has_turn))
                 continue
-            if not _take_back(state, seat):
+            if not _take_back(state, allocation):
                 continue
-            use = state.index.loads[seat.executor].seats[seat.id]
+            use = state.index.loads[allocation.executor].allocations[allocation.id]
             if not (use.begun and is_overdue(state, first, use)):  # otherwise this slot may stay busy for long
                 cleared[lane] += 1
             if cleared[lane] == state.index.lane_items[lane]:
@@ -76,21 +78,21 @@ class Recalls:
 
 
 def take_back_slow(state: State) -> bool:
-    """Clear the seats whose calls have had their turn and would need another. Return whether more may be left.
+    """Clear the allocations whose calls have had their turn and would need another. Return whether more may be left.
 
-    Such calls delay even work that has a seat of its own, because short calls spread over all slots of their
+    Such calls delay even work that has an allocation of its own, because short calls spread over all slots of their
     executor. Besides, other executors may be idle.
     """
     writes_max = len(state.undo_log) + WRITES_MAX
-    for fence in sorted(map(min, state.index.prefetched.values()))[:SEATS_MAX]:
+    for fence in sorted(map(min, state.index.prefetched.values()))[:ALLOCATIONS_MAX]:
         first = state.calls[state.index.fences[fence]]
         assert first.lease is not None
         if state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_TURN_MS:
             break
-        seat, known = first.lease.seat, state.run_times.get(first.request.function)
-        items = sum(state.index.prefetched[seat.id].values())
+        allocation, known = first.lease.seat, state.run_times.get(first.request.function)
+        items = sum(state.index.prefetched[allocation.id].values())
         if known is not None and items * known.run_us > 1_000 * PREFETCH_TURN_MS:
-            _take_back(state, seat)
+            _take_back(state, allocation)
         if len(state.undo_log) >= writes_max:
             return True
     return False
@@ -101,14 +103,14 @@ def _queues_behind(lane: Lane, holder: Lane) -> bool:
     return (lane.priority, lane.function) == (holder.priority, holder.function) and lane.map in (0, holder.map)
 
 
-def _take_back(state: State, seat: Seat) -> bool:
-    """Ask for the prefetched calls and items of a seat. Return whether there were any left to ask for.
+def _take_back(state: State, allocation: Allocation) -> bool:
+    """Ask for the prefetched calls and items of an allocation. Return whether there were any left to ask for.
 
     A range keeps its slot until its first item has begun, or two maps that are slow to load could displace each other
     forever.
     """
     writes = len(state.undo_log)
-    for fence in sorted(state.index.prefetched[seat.id]):
+    for fence in sorted(state.index.prefetched[allocation.id]):
         call = state.calls[state.index.fences[fence]]
         lease = call.lease
         assert lease is not None

@@ -6,7 +6,7 @@
 from msgspec import Struct
 
 from tiflow.sched.plan.shares import slots_per_weight
-from tiflow.sched.state.calls import Seat
+from tiflow.sched.state.calls import Allocation
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.options import CallOptions
@@ -21,14 +21,15 @@ RESERVATIONS_MAX = 16  #: each one is renewed whenever a call ends; further lane
 
 
 class Reservation(Struct, frozen=True):
-    """The seats that the call at the head of a lane will take, once the calls in their way have ended."""
+    """The allocations that the call at the head of a lane will take, once the calls in their way have ended."""
 
     lane: Lane
     uid: int  #: the call
     options: CallOptions
-    seats: dict[str, list[Seat]]  #: by the uid of the executor; they exist in no lease, and have negative ids
+    #: By the uid of the executor; they exist in no lease, and have negative ids.
+    allocations: dict[str, list[Allocation]]
     buckets: tuple[Bucket, ...]  #: a place in each of these is held back too, or small calls would always take it
-    free_by_ms: Millis | None  #: wall clock at which timeouts will have freed the seats; None if they do not
+    free_by_ms: Millis | None  #: wall clock at which timeouts will have freed the allocations; None if they do not
     #: Whether preemptible calls may borrow the room. They may not while calls are being preempted, because the
     #: preempted calls would come back one by one, and the room would never be free all at once.
     lends_to_preemptible: bool
@@ -36,11 +37,12 @@ class Reservation(Struct, frozen=True):
     #: size is running, whose end makes room. Otherwise the reservation may be the call's only chance to start.
     respects_weights: bool
     stays_until_ms: Millis  #: log time before which the reservation does not move to other executors
-    borrowers: set[int]  #: the ids of the seats that have borrowed room; the call may preempt them at any priority
+    #: The ids of the allocations that have borrowed room; the call may preempt them at any priority.
+    borrowers: set[int]
 
     @property
-    def seat_count(self) -> int:
-        return sum(map(len, self.seats.values()))
+    def allocation_count(self) -> int:
+        return sum(map(len, self.allocations.values()))
 
     def lends_to(self, options: CallOptions, wall_ms: Millis) -> bool:
         """Whether a call may use the room, because it cannot delay the reserving call (Lifka's backfilling, 1995)."""
@@ -51,12 +53,12 @@ class Reservation(Struct, frozen=True):
         return wall_ms + options.timeout_ms + options.grace_ms <= self.free_by_ms
 
     def added_to(self, load: Load) -> Load:
-        """Return the load that an executor would have with its reserved seats."""
+        """Return the load that an executor would have with its reserved allocations."""
         assert load.executor is not None
-        with_seats = load.copy()
-        for seat in self.seats[load.executor.uid]:
-            with_seats.count_items(seat, 1)
-        return with_seats
+        with_allocations = load.copy()
+        for allocation in self.allocations[load.executor.uid]:
+            with_allocations.count_items(allocation, 1)
+        return with_allocations
 
 
 class Reservations:
@@ -83,20 +85,20 @@ class Reservations:
 
     def add(self, reservation: Reservation) -> bool:
         """Add the reservation of a lane that has none. Return whether other reservations had to give way."""
-        displaced = {self.by_executor[uid].lane for uid in reservation.seats if uid in self.by_executor}
+        displaced = {self.by_executor[uid].lane for uid in reservation.allocations if uid in self.by_executor}
         if not displaced and len(self.by_lane) >= RESERVATIONS_MAX:
             displaced.add(max(self.by_lane, key=lambda lane: (-lane.priority, self.waiting_since_ms[lane])))
         for lane in displaced:
             self.release(lane)
         self.by_lane[reservation.lane] = reservation
-        self.by_executor.update(dict.fromkeys(reservation.seats, reservation))
+        self.by_executor.update(dict.fromkeys(reservation.allocations, reservation))
         return bool(displaced)
 
     def release(self, lane: Lane) -> Reservation | None:
         """Remove the reservation of a lane, and return it; None if the lane has none."""
         reservation = self.by_lane.pop(lane, None)
         if reservation is not None:
-            for uid in reservation.seats:
+            for uid in reservation.allocations:
                 del self.by_executor[uid]
         return reservation
 

@@ -17,19 +17,19 @@ from operator import attrgetter, itemgetter
 from msgspec.structs import replace
 
 from tiflow.sched.actions import calls
-from tiflow.sched.plan import fit, gpus, seats
+from tiflow.sched.plan import allocations, fit, gpus
 from tiflow.sched.plan.claims import Claim
 from tiflow.sched.plan.fit import Conditions, Demand, Reason
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.reservations import PATIENCE_MS, Reservation
 from tiflow.sched.plan.vacancies import Departure, Occupant, Vacancy, in_the_way, vacancies_on
-from tiflow.sched.state.calls import Call, Code, Phase, Seat
+from tiflow.sched.state.calls import Allocation, Call, Code, Phase
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import State
 
-CANDIDATES_MAX = 16  #: executors that are compared for one call, in addition to one for each seat that it wants
-PREEMPTED_SEATS_MAX = 100  #: seats that are freed for a lane at the same time, unless it is a larger gang
+CANDIDATES_MAX = 16  #: executors that are compared for one call, in addition to one for each allocation that it wants
+PREEMPTED_ALLOCATIONS_MAX = 100  #: allocations that are freed for a lane at the same time, unless it is a larger gang
 
 
 def may_preempt(state: State, conditions: Conditions, lane: Lane) -> bool:
@@ -45,7 +45,7 @@ def is_new_and_large(state: State, conditions: Conditions, lane: Lane) -> bool:
     if lane in conditions.reservations.waiting_since_ms:
         return False
     demand = fit.demand_of(state, lane)
-    return demand is not None and (demand.seats > 1 or bool(demand.options.resources))
+    return demand is not None and (demand.slots > 1 or bool(demand.options.resources))
 
 
 def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
@@ -81,35 +81,35 @@ def _claim_limits(state: State, conditions: Conditions, demand: Demand) -> None:
     for bucket in claim.buckets:
         if fit.bucket_obstacle(state, bucket) is None:
             claims.note_free(bucket)
-    if claims.is_due(claim, now_ms) and _has_had_room(state, conditions, demand, claim.first_new_seat):
+    if claims.is_due(claim, now_ms) and _has_had_room(state, conditions, demand, claim.first_new_allocation):
         claims.hold(claim, now_ms, state.next_uid)
 
 
-def _has_had_room(state: State, conditions: Conditions, demand: Demand, first_new_seat: int) -> bool:
-    """Whether a call would fit on some executor, if the seats from `first_new_seat` on had not been opened."""
+def _has_had_room(state: State, conditions: Conditions, demand: Demand, first_new_allocation: int) -> bool:
+    """Whether a call would fit on some executor, if the allocations from `first_new_allocation` on had not been opened."""
     shunned = fit.shunned_executors(state, conditions, demand)
     for load in state.index.loads.values():
         if load.executor is None or not fit.idle_room(state, conditions, load.executor, demand):
             continue
-        room = fit.room_on(state, conditions, _without_new_seats(load, first_new_seat), demand, shunned)
+        room = fit.room_on(state, conditions, _without_new_allocations(load, first_new_allocation), demand, shunned)
         if isinstance(room, int):
             return True
     return False
 
 
-def _without_new_seats(load: Load, first_new_seat: int) -> Load:
-    if max(load.seats, default=0) < first_new_seat:
+def _without_new_allocations(load: Load, first_new_allocation: int) -> Load:
+    if max(load.allocations, default=0) < first_new_allocation:
         return load
     older = load.copy()
-    for use in load.seats.values():
-        if use.seat.id >= first_new_seat:
-            older.count_items(use.seat, -use.items, -use.begun, -use.blocked)
+    for use in load.allocations.values():
+        if use.allocation.id >= first_new_allocation:
+            older.count_items(use.allocation, -use.items, -use.begun, -use.blocked)
     return older
 
 
 def _can_fill_quota(state: State, demand: Demand) -> bool:
     """Whether a call is a gang that needs several slots of its project's quota at once, but not more than it has."""
-    return 1 < demand.seats <= state.projects[demand.lane.project].slots_max
+    return 1 < demand.slots <= state.projects[demand.lane.project].slots_max
 
 
 class _VacancySearch:
@@ -120,18 +120,20 @@ class _VacancySearch:
         self._conditions = conditions
         self._demand = demand = blocked.demand
         self._old = old
-        self._old_executors = list(old.seats) if old is not None else []
+        self._old_executors = list(old.allocations) if old is not None else []
         self._borrowers = old.borrowers if old is not None else set()
         self._can_preempt = blocked.obstacle.reason is Reason.SLOTS and not gpus.is_fraction(demand.options.resources)
 
     def reserve(self) -> Reservation | None:
-        """Return the reservation that the lane should have, and preempt calls if that frees all its seats."""
+        """Return the reservation that the lane should have, and preempt calls if that frees all its allocations."""
         vacancies = self._vacancies_by_preemption()
         if vacancies:
             return self._take(vacancies)
         vacancies = self._old_vacancies()
         if vacancies and self._old is not None:  # even the GPUs stay the same
-            return replace(self._take(vacancies), seats=self._old.seats, stays_until_ms=self._old.stays_until_ms)
+            return replace(
+                self._take(vacancies), allocations=self._old.allocations, stays_until_ms=self._old.stays_until_ms
+            )
         vacancies = self._new_vacancies()
         if vacancies:
             return self._take(vacancies)
@@ -141,7 +143,7 @@ class _VacancySearch:
         state, demand = self._state, self._demand
         by_executor: dict[str, list[Vacancy]] = {}
         for vacancy in vacancies:
-            by_executor.setdefault(vacancy.seat.executor, []).append(vacancy)
+            by_executor.setdefault(vacancy.allocation.executor, []).append(vacancy)
         leaving: list[Occupant] = []
         for uid, chosen in by_executor.items():
             leaving += in_the_way(state.index.loads[uid], demand, chosen)
@@ -154,7 +156,7 @@ class _VacancySearch:
             demand.lane,
             demand.call.uid,
             demand.options,
-            seats={uid: [vacancy.seat for vacancy in chosen] for uid, chosen in by_executor.items()},
+            allocations={uid: [vacancy.allocation for vacancy in chosen] for uid, chosen in by_executor.items()},
             buckets=demand.buckets,
             free_by_ms=max(ends_by_ms, default=0) if all(ends_by_ms) else None,
             lends_to_preemptible=self._can_preempt and bool(ends_by_ms),
@@ -166,23 +168,27 @@ class _VacancySearch:
     def _has_equal_running(self) -> bool:
         """Whether the function has running calls, and the end of a single call would make room for this call."""
         state, demand = self._state, self._demand
-        if demand.seats > 1 or (demand.lane.function, Phase.RUNNING) not in state.index.counts:
+        if demand.slots > 1 or (demand.lane.function, Phase.RUNNING) not in state.index.counts:
             return False
         loads = self._candidates(state.index.loads, 1).values()
-        return any(use.seat.resources == demand.options.resources for load in loads for use in load.seats.values())
+        return any(
+            use.allocation.resources == demand.options.resources
+            for load in loads
+            for use in load.allocations.values()
+        )
 
     def _vacancies_by_preemption(self) -> list[Vacancy]:
         """Return a vacancy for as many waiting calls of the queue as possible, without waiting for any call's end."""
         state, demand = self._state, self._demand
         if not self._can_preempt or not may_preempt(state, self._conditions, demand.lane):
             return []
-        wanted = _wanted_seats(state, demand)
+        wanted = _wanted_allocations(state, demand)
         lower = takewhile(lambda key: key[0] < demand.lane.priority, state.index.preemptible)
         loads = self._candidates(chain(self._old_executors, map(itemgetter(1), lower)), wanted)
-        if demand.seats > 1:
+        if demand.slots > 1:
             loads |= self._candidates(state.index.free, wanted)
         vacancies = [vacancy for vacancy in self._best(loads, wanted) if not vacancy.needs_waiting]
-        return vacancies if len(vacancies) >= demand.seats else []
+        return vacancies if len(vacancies) >= demand.slots else []
 
     def _old_vacancies(self) -> list[Vacancy]:
         """Return the vacancies of the old reservation, unless they no longer exist or the reservation may move."""
@@ -190,22 +196,23 @@ class _VacancySearch:
         if old is None or old.options != demand.options or self._state.clock.now_ms >= old.stays_until_ms:
             return []
         vacancies: list[Vacancy] = []
-        for uid, load in self._candidates(old.seats, demand.seats).items():
-            vacancies += self._best({uid: load}, len(old.seats[uid]))
-        return vacancies if len(vacancies) == demand.seats == old.seat_count else []
+        for uid, load in self._candidates(old.allocations, demand.slots).items():
+            vacancies += self._best({uid: load}, len(old.allocations[uid]))
+        return vacancies if len(vacancies) == demand.slots == old.allocation_count else []
 
     def _new_vacancies(self) -> list[Vacancy]:
         """Return the vacancies with the shortest wait, unless the call needs no reservation to get its turn."""
         demand, loads = self._demand, self._state.index.loads
-        if demand.seats == 1 and not demand.options.resources:
+        if demand.slots == 1 and not demand.options.resources:
             return []
-        # Executors whose oldest seat is young are the likeliest to have room soon. The ids of seats rise with time.
-        uids = sorted(loads, key=lambda uid: min(loads[uid].seats, default=fit.UNLIMITED), reverse=True)
-        candidates = self._candidates(chain(self._old_executors, uids), demand.seats)
-        if demand.seats == 1 and not any(_has_smaller_seat(load, demand) for load in candidates.values()):
+        # Executors whose oldest allocation is young are the likeliest to have room soon. The ids of allocations rise
+        # with time.
+        uids = sorted(loads, key=lambda uid: min(loads[uid].allocations, default=fit.UNLIMITED), reverse=True)
+        candidates = self._candidates(chain(self._old_executors, uids), demand.slots)
+        if demand.slots == 1 and not any(_has_smaller_allocation(load, demand) for load in candidates.values()):
             return []
-        vacancies = self._best(candidates, demand.seats)
-        return vacancies if len(vacancies) == demand.seats else []
+        vacancies = self._best(candidates, demand.slots)
+        return vacancies if len(vacancies) == demand.slots else []
 
     def _candidates(self, uids: Iterable[str], wanted: int) -> dict[str, Load]:
         """Return the first of these executors that suit the call, and that no more urgent lane has reserved."""
@@ -228,16 +235,16 @@ class _VacancySearch:
         offers = [vacancies_on(self._state, load, self._demand, self._may_stop) for load in loads.values()]
         return list(islice(merge(*offers, key=attrgetter("rank")), most))
 
-    def _may_stop(self, seat: Seat, priority: int) -> bool:
-        if not self._can_preempt or not seat.is_preemptible:
+    def _may_stop(self, allocation: Allocation, priority: int) -> bool:
+        if not self._can_preempt or not allocation.is_preemptible:
             return False
-        return priority < self._demand.lane.priority or seat.id in self._borrowers
+        return priority < self._demand.lane.priority or allocation.id in self._borrowers
 
 
-def _has_smaller_seat(load: Load, demand: Demand) -> bool:
+def _has_smaller_allocation(load: Load, demand: Demand) -> bool:
     """Whether the end of some call would free too little for this call, so that a smaller call could take it."""
-    for use in load.seats.values():
-        amounts = dict(use.seat.resources)
+    for use in load.allocations.values():
+        amounts = dict(use.allocation.resources)
         if not any(name in amounts for name, _ in demand.options.resources):
             continue  # it competes only for a slot, for which the lanes take turns
         if any(amounts.get(name, 0) < amount for name, amount in demand.options.resources):
@@ -245,13 +252,13 @@ def _has_smaller_seat(load: Load, demand: Demand) -> bool:
     return False
 
 
-def _wanted_seats(state: State, demand: Demand) -> int:
-    """Return how many seats the queue of a call is certain to take if they become free."""
+def _wanted_allocations(state: State, demand: Demand) -> int:
+    """Return how many allocations the queue of a call is certain to take if they become free."""
     if demand.options.gang or demand.buckets:
-        return demand.seats
+        return demand.slots
     waiting = state.index.lanes[demand.lane][demand.call.keys].items
-    wanted = ceil(waiting / seats.capacity(state, demand))
-    return min(wanted, fit.free_quota(state, demand.lane.project), PREEMPTED_SEATS_MAX)
+    wanted = ceil(waiting / allocations.capacity(state, demand))
+    return min(wanted, fit.free_quota(state, demand.lane.project), PREEMPTED_ALLOCATIONS_MAX)
 
 
 def _preempt(state: State, occupants: list[Occupant], waiting: Call) -> None:

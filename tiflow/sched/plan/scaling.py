@@ -1,8 +1,8 @@
 """How many executors each executor group needs. An autoscaler acts on this number; see docs/operate/kubernetes.md.
 
-A seat takes a share of an executor: 1/N if N such seats fit on one executor. While calls wait for a group, its busy
-executors evidently have no room for them, so the group needs all its busy executors, plus new executors for the
-waiting calls. While nothing waits, the group needs only the sum of the shares of its seats.
+An allocation takes a share of an executor: 1/N if N such allocations fit on one executor. While calls wait for a
+group, its busy executors evidently have no room for them, so the group needs all its busy executors, plus new
+executors for the waiting calls. While nothing waits, the group needs only the sum of the shares of its allocations.
 
 The waiting calls are counted by their queues. If a function has many lanes or a lane has many keys, a sample stands
 for all of them, so the cost depends only on the numbers of functions and of running calls.
@@ -64,7 +64,8 @@ def group_loads(
     for leases in state.index.prefetched.values():
         call = state.calls[state.index.fences[min(leases)]]
         if call.lease is not None and call.lease.seat.executor not in state.index.free:
-            backlog.add_call(call, 1)  # a seat has many prefetched calls only if one further slot could run them all
+            # An allocation has many prefetched calls only if one further slot could run them all.
+            backlog.add_call(call, 1)
 
     members: defaultdict[str, list[Load]] = defaultdict(list)
     for load in state.index.loads.values():
@@ -116,12 +117,12 @@ class _Backlog:
         if not lane.has_limits_already:
             calls = self._take_limits(options, keys, calls, weight)
         free_quota = fit.free_quota(state, lane.project) - self._slots_by_project[lane.project]
-        if free_quota < demand.seats > 1:  # a part of a gang cannot start
+        if free_quota < demand.slots > 1:  # a part of a gang cannot start
             return
         slots = max(0.0, min(calls / options.calls_per_worker, free_quota))
         self._slots_by_project[lane.project] += slots
         self.slots[group.name] += slots
-        self.executors[group.name] += slots / _seats_on(group, options.resources)
+        self.executors[group.name] += slots / _allocations_on(group, options.resources)
         if options.max_per_executor and demand.call.owner:
             apart = slots / weight / options.max_per_executor
             self.executors_apart[group.name] = max(self.executors_apart[group.name], apart)
@@ -155,16 +156,16 @@ def _best_group(groups: Sequence[ExecutorGroup], project: str, options: CallOpti
     return groups[min(ranked)[-1]]
 
 
-def _seats_on(machine: Executor | ExecutorGroup, resources: Resources) -> int:
-    """Return how many seats with these resources fit on an idle machine, which must be large enough for one."""
-    seats = machine.slots
+def _allocations_on(machine: Executor | ExecutorGroup, resources: Resources) -> int:
+    """Return how many allocations with these resources fit on an idle machine, which must be large enough for one."""
+    allocations = machine.slots
     for name, amount in resources:
         capacity = fit.capacity_of(machine.capacity, name)
         if name == "gpu" and amount < DEVICE:
-            seats = min(seats, capacity // DEVICE * (DEVICE // amount))
+            allocations = min(allocations, capacity // DEVICE * (DEVICE // amount))
         else:
-            seats = min(seats, capacity // amount)
-    return max(1, seats)
+            allocations = min(allocations, capacity // amount)
+    return max(1, allocations)
 
 
 def _load_of(
@@ -177,13 +178,13 @@ def _load_of(
         used_slots += min(executor.slots, executor.slots - load.free_slots)
         if executor.name in state.drains or executor.uid not in connected:
             unusable += 1  # the autoscaler counts it, although it receives no calls
-        elif load.seats:
+        elif load.allocations:
             shares.append(_share_in_use(state, executor, load))
 
     name = group.name
     if backlog.slots[name]:
         wanted = unusable + len(shares) + _round_up(max(backlog.executors[name], backlog.executors_apart[name]))
-    elif any(load.seats for load in loads):
+    elif any(load.allocations for load in loads):
         wanted = unusable + _round_up(sum(shares))
     else:
         wanted = 0
@@ -191,7 +192,7 @@ def _load_of(
 
 
 def _share_in_use(state: State, executor: Executor, load: Load) -> float:
-    share = sum(1 / _seats_on(executor, use.seat.resources) for use in load.seats.values())
+    share = sum(1 / _allocations_on(executor, use.allocation.resources) for use in load.allocations.values())
     for owner, items in load.items_by_owner.items():
         most = options_of(state, state.calls[owner]).max_per_executor if owner in state.calls else 0
         if most:

@@ -19,7 +19,7 @@ def slots_per_weight(state: State, project: str) -> float:
 
 
 def slots_of(state: State, sharer: Sharer) -> int:
-    return len(state.index.seats_of.get(sharer, ()))
+    return len(state.index.allocations_of.get(sharer, ()))
 
 
 def is_owed_slot(state: State, waiting: Lane, holder: Lane) -> bool:

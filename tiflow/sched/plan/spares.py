@@ -16,7 +16,7 @@ from tiflow.sched.actions import grants
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.plan import fit
 from tiflow.sched.plan.fit import Conditions, Demand
-from tiflow.sched.state.calls import Call, Seat
+from tiflow.sched.state.calls import Allocation, Call
 from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.queues import Lane
 from tiflow.sched.state.state import State
@@ -133,8 +133,8 @@ class Spares:
             if not fit.could_ever_fit(state, conditions, demand):
                 self._unfit.add(lane)
             return False
-        seat = Seat(state.new_uid(), executor.uid, executor.incarnation, is_spare=True)
-        grants.grant(state, call, 1, seat, template, options)
+        allocation = Allocation(state.new_uid(), executor.uid, executor.incarnation, is_spare=True)
+        grants.grant(state, call, 1, allocation, template, options)
         del free[executor.uid]
         return True
 
@@ -147,7 +147,7 @@ def needs_more_than_a_process(state: State, workflow: Call) -> bool:
 
 def _with_free_spare(state: State) -> Iterator[Executor]:
     for _, load in sorted(state.index.loads.items()):
-        if load.executor is not None and not load.spare_seats:
+        if load.executor is not None and not load.spare_allocations:
             yield load.executor
 
 

@@ -1,25 +1,25 @@
-"""Passes the slot of a seat on to its oldest prefetched item, once the items ahead of that item have ended.
+"""Passes the slot of an allocation on to its oldest prefetched item, once the items ahead of that item have ended.
 
-Executors do not report the start of a short call, so the leader infers which call of a seat is running. It does that
-in the log entry that records the end of the previous call, so a beginning needs no entry of its own. The inference
-decides only what users see. Whether a call can still expire or be withdrawn is always left to its executor.
+Executors do not report the start of a short call, so the leader infers which call of an allocation is running. It
+does that in the log entry that records the end of the previous call, so a beginning needs no entry of its own. The
+inference decides only what users see. Whether a call can still expire or be withdrawn is always left to its executor.
 """
 
 from tiflow.sched.actions import attempts
-from tiflow.sched.state.calls import Seat
+from tiflow.sched.state.calls import Allocation
 from tiflow.sched.state.state import State
 
 
 def follow_writes(state: State) -> None:
-    """Review the seats whose leases have changed in this transaction."""
+    """Review the allocations whose leases have changed in this transaction."""
     index = state.index
-    changed: dict[int, Seat] = {}
+    changed: dict[int, Allocation] = {}
     for table, _, old in state.undo_log:
         if table is state.calls and old is not None and old.lease is not None:
             changed[old.lease.seat.id] = old.lease.seat
-    for seat in changed.values():
-        waiting = index.prefetched.get(seat.id)
-        if waiting and sum(waiting.values()) == index.loads[seat.executor].seats[seat.id].items:
+    for allocation in changed.values():
+        waiting = index.prefetched.get(allocation.id)
+        if waiting and sum(waiting.values()) == index.loads[allocation.executor].allocations[allocation.id].items:
             _pass_slot(state, min(waiting))
 
 

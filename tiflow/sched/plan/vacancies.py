@@ -10,16 +10,17 @@ from msgspec import Struct
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan import fit, gpus
 from tiflow.sched.plan.fit import Demand
-from tiflow.sched.state.calls import Call, Code, Seat
-from tiflow.sched.state.loads import Load, SeatUse
+from tiflow.sched.state.calls import Allocation, Call, Code
+from tiflow.sched.state.loads import AllocationUse, Load
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 
-MayStop: TypeAlias = Callable[[Seat, int], bool]  #: whether the calls on a seat, of this priority, may be preempted
+#: Whether the calls on an allocation, of this priority, may be preempted.
+MayStop: TypeAlias = Callable[[Allocation, int], bool]
 
 
 class Departure(IntEnum):
-    """How the calls on a seat leave it, from the best case to the worst."""
+    """How the calls on an allocation leave it, from the best case to the worst."""
 
     STOPPING = 0
     PREEMPTED = 1
@@ -27,9 +28,9 @@ class Departure(IntEnum):
 
 
 class Occupant(Struct, frozen=True):
-    """A seat that is in use."""
+    """An allocation that is in use."""
 
-    use: SeatUse
+    use: AllocationUse
     calls: list[Call]
     departure: Departure
     cost: int = 0  #: for PREEMPTED the priority, and for ENDING the wall clock of the expected end
@@ -37,9 +38,9 @@ class Occupant(Struct, frozen=True):
 
 
 class Vacancy(Struct, frozen=True):
-    """A seat that a call can take once some occupants have left."""
+    """An allocation that a call can take once some occupants have left."""
 
-    seat: Seat
+    allocation: Allocation
     leaving: tuple[Occupant, ...]  #: includes the occupants that must leave for the executor's earlier vacancies
     rank: tuple[Departure, int, int]  #: the lowest is the best; it never falls from one vacancy to the next
 
@@ -49,7 +50,7 @@ class Vacancy(Struct, frozen=True):
 
 
 def vacancies_on(state: State, load: Load, demand: Demand, may_stop: MayStop) -> Iterator[Vacancy]:
-    """Yield the seats that a suitable executor can offer to a call, the best first."""
+    """Yield the allocations that a suitable executor can offer to a call, the best first."""
     executor = load.executor
     assert executor is not None
     occupants = iter(_occupants_of(state, load, demand, may_stop))
@@ -65,10 +66,10 @@ def vacancies_on(state: State, load: Load, demand: Demand, may_stop: MayStop) ->
             leaving.append(occupant)
             rank = (occupant.departure, occupant.cost, len(leaving))
         resources = demand.options.resources
-        seat = Seat(-number, executor.uid, executor.incarnation, resources, gpus.choose(load, resources))
-        load.count_items(seat, 1)
+        allocation = Allocation(-number, executor.uid, executor.incarnation, resources, gpus.choose(load, resources))
+        load.count_items(allocation, 1)
         load.items_by_owner[demand.call.owner] += 1
-        yield Vacancy(seat, tuple(leaving), rank)
+        yield Vacancy(allocation, tuple(leaving), rank)
 
 
 def in_the_way(load: Load, demand: Demand, vacancies: list[Vacancy]) -> list[Occupant]:
@@ -89,32 +90,32 @@ def in_the_way(load: Load, demand: Demand, vacancies: list[Vacancy]) -> list[Occ
 
 def _count(load: Load, occupant: Occupant, sign: int) -> None:
     use = occupant.use
-    load.count_items(use.seat, sign * use.items, sign * use.begun, sign * use.blocked)
+    load.count_items(use.allocation, sign * use.items, sign * use.begun, sign * use.blocked)
 
 
 def _occupants_of(state: State, load: Load, demand: Demand, may_stop: MayStop) -> list[Occupant]:
     """Return the occupants in the order in which they should leave."""
     assert load.executor is not None
-    calls_by_seat: dict[int, list[Call]] = {}
+    calls_by_allocation: dict[int, list[Call]] = {}
     for uid in state.index.leased_on(load.executor.uid):
         call = state.calls[uid]
         assert call.lease is not None
         if not call.lease.seat.is_spare:  # its end frees no room
-            calls_by_seat.setdefault(call.lease.seat.id, []).append(call)
+            calls_by_allocation.setdefault(call.lease.seat.id, []).append(call)
 
     occupants = []
-    for seat_id, calls in calls_by_seat.items():
-        use, priority = load.seats[seat_id], calls[0].priority
+    for allocation_id, calls in calls_by_allocation.items():
+        use, priority = load.allocations[allocation_id], calls[0].priority
         if all(call.lease and call.lease.stop not in (None, Code.GIVEN_BACK) for call in calls):
             occupants.append(Occupant(use, calls, Departure.STOPPING))
-        elif may_stop(use.seat, priority):
+        elif may_stop(use.allocation, priority):
             occupants.append(Occupant(use, calls, Departure.PREEMPTED, priority))
         elif use.blocked < use.items:  # a blocked call may wait for the very call that a reservation would keep out
             occupants.append(_ending(state, use, calls))
 
     def size_and_youth(occupant: Occupant) -> tuple[list[int], int]:
-        amounts = dict(occupant.use.seat.resources)
-        return [amounts.get(name, 0) for name, _ in demand.options.resources], occupant.use.seat.id
+        amounts = dict(occupant.use.allocation.resources)
+        return [amounts.get(name, 0) for name, _ in demand.options.resources], occupant.use.allocation.id
 
     # Among equals, a large call spares several small ones, and a young call loses the least work.
     occupants.sort(key=size_and_youth, reverse=True)
@@ -122,11 +123,11 @@ def _occupants_of(state: State, load: Load, demand: Demand, may_stop: MayStop) -
     return occupants
 
 
-def _ending(state: State, use: SeatUse, calls: list[Call]) -> Occupant:
+def _ending(state: State, use: AllocationUse, calls: list[Call]) -> Occupant:
     """Return an occupant that runs to its end. Without a timeout, it is expected to run as long again as it has."""
     lease, options = calls[0].lease, options_of(state, calls[0])
     assert lease is not None
-    if not options.timeout_ms or use.seat.sharing_key:
+    if not options.timeout_ms or use.allocation.sharing_key:
         return Occupant(use, calls, Departure.ENDING, 2 * state.clock.wall_ms - lease.granted_at_ms)
     ends_by_ms = lease.granted_at_ms + options.timeout_ms + options.grace_ms
     return Occupant(use, calls, Departure.ENDING, ends_by_ms, ends_by_ms)

@@ -208,11 +208,11 @@ class CallRequest(Record, frozen=True):
         )
 
 
-class Seat(Record, frozen=True):
+class Allocation(Record, frozen=True):
     """One slot of an executor, with the resources of one call.
 
-    Usually a seat has one lease. Short calls share a seat by running one after another, and async calls share a seat
-    by running in the same process. The seat exists for as long as any lease refers to it.
+    Usually an allocation has one lease. Short calls share an allocation by running one after another, and async calls
+    share an allocation by running in the same process. The allocation exists for as long as any lease refers to it.
     """
 
     id: int
@@ -220,7 +220,7 @@ class Seat(Record, frozen=True):
     incarnation: int
     resources: Resources = ()
     devices: tuple[int, ...] = ()  #: the positions of its GPUs in the executor's list
-    sharing_key: bytes = b""  #: which calls may join the seat, see `queues.sharing_key`; empty if none may
+    sharing_key: bytes = b""  #: which calls may join the allocation, see `queues.sharing_key`; empty if none may
     refill_until_ms: Millis = 0  #: log time until which calls may join although other work waits for the slot
     is_preemptible: bool = False
     is_spread: bool = False  #: whether its calls have `spread_over` or `max_per_executor`; see `Load.items_by_owner`
@@ -236,7 +236,7 @@ class Lease(Record, frozen=True):
     """
 
     fence: int  #: the fencing token, which is higher than the token of any earlier lease in the cluster
-    seat: Seat
+    seat: Allocation  #: the field keeps the name under which logs and snapshots store it
     granted_at_ms: Millis  #: wall clock
     left: int = 1  #: the items that have not ended
     begun: int = 0  #: the items whose start was reported; executors do not report the start of short calls
@@ -255,8 +255,9 @@ class Lease(Record, frozen=True):
     #: For a step, see `workflows.recall_step`.
     withdrawal: tuple[str, str] | None = None
     turn_ends_at_ms: Annotated[Millis, Since(2)] = 0  #: in a spare process, the log time at which it is stopped
-    #: The items that wait behind another item of the seat, as far as the leader knows. Users see them waiting. They
-    #: may have begun a moment ago, so only their executor can promise that they never run. See `plan.succession`.
+    #: The items that wait behind another item of the allocation, as far as the leader knows. Users see them waiting.
+    #: They may have begun a moment ago, so only their executor can promise that they never run. See
+    #: `plan.succession`.
     prefetched: Annotated[int, Since(2)] = 0
     slot_at_ms: Annotated[Millis, Since(2)] = 0  #: wall clock at which a prefetched call got its slot
     withdrawn: Annotated[int, Since(2)] = 0  #: the items that are canceled if they are given back; see `withdrawal`
@@ -370,7 +371,8 @@ class Call(Record, frozen=True):
     attempt: int = 0  #: the number of the newest attempt
     failures: int = 0  #: the attempts that have used up a retry
     lost_on: tuple[str, ...] = ()  #: the executor of each attempt that failed through the executor's fault
-    is_alone: bool = False  #: whether the call must not share a seat, because it may have brought down a process
+    #: Whether the call must not share an allocation, because it may have brought down a process.
+    is_alone: bool = False
     attempts: tuple[PastAttempt, ...] = ()  #: the newest few
 
     #: The next two fields apply to the runs of a schedule. Both are reset when the end of the run is settled, so a

@@ -22,6 +22,7 @@ from tiflow.sched.state.calls import (
     ENDED,
     HELD_BACK,
     IN_LINE,
+    Allocation,
     Call,
     CallRequest,
     Hold,
@@ -29,7 +30,6 @@ from tiflow.sched.state.calls import (
     Lease,
     Phase,
     Role,
-    Seat,
 )
 from tiflow.sched.state.cluster import (
     App,
@@ -46,7 +46,7 @@ from tiflow.sched.state.cluster import (
     Template,
     Unarchiving,
 )
-from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse, add_to
+from tiflow.sched.state.loads import SUSPECT_LOSSES, AllocationUse, Load, add_to
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Chore, Chunk, Input, KeptLog, LinePlace, Page, Published, Signal, Step, Work
 from tiflow.sched.state.queues import Lane, Queue, lane_of
@@ -205,11 +205,12 @@ class Index:
         self.preemptible: SortedSet[tuple[int, str, int]] = (
             SortedSet()
         )  #: priority, uid of the executor and of the call
-        self.shared_seats: dict[bytes, dict[int, SeatUse]] = {}  #: by `sharing_key` and id
-        self.prefetched: dict[int, dict[int, int]] = {}  #: by the id of the seat and by fence, the number of items
-        #: By sharer and id of a seat, the number of leases that need the seat's slot. Nothing here is empty, so
-        #: the number of a sharer's seats is the number of its slots.
-        self.seats_of: dict[Sharer, dict[int, int]] = {}
+        self.shared_allocations: dict[bytes, dict[int, AllocationUse]] = {}  #: by `sharing_key` and id
+        #: By the id of the allocation and by fence, the number of items.
+        self.prefetched: dict[int, dict[int, int]] = {}
+        #: By sharer and id of an allocation, the number of leases that need the allocation's slot. Nothing here is
+        #: empty, so the number of a sharer's allocations is the number of its slots.
+        self.allocations_of: dict[Sharer, dict[int, int]] = {}
 
         self.held = Counter[Bucket]()  #: what counts against the concurrency
         self.held_by_limit = Counter[str]()
@@ -431,15 +432,15 @@ class Index:
 
     def _count_lease(self, call: Call, lease: Lease, items: int, sign: int) -> None:
         """`items` is the number of items that are left, multiplied by `sign`."""
-        seat = lease.seat
-        load = self.loads.get(seat.executor)
+        allocation = lease.seat
+        load = self.loads.get(allocation.executor)
         if load is None:
-            load = self.loads[seat.executor] = Load()
+            load = self.loads[allocation.executor] = Load()
         if lease.begun or lease.blocked:
             begun, blocked = sign * lease.begun.bit_count(), sign * lease.blocked.bit_count()
-            seats, slots = load.count_items(seat, items, begun, blocked, begun * lease.begun_at_ms)
+            allocations, slots = load.count_items(allocation, items, begun, blocked, begun * lease.begun_at_ms)
         else:
-            seats, slots = load.count_items(seat, items)
+            allocations, slots = load.count_items(allocation, items)
         if lease.extends_at_ms:
             self.timers.update((lease.extends_at_ms, Timer.LONG_LEASE, call.uid), sign)
         if lease.turn_ends_at_ms:
@@ -456,22 +457,22 @@ class Index:
         else:
             load.calls.remove(call.uid)
             self.fences.pop(lease.fence, None)
-        if seat.is_preemptible:
-            self.preemptible.update((call.priority, seat.executor, call.uid), sign)
+        if allocation.is_preemptible:
+            self.preemptible.update((call.priority, allocation.executor, call.uid), sign)
         if call.owner:
             add_to(self.owned_running, call.owner, items)
-        if seat.is_spread:
+        if allocation.is_spread:
             add_to(load.items_by_owner, call.owner, items)
         if len(call.lost_on) >= SUSPECT_LOSSES:
             load.suspects += sign
         if lease.is_first_holder and not lease.begun:
             for bucket in call.holds:
                 add_to(self.unbegun, bucket, sign)
-        if seats or slots:
+        if allocations or slots:
             self.usage[call.request.project].slots += slots
-            self._list_seat(seat, load)
+            self._list_allocation(allocation, load)
 
-        if seat.is_spare or lease.blocked == lease.left:
+        if allocation.is_spare or lease.blocked == lease.left:
             return
         function = call.request.function
         sharers: list[Sharer] = [function]
@@ -480,16 +481,16 @@ class Index:
         if call.holds:
             sharers.append((function, tuple(map(_key_of_bucket, call.holds))))
         for sharer in sharers:
-            leases = self.seats_of.setdefault(sharer, {})
-            total = leases.pop(seat.id, 0) + sign
+            leases = self.allocations_of.setdefault(sharer, {})
+            total = leases.pop(allocation.id, 0) + sign
             if total:
-                leases[seat.id] = total
+                leases[allocation.id] = total
             elif not leases:
-                del self.seats_of[sharer]
+                del self.allocations_of[sharer]
 
     def _count_prefetched(self, call: Call, lease: Lease, sign: int) -> int:
         """Count the prefetched items of a lease as waiting. Return their number, multiplied by `sign`."""
-        items, seat_id = sign * lease.prefetched.bit_count(), lease.seat.id
+        items, allocation_id = sign * lease.prefetched.bit_count(), lease.seat.id
         self.usage[call.request.project].waiting += items
         key = (call.request.function, Phase.QUEUED)
         total = self.counts.pop(key, 0) + items
@@ -500,31 +501,31 @@ class Index:
             if total:
                 self.owned_prefetched[call.owner] = total
         if sign > 0:
-            self.prefetched.setdefault(seat_id, {})[lease.fence] = items
-        elif len(self.prefetched[seat_id]) > 1:
-            del self.prefetched[seat_id][lease.fence]
+            self.prefetched.setdefault(allocation_id, {})[lease.fence] = items
+        elif len(self.prefetched[allocation_id]) > 1:
+            del self.prefetched[allocation_id][lease.fence]
         else:
-            del self.prefetched[seat_id]
+            del self.prefetched[allocation_id]
         return items
 
-    def _list_seat(self, seat: Seat, load: Load) -> None:
-        """Update where the planner finds room, after a seat has come or gone, or has taken or given up its slot."""
+    def _list_allocation(self, allocation: Allocation, load: Load) -> None:
+        """Update where the planner finds room, after an allocation has come or gone, or has taken or given up its slot."""
         if load.executor is not None and load.free_slots > 0:
-            self.free[seat.executor] = load
+            self.free[allocation.executor] = load
         else:
-            self.free.pop(seat.executor, None)
-        if load.executor is None and not load.seats:
-            del self.loads[seat.executor]
+            self.free.pop(allocation.executor, None)
+        if load.executor is None and not load.allocations:
+            del self.loads[allocation.executor]
 
-        if not seat.sharing_key:
+        if not allocation.sharing_key:
             return
-        shared = self.shared_seats.setdefault(seat.sharing_key, {})
-        if seat.id in load.seats:
-            shared[seat.id] = load.seats[seat.id]
+        shared = self.shared_allocations.setdefault(allocation.sharing_key, {})
+        if allocation.id in load.allocations:
+            shared[allocation.id] = load.allocations[allocation.id]
         else:
-            del shared[seat.id]
+            del shared[allocation.id]
         if not shared:
-            del self.shared_seats[seat.sharing_key]
+            del self.shared_allocations[allocation.sharing_key]
 
     def charge(self, project: str, size_bytes: int) -> None:
         self.usage[project].memory_bytes += size_bytes
@@ -682,7 +683,7 @@ class Index:
             return
         load.executor = None
         self.free.pop(executor.uid, None)
-        if not load.seats:
+        if not load.allocations:
             del self.loads[executor.uid]
 
     def count_drain(self, drain: Drain, sign: int) -> None:

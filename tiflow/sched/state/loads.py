@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from tiflow.sched.state.calls import Seat
+from tiflow.sched.state.calls import Allocation
 from tiflow.sched.state.cluster import Executor
 from tiflow.spec.model import DEVICE, Millis
 
@@ -23,13 +23,14 @@ def add_to(counts: dict[Any, int], key: Hashable, amount: int) -> None:
         counts.pop(key, None)
 
 
-class SeatUse(Struct):
-    """The items that share a seat."""
+class AllocationUse(Struct):
+    """The items that share an allocation."""
 
-    seat: Seat
+    allocation: Allocation
     items: int = 0
     begun: int = 0
-    blocked: int = 0  #: if all items are blocked, the seat gives up its slot and its resources, but not its GPUs
+    #: If all items are blocked, the allocation gives up its slot and its resources, but not its GPUs.
+    blocked: int = 0
     begun_at_ms: Millis = 0  #: the sum over the begun items, so it is a wall clock if one item has begun
 
 
@@ -39,33 +40,33 @@ class Load(Struct):
     executor: Executor | None = None  #: None if the executor is not alive
     free_slots: int = 0  #: negative while blocked calls that have continued wait for a slot
     calls: set[int] = set()  #: the uids of the calls that have a lease here
-    seats: dict[int, SeatUse] = {}
-    blocked_seats: int = 0
+    allocations: dict[int, AllocationUse] = {}
+    blocked_allocations: int = 0
     resources: Counter[str] = field(default_factory=Counter)
     devices: Counter[int] = field(default_factory=Counter)  #: thousandths by the position of the GPU
-    items_by_owner: Counter[int] = field(default_factory=Counter)  #: only of the seats with `is_spread`
+    items_by_owner: Counter[int] = field(default_factory=Counter)  #: only of the allocations with `is_spread`
     suspects: int = 0
-    spare_seats: int = 0  #: 1 while a workflow runs in the spare process
+    spare_allocations: int = 0  #: 1 while a workflow runs in the spare process
 
     def copy(self) -> "Load":
-        """Return a load on which the planner can try changes of the seats."""
+        """Return a load on which the planner can try changes of the allocations."""
         return replace(
             self,
-            seats={seat_id: replace(use) for seat_id, use in self.seats.items()},
+            allocations={allocation_id: replace(use) for allocation_id, use in self.allocations.items()},
             resources=self.resources.copy(),
             devices=self.devices.copy(),
             items_by_owner=self.items_by_owner.copy(),
         )
 
     def count_items(
-        self, seat: Seat, items: int, begun: int = 0, blocked: int = 0, begun_at_ms: Millis = 0
+        self, allocation: Allocation, items: int, begun: int = 0, blocked: int = 0, begun_at_ms: Millis = 0
     ) -> tuple[int, int]:
-        """Add items to a seat, or remove them if the numbers are negative. Return the change in seats and slots."""
-        use = self.seats.get(seat.id)
+        """Add items to an allocation, or remove them if the numbers are negative. Return the change in allocations and slots."""
+        use = self.allocations.get(allocation.id)
         if use is None:
-            use = self.seats[seat.id] = SeatUse(seat)
+            use = self.allocations[allocation.id] = AllocationUse(allocation)
         elif not (begun or blocked) and use.blocked < use.items and use.blocked < use.items + items:
-            use.items += items  # the seat stays active, so it takes the same slot and the same resources
+            use.items += items  # the allocation stays active, so it takes the same slot and the same resources
             return 0, 0
         was_present = use.items > 0
         was_active = use.items > use.blocked
@@ -73,20 +74,20 @@ class Load(Struct):
         use.begun += begun
         use.begun_at_ms += begun_at_ms
         use.blocked += blocked
-        seats = (use.items > 0) - was_present
+        allocations = (use.items > 0) - was_present
         slots = (use.items > use.blocked) - was_active
         if not use.items:
-            del self.seats[seat.id]
-        if seat.is_spare:
-            self.spare_seats += seats
-            return seats, 0
+            del self.allocations[allocation.id]
+        if allocation.is_spare:
+            self.spare_allocations += allocations
+            return allocations, 0
 
         self.free_slots -= slots
-        self.blocked_seats += seats - slots
-        for name, amount in seat.resources:
+        self.blocked_allocations += allocations - slots
+        for name, amount in allocation.resources:
             if name != "gpu":
                 add_to(self.resources, name, slots * amount)
                 continue
-            for device in seat.devices:
-                add_to(self.devices, device, seats * min(amount, DEVICE))
-        return seats, slots
+            for device in allocation.devices:
+                add_to(self.devices, device, allocations * min(amount, DEVICE))
+        return allocations, slots

@@ -108,7 +108,7 @@ def lane_of(call: Call) -> Lane:
 
 
 def sharing_key(lane: Lane, template: Template) -> bytes:
-    """Return a digest that is equal for calls which may share a seat. They run with the version `template`."""
+    """Return a digest that is equal for calls which may share an allocation. They run with the version `template`."""
     code = lane.function
     if template.process_key and not template.version:  # the function of a script can have many templates
         callee = callee_of(template.name, template)

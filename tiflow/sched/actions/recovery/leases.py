@@ -35,18 +35,18 @@ def set_cluster_lease(state: State, uid: str, incarnation: int, lease_ms: Millis
 def durations_ms(state: State, executor: Executor) -> dict[int, Millis]:
     """Return how long each call of an executor may run after the last heartbeat, by uid; 0 without a long lease.
 
-    The calls of a seat may share a process, which can only be killed as a whole. They all have the longest lease
-    among them.
+    The calls of an allocation may share a process, which can only be killed as a whole. They all have the longest
+    lease among them.
     """
-    seats: dict[int, int] = {}
-    by_seat: dict[int, Millis] = {}
+    allocations: dict[int, int] = {}
+    by_allocation: dict[int, Millis] = {}
     for uid in state.index.leased_on(executor.uid):
         lease = state.calls[uid].lease
         assert lease is not None
         if lease.seat.incarnation == executor.incarnation:
-            seats[uid] = lease.seat.id
-            by_seat[lease.seat.id] = max(by_seat.get(lease.seat.id, executor.lease_ms), lease.ttl_ms)
-    return {uid: by_seat[seat] for uid, seat in seats.items()}
+            allocations[uid] = lease.seat.id
+            by_allocation[lease.seat.id] = max(by_allocation.get(lease.seat.id, executor.lease_ms), lease.ttl_ms)
+    return {uid: by_allocation[allocation] for uid, allocation in allocations.items()}
 
 
 def end_expired(state: State, uid: str, incarnation: int, silent_ms: Millis) -> Millis | None:

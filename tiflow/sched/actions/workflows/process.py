@@ -454,12 +454,12 @@ def _first_attempt(
 
 def _local_attempt(state: State, workflow: Call, number: int, outcome: Outcome, run_us: int) -> PastAttempt:
     assert workflow.lease is not None
-    seat, wall_ms = workflow.lease.seat, state.clock.wall_ms
+    allocation, wall_ms = workflow.lease.seat, state.clock.wall_ms
     return PastAttempt(
         number,
         outcome.code,
-        seat.executor,
-        seat.incarnation,
+        allocation.executor,
+        allocation.incarnation,
         wall_ms - run_us // 1_000,
         wall_ms,
         run_us,

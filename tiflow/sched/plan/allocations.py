@@ -1,4 +1,4 @@
-"""Finds a seat for a call: a new seat on the best executor, or a seat that the call can share."""
+"""Finds an allocation for a call: a new allocation on the best executor, or an allocation that the call can share."""
 
 from collections import Counter
 from collections.abc import Callable, Container
@@ -10,19 +10,19 @@ from msgspec.structs import replace
 from tiflow.sched.plan import fit, gpus
 from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.plan.reservations import Reservation
-from tiflow.sched.state.calls import Call, Kind, Seat
-from tiflow.sched.state.loads import SUSPECT_LOSSES, Load, SeatUse
+from tiflow.sched.state.calls import Allocation, Call, Kind
+from tiflow.sched.state.loads import SUSPECT_LOSSES, AllocationUse, Load
 from tiflow.sched.state.queues import Lane, sharing_key
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import PARKED_STEPS_MIN
 
-IsWanted: TypeAlias = Callable[[Seat, Lane, bool], bool]  #: see `Contenders.want_slot`
-AHEAD_US = 100_000  #: short calls are sent ahead until their seat has about this much work
+IsWanted: TypeAlias = Callable[[Allocation, Lane, bool], bool]  #: see `Contenders.want_slot`
+AHEAD_US = 100_000  #: short calls are sent ahead until their allocation has about this much work
 AHEAD_MAX = 512
 #: Behind a task that is not short, but takes at most this long, one call is prefetched, so that the slot is not idle
 #: during a commit. Longer tasks would gain only a few percent.
 MEDIUM_US_MAX = 250_000
-#: Short calls are divided among seats only in batches of this much work. A further batch costs a message and a
+#: Short calls are divided among allocations only in batches of this much work. A further batch costs a message and a
 #: wake-up of a process, which takes about as long.
 BATCH_US = 2_000
 PROCESS_TURN_MS = 5_000  #: how long a process for async calls takes new calls although other work waits for its slot
@@ -32,7 +32,7 @@ _items = attrgetter("items")
 
 
 def capacity(state: State, demand: Demand) -> int:
-    """Return how many calls like this one share a seat.
+    """Return how many calls like this one share an allocation.
 
     Async calls run at the same time. Other calls run one after another, which only short and medium calls
     may do. A call with limits would hold them while it waits behind other calls. A start must know at once whether
@@ -61,12 +61,12 @@ def is_medium(state: State, call: Call) -> bool:
     return known is not None and AHEAD_US // 2 < known.run_us <= MEDIUM_US_MAX and call.kind is not Kind.WORKFLOW
 
 
-def batch_size(state: State, lane: Lane, waiting: int, seats: int) -> int:
-    """Return how many of the waiting short calls the next of these seats should get."""
+def batch_size(state: State, lane: Lane, waiting: int, allocations: int) -> int:
+    """Return how many of the waiting short calls the next of these allocations should get."""
     run_us = state.run_times[lane.function].run_us
     if 2 * run_us > AHEAD_US:
         return 1
-    even_share = -(-waiting // seats)
+    even_share = -(-waiting // allocations)
     return max(even_share, BATCH_US // run_us)
 
 
@@ -110,33 +110,33 @@ def _prefer_local_data(conditions: Conditions, loads: list[Load], demand: Demand
         loads.sort(key=amount_on, reverse=True)
 
 
-def open_seat(state: State, conditions: Conditions, load: Load, demand: Demand, is_shared: bool) -> Seat:
-    """Return a new seat on an executor that has room for it. Calls can join the seat if it has a `sharing_key`."""
+def open_allocation(state: State, conditions: Conditions, load: Load, demand: Demand, is_shared: bool) -> Allocation:
+    """Return a new allocation on an executor that has room for it. Calls can join the allocation if it has a `sharing_key`."""
     executor, options = load.executor, demand.options
     assert executor is not None
     lender = None
     if executor.uid in conditions.reservations.by_executor:
         load, lender = _beside_reservation(state, conditions, load, demand)
-    seat = Seat(state.new_uid(), executor.uid, executor.incarnation, is_preemptible=options.preemptible)
+    allocation = Allocation(state.new_uid(), executor.uid, executor.incarnation, is_preemptible=options.preemptible)
     if options.spread_over or options.max_per_executor:
-        seat = replace(seat, is_spread=True)
+        allocation = replace(allocation, is_spread=True)
     if options.resources:
-        seat = replace(seat, resources=options.resources, devices=gpus.choose(load, options.resources))
+        allocation = replace(allocation, resources=options.resources, devices=gpus.choose(load, options.resources))
     if lender is not None and options.preemptible and lender.lends_to_preemptible:
-        lender.borrowers.add(seat.id)
+        lender.borrowers.add(allocation.id)
     elif lender is not None:
-        return seat  # the timeout guarantees the end of one call, but not of the calls that would follow it
+        return allocation  # the timeout guarantees the end of one call, but not of the calls that would follow it
     if not is_shared:
-        return seat
+        return allocation
     turn_ms = PROCESS_TURN_MS if options.calls_per_worker > 1 else 0
     key = sharing_key(demand.lane, demand.template)
-    return replace(seat, sharing_key=key, refill_until_ms=state.clock.now_ms + turn_ms)
+    return replace(allocation, sharing_key=key, refill_until_ms=state.clock.now_ms + turn_ms)
 
 
 def _beside_reservation(
     state: State, conditions: Conditions, load: Load, demand: Demand
 ) -> tuple[Load, Reservation | None]:
-    """Return the load beside which a new seat must fit, and the reservation from which it borrows room, if any."""
+    """Return the load beside which a new allocation must fit, and the reservation from which it borrows room, if any."""
     assert load.executor is not None
     reservation = conditions.reservations.binding_on(state, load.executor.uid, demand.lane)
     if reservation is None:
@@ -147,60 +147,60 @@ def _beside_reservation(
     return load, reservation
 
 
-def has_shared_seat(state: State, lane: Lane) -> bool:
-    if not state.index.shared_seats:
+def has_shared_allocation(state: State, lane: Lane) -> bool:
+    if not state.index.shared_allocations:
         return False
     demand = fit.demand_of(state, lane)
     return demand is not None and count_shared(state, demand) > 0
 
 
 def count_shared(state: State, demand: Demand) -> int:
-    return len(state.index.shared_seats.get(sharing_key(demand.lane, demand.template), ()))
+    return len(state.index.shared_allocations.get(sharing_key(demand.lane, demand.template), ()))
 
 
-def shared_seat(
+def shared_allocation(
     state: State,
     conditions: Conditions,
     demand: Demand,
     calls_max: int,
     shunned: Container[str],
     is_wanted: IsWanted,
-) -> SeatUse | None:
-    """Return a seat that can take one more call like this one; None if there is no such seat.
+) -> AllocationUse | None:
+    """Return an allocation that can take one more call like this one; None if there is no such allocation.
 
-    A seat that is always refilled would keep its slot forever. So a seat takes no more calls while `is_wanted` says
-    that other work would get its slot.
+    An allocation that is always refilled would keep its slot forever. So an allocation takes no more calls while
+    `is_wanted` says that other work would get its slot.
     """
-    seats = state.index.shared_seats.get(sharing_key(demand.lane, demand.template))
-    if calls_max == 1 or seats is None:
+    allocations = state.index.shared_allocations.get(sharing_key(demand.lane, demand.template))
+    if calls_max == 1 or allocations is None:
         return None
     is_async = demand.options.calls_per_worker > 1
-    wanted: set[tuple[str, bool]] = set()  # the seats are alike, apart from their executors and their turns
+    wanted: set[tuple[str, bool]] = set()  # the allocations are alike, apart from their executors and their turns
     # Async calls fill the fullest process, so that spare processes become empty. Short calls take the shortest wait.
-    for use in sorted(seats.values(), key=_items, reverse=is_async):
-        seat, load = use.seat, state.index.loads[use.seat.executor]
-        if use.items >= calls_max or use.blocked == use.items or seat.executor in shunned:
+    for use in sorted(allocations.values(), key=_items, reverse=is_async):
+        allocation, load = use.allocation, state.index.loads[use.allocation.executor]
+        if use.items >= calls_max or use.blocked == use.items or allocation.executor in shunned:
             continue
-        has_turn = state.clock.now_ms < seat.refill_until_ms
-        if (seat.executor, has_turn) in wanted:
+        has_turn = state.clock.now_ms < allocation.refill_until_ms
+        if (allocation.executor, has_turn) in wanted:
             continue
         if not is_async and (use.blocked or (use.begun and is_overdue(state, demand.call, use))):
             continue
-        if load.executor is None or load.executor.incarnation != seat.incarnation:
+        if load.executor is None or load.executor.incarnation != allocation.incarnation:
             continue
         if fit.mismatch(state, conditions, load.executor, demand) is not None:
             continue
-        reservation = conditions.reservations.binding_on(state, seat.executor, demand.lane)
-        if reservation is not None and seat.is_preemptible and not reservation.lends_to_preemptible:
-            continue  # the calls on the seat may be stopping
-        if (has_turn or reservation is None) and not is_wanted(seat, demand.lane, has_turn):
+        reservation = conditions.reservations.binding_on(state, allocation.executor, demand.lane)
+        if reservation is not None and allocation.is_preemptible and not reservation.lends_to_preemptible:
+            continue  # the calls on the allocation may be stopping
+        if (has_turn or reservation is None) and not is_wanted(allocation, demand.lane, has_turn):
             return use
-        wanted.add((seat.executor, has_turn))
+        wanted.add((allocation.executor, has_turn))
     return None
 
 
-def is_overdue(state: State, call: Call, use: SeatUse) -> bool:
-    """Whether the call that has begun on a seat takes longer than expected. `call` is any call like it."""
+def is_overdue(state: State, call: Call, use: AllocationUse) -> bool:
+    """Whether the call that has begun on an allocation takes longer than expected. `call` is any call like it."""
     if not is_medium(state, call):
         return True  # an executor reports the start only of a call that lasts
     run_us = state.run_times[call.request.function].run_us
