@@ -77,8 +77,8 @@ def test_the_options_of_a_command_override_its_template(client: tiflow.Client):
     assert [job.info(spec=True).spec.task.timeout_ms for job in (*jobs, copy)] == [100_000, 101_000, 101_000]
 
 
-def test_the_jobs_of_lanes_that_were_pushed_out_end(client: tiflow.Client, monkeypatch):
-    monkeypatch.setattr(queue, "LANES_MAX", 1)
+def test_the_jobs_of_groups_that_were_pushed_out_end(client: tiflow.Client, monkeypatch):
+    monkeypatch.setattr(queue, "GROUPS_MAX", 1)
 
     futures: list[Any] = [tiflow.task(abs, labels={"n": str(number)}).submit(-number) for number in range(5)]
 

@@ -128,7 +128,7 @@ class SchedulerLeader:
             if state.chores:
                 writes = len(state.undo_log) - before
                 self._run_chores(transaction, CHORE_WRITES_PER_WRITE * writes)
-            needs_plan = state.index.lanes or not self.planner.is_idle
+            needs_plan = state.index.sched_classes or not self.planner.is_idle
             if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
             if state.index.prefetched:
@@ -227,7 +227,7 @@ class SchedulerLeader:
         """Whether a search is worthwhile. A deadlock has a call in a queue or a line, and begins with an entry."""
         state = self._state
         has_news = self._deadlock_cursor or self._searched_revision != state.revision
-        return bool(has_news and (state.index.lanes or state.places))
+        return bool(has_news and (state.index.sched_classes or state.places))
 
     def _run_chores(self, transaction: Transaction, writes: int) -> None:
         """`writes` is the number of rows that the chores need to keep up. They get these even in a late entry."""

@@ -320,7 +320,7 @@ class Model:
         end = steps.get(max(steps, default=0))
         if job.outcome == Outcome(Code.CANCELED) and end is not None and end.spec.kind == END:
             self.require(end.outcome.is_canceled, "a failed cleanup is not visible", job_id, end)
-        may_wait = job.is_prefetched or (job.lease is None and (state.index.lanes or state.index.prefetched))
+        may_wait = job.is_prefetched or (job.lease is None and (state.index.sched_classes or state.index.prefetched))
         is_timed = job.deadline_at_ms or may_wait  # the wait for a slot pauses the grace period
         self.require(is_closed or is_timed, "a canceled job has unlimited time", job_id)
         if not (has_raised or is_closed):

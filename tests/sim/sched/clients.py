@@ -60,8 +60,10 @@ class Clients:
             self.spawn(getattr(self, name)())
 
     def _keep_backlog(self):
-        lanes = self.masters.state.index.lane_items
-        waiting = sum(items for lane, items in lanes.items() if lane.function.endswith(("plain", "medium")))
+        classes = self.masters.state.index.class_items
+        waiting = sum(
+            items for sched_class, items in classes.items() if sched_class.function.endswith(("plain", "medium"))
+        )
         if waiting < BACKLOG_ITEMS and self.masters.leader is not None:
             function = self.rng.choice(("plain", "medium", "medium", "wide"))
             if self.world.chance(0.7):

@@ -12,7 +12,7 @@ from tests.sim.sched.oracle import require
 from tiflow.sched.actions import grants
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.plan import fit, placing
-from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.queues import sched_class_of
 
 
 class Fairness:
@@ -44,33 +44,46 @@ class Fairness:
         return planner._old_queues is None and not (planner._waker.pending or may_poll_memory)
 
     def _check(self, state, call, allocation):
-        conditions, load, lane = self._masters.conditions, state.index.loads[allocation.executor], lane_of(call)
+        conditions, load, sched_class = (
+            self._masters.conditions,
+            state.index.loads[allocation.executor],
+            sched_class_of(call),
+        )
         is_joining = allocation.id in load.allocations
-        if conditions.reservations.by_lane or (is_joining and load.free_slots > 0):
+        if conditions.reservations.by_class or (is_joining and load.free_slots > 0):
             return
-        demands = list(filter(None, (fit.demand_of(state, other) for other in state.index.lanes)))
+        demands = list(filter(None, (fit.demand_of(state, other) for other in state.index.sched_classes)))
         has_rates = any(state.limits[limit.name].rate for demand in demands for limit in demand.options.limits)
         slots = _slots_beside(state, allocation)
         for demand in demands:
-            other = demand.lane
-            if other == lane and call.keys and not (is_joining or has_rates) and len(demand.options.limits) == 1:
+            other = demand.sched_class
+            if (
+                other == sched_class
+                and call.keys
+                and not (is_joining or has_rates)
+                and len(demand.options.limits) == 1
+            ):
                 self._check_keys(state, call, demand.options.limits[0].name, slots)
-            if other == lane or not _could_use_any_slot(state, conditions, demand, load.executor):
+            if other == sched_class or not _could_use_any_slot(state, conditions, demand, load.executor):
                 continue
-            if other.priority != lane.priority:
+            if other.priority != sched_class.priority:
                 self._world.counts["compared priorities"] += 1
-                require(lane.priority > other.priority, lane, f"overtakes the higher priority of {other}")
+                require(
+                    sched_class.priority > other.priority, sched_class, f"overtakes the higher priority of {other}"
+                )
             elif is_joining and state.clock.now_ms < allocation.refill_until_ms:
                 continue
-            elif other.project != lane.project:
-                own, others = (slots[one.project] / find_project(state, one.project).weight for one in (lane, other))
-                self._compare("projects", lane, own, other, others)
+            elif other.project != sched_class.project:
+                own, others = (
+                    slots[one.project] / find_project(state, one.project).weight for one in (sched_class, other)
+                )
+                self._compare("projects", sched_class, own, other, others)
             elif not has_rates:
-                self._compare("functions", lane, slots[lane.function], other, slots[other.function])
+                self._compare("functions", sched_class, slots[sched_class.function], other, slots[other.function])
 
     def _check_keys(self, state, call, limit, slots):
         function, claims = call.request.function, self._masters.conditions.claims
-        for keys in state.index.lanes[lane_of(call)]:
+        for keys in state.index.sched_classes[sched_class_of(call)]:
             if len(keys) != 1 or keys == call.keys:
                 continue
             bucket = (limit, *keys)
@@ -99,7 +112,7 @@ def _could_use_any_slot(state, conditions, demand, executor):
     options = demand.options
     if options.limits or options.resources or options.gang or options.max_per_executor or demand.call.keys:
         return False
-    if fit.lane_obstacle(state, conditions, demand) or fit.project_obstacle(state, conditions, demand):
+    if fit.class_obstacle(state, conditions, demand) or fit.project_obstacle(state, conditions, demand):
         return False
     is_shunned = executor.uid in fit.shunned_executors(state, conditions, demand)
     return not is_shunned and fit.mismatch(state, conditions, executor, demand) is None

@@ -19,8 +19,8 @@ _LASTING_ATTRIBUTES = ("connected", "_debts", "warmth")
 
 def check_nothing_could_start(state, conditions):
     """The leader is about to sleep, so each queue must have an obstacle that a user can be shown."""
-    for lane, queues in state.index.lanes.items():
-        if _may_be_behind_a_younger_lane(state, conditions.reservations, lane):
+    for sched_class, queues in state.index.sched_classes.items():
+        if _may_be_behind_a_younger_class(state, conditions.reservations, sched_class):
             continue
         for queue in queues.values():
             call = state.calls[queue.head]
@@ -48,14 +48,18 @@ def check_no_spare_is_missed(state, conditions, oracle, now_ms, idle_ms):
             require(is_in_time, call.request.id, "is woken, and does not get a free spare process")
 
 
-def _may_be_behind_a_younger_lane(state, reservations, lane):
-    """Whether only its age exempts a lane from a reservation that binds one of its equals. See `plan.blockers`."""
-    if lane in reservations.by_lane:
+def _may_be_behind_a_younger_class(state, reservations, sched_class):
+    """Whether only its age exempts a scheduling class from a reservation that binds one of its equals. See `plan.blockers`."""
+    if sched_class in reservations.by_class:
         return False
-    for owner, reservation in reservations.by_lane.items():
-        if owner.priority != lane.priority or not reservations.goes_before(lane, owner):
+    for owner, reservation in reservations.by_class.items():
+        if owner.priority != sched_class.priority or not reservations.goes_before(sched_class, owner):
             continue
-        equals = (one for one in state.index.lanes if (one.project, one.priority) == (lane.project, lane.priority))
+        equals = (
+            one
+            for one in state.index.sched_classes
+            if (one.project, one.priority) == (sched_class.project, sched_class.priority)
+        )
         if any(reservations.binds(state, reservation, one) for one in equals):
             return True
     return False

@@ -203,7 +203,14 @@ PLANTS = {
         changes=BUSY,
     ),
     "prefetch-ignores-priorities": Plant(
-        (Edit(Contenders, "first_for", "lane.priority < holder.priority", "lane.priority != holder.priority"),),
+        (
+            Edit(
+                Contenders,
+                "first_for",
+                "sched_class.priority < holder.priority",
+                "sched_class.priority != holder.priority",
+            ),
+        ),
         changes=BUSY,
         seeds=(1,),
     ),

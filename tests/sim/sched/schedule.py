@@ -99,7 +99,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
             draining.step()
             clients.step()
             faults.step()
-            world.counts["steps with a backlog"] += bool(masters.state.index.lanes and not masters.state.index.free)
+            world.counts["steps with a backlog"] += bool(
+                masters.state.index.sched_classes and not masters.state.index.free
+            )
             world.advance(STEP_MS)
         _finish_work(world, masters, clients, draining)
         _forget_work(world, masters)

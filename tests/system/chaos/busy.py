@@ -1,7 +1,7 @@
 """The workloads that keep the leader busy. They make several hundred thousand trivial calls in a full run.
 
 Each call has a number, and is remembered in eight bytes. Each workload has a record file of its own, in which most
-calls leave one line. Like the other workloads, a lane waits for its calls before it makes more.
+calls leave one line. Like the other workloads, a thread waits for its calls before it makes more.
 """
 
 import random
@@ -66,7 +66,7 @@ class Starts(BusyWorkload):
     """Jobs with generated ids, which take the fast path of `start`. Only retention removes them."""
 
     name = "starts"
-    lanes = 4
+    thread_count = 4
     pause_s = 0.2
     CALLS = 12  #: between two pauses
 
@@ -117,7 +117,7 @@ class RepeatedStarts(Starts):
     """
 
     name = "impatient"
-    lanes = 2
+    thread_count = 2
     pause_s = 0.05
     CALLS = 1
 

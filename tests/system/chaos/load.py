@@ -37,7 +37,7 @@ WORKLOADS = (
 
 
 class Load:
-    """Runs all workloads. A lane ends at its first problem, and leaves its job in the cluster."""
+    """Runs all workloads. A thread ends at its first problem, and leaves its job in the cluster."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         client = cluster.client(timeout=60.0)
@@ -66,7 +66,7 @@ class Load:
             integrations.CeleryTasks(client, app, cluster),
             *self._busy,
         ]
-        self._current: set[str] = set()  #: the id of each lane's job
+        self._current: set[str] = set()  #: the id of each thread's job
         self.problems: list[str] = []
 
     def start(self) -> None:
@@ -77,14 +77,14 @@ class Load:
         self._schedule.run()
         self._stopping.clear()
         for workload in self.workloads:
-            for _ in range(workload.lanes):
+            for _ in range(workload.thread_count):
                 rng = random.Random(self._random.random())
-                thread = threading.Thread(target=self._run_lane, args=(workload, rng), daemon=True)
+                thread = threading.Thread(target=self._run_jobs, args=(workload, rng), daemon=True)
                 thread.start()
                 self._threads.append(thread)
 
     def stop(self) -> None:
-        """Wait for the current jobs. Each lane runs at least one job."""
+        """Wait for the current jobs. Each thread runs at least one job."""
         self._stopping.set()
         while self._threads:
             self._threads.pop().join()
@@ -101,7 +101,7 @@ class Load:
             self.problems.append(f"these jobs did not end after an outage: {sorted(ids & self._current)}")
 
     def close(self) -> None:
-        """Close the idle connections, of which each lane may have left one on each master."""
+        """Close the idle connections, of which each thread may have left one on each master."""
         self._client.close()
         self._impatient.close()
 
@@ -131,7 +131,7 @@ class Load:
             problems += workload.check_own_record(file, freezes)
         return problems
 
-    def _run_lane(self, workload: Workload, rng: random.Random) -> None:
+    def _run_jobs(self, workload: Workload, rng: random.Random) -> None:
         while True:
             id = f"{workload.name}-{next(workload.numbers)}"
             self._current.add(id)

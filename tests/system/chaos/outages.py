@@ -39,7 +39,7 @@ class LeasedCalls(OutageWorkload):
     """Calls with long leases. Some of them save a checkpoint at their end, and so stay alive for a whole outage."""
 
     name = "leased"
-    lanes = 2
+    thread_count = 2
 
     def run(self, id: str, rng: random.Random) -> None:
         seconds, saves = rng.uniform(3.0, 12.0), rng.random() < 0.5
@@ -68,7 +68,7 @@ class CallsAtMostOnce(OutageWorkload):
     """These calls may fail when they lose their executor, but never begin a second time."""
 
     name = "once"
-    lanes = 2
+    thread_count = 2
 
     def __init__(self, client: tiflow.Client, app: DeployedApp, impatient: tiflow.Client) -> None:
         super().__init__(client, app, impatient)

@@ -1,6 +1,6 @@
 """The kinds of work that run during the faults.
 
-A workload has a few lanes, which are threads. Each lane starts its next job only after its last job has ended, so a
+A workload has a few threads. Each thread starts its next job only after its last job has ended, so a
 slow machine receives less work. `run` checks the result of one job, and `check` and `check_runs` examine the final
 record. `busy` has the workloads that make most of the calls, and `load` lists and runs all workloads.
 """
@@ -34,8 +34,8 @@ SLOTS = 12  #: of each of the two executors
 
 class Workload:
     name: str
-    lanes = 1
-    pause_s = 1.0  #: average time between two jobs of a lane
+    thread_count = 1
+    pause_s = 1.0  #: average time between two jobs of a thread
 
     def __init__(self, client: tiflow.Client, app: DeployedApp) -> None:
         self.client = client
@@ -61,7 +61,7 @@ class Workload:
         return record.never_run(every, self.completed)
 
     def finish(self) -> None:
-        """Remove what the lanes have kept, after they have ended."""
+        """Remove what the threads have kept, after they have ended."""
 
     def progress(self) -> str:
         return f"{len(self.completed)} {self.name}"
@@ -116,7 +116,7 @@ class LongCalls(Workload):
     """Some of these calls outlast a lease, so they would overlap with their next attempt if nobody killed them."""
 
     name = "holds"
-    lanes = 2
+    thread_count = 2
 
     def run(self, id: str, rng: random.Random) -> None:
         seconds = rng.uniform(0.1, 10.0)
@@ -129,7 +129,7 @@ class Backlog(Workload):
     """Each of these jobs has more tasks than the cluster has slots, so all other work must compete for its slots."""
 
     name = "backlog"
-    lanes = 2
+    thread_count = 2
     pause_s = 0.0
 
     def run(self, id: str, rng: random.Random) -> None:
@@ -144,7 +144,7 @@ class CheckpointedCalls(Workload):
     """Long calls that continue from their checkpoints, each with a reader that follows its values all the time."""
 
     name = "counts"
-    lanes = 2
+    thread_count = 2
 
     def run(self, id: str, rng: random.Random) -> None:
         target = rng.randrange(40, 160)
@@ -166,10 +166,10 @@ class CheckpointedCalls(Workload):
 
 
 class LimitedCalls(Workload):
-    """The lanes want more than the concurrency and the rate allow."""
+    """The threads want more than the concurrency and the rate allow."""
 
     name = "limited"
-    lanes = 5
+    thread_count = 5
     pause_s = 0.2
     CONCURRENCY, RATE, WINDOW_S = 2, 6, 8
 

@@ -14,7 +14,7 @@ from tiflow.client.calls import conversation
 from tiflow.client.calls.conversation import Conversation, Received
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
-from tiflow.client.calls.job import CallsJob, SubmitLane
+from tiflow.client.calls.job import CallGroup, CallsJob
 from tiflow.client.calls.link import _is_decided
 from tiflow.client.calls.templates import ClientTemplate
 from tiflow.client.outcomes import TaskOutcome
@@ -133,7 +133,7 @@ class Client:
 
     def open(self, job_id: str, **options: Any) -> CallsJob:
         call = PendingCall(b"function", b"", None, PLAIN, ())
-        job = CallsJob(self.conversation, SubmitLane(JobSpec(""), "f"), job_id, call)
+        job = CallsJob(self.conversation, CallGroup(JobSpec(""), "f"), job_id, call)
         spec = JobSpec(job_id, self.conversation.parts.template_of(call).task_spec, **options)
         request = api.OpenCalls(spec, self.conversation.client, int(TTL_S * 1_000), "token", 1)
         token = admission.token_of(request.token, self.masters.now_ms, job_id)
@@ -146,7 +146,7 @@ class Client:
         self.receive(self.stream.take(api.encode(self.conversation.hello())), is_hello=True)
 
     def submit(self, argument: bytes, of: ClientTemplate = PLAIN, function: bytes = b"function") -> CallFuture:
-        future = CallFuture(None, self.job.lane, "f")
+        future = CallFuture(None, self.job.group, "f")
         self.job.add(PendingCall(function, argument, future, of, ()))
         return future
 
@@ -245,7 +245,7 @@ def test_calls_start_in_the_order_of_their_submission_however_they_were_batched(
     for size in (70, 1, 3, 1, 80):
         futures += [client.submit(b"%d" % (len(futures) + number)) for number in range(size)]
         client.talk()
-    assert len(masters.state.index.lanes) == 1
+    assert len(masters.state.index.sched_classes) == 1
 
     masters.join()
     client.run_all()

@@ -49,7 +49,11 @@ def index_of(index: Index) -> dict[str, Any]:
     del values["grown_bytes"]
     values["chores"] = set(index.chores)
     values["usage"] = {name: usage for name, usage in index.usage.items() if usage != ProjectUsage()}
-    values["items"] = {(lane, keys): queue.items for lane in index.lanes for keys, queue in index.lanes[lane].items()}
+    values["items"] = {
+        (sched_class, keys): queue.items
+        for sched_class in index.sched_classes
+        for keys, queue in index.sched_classes[sched_class].items()
+    }
     return values
 
 

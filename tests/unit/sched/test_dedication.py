@@ -50,7 +50,7 @@ def test_urgent_work_of_another_project_neither_preempts_nor_reserves_nor_blocks
     cluster.start(urgent, project="team", items=2)
     cluster.advance(60_000)
 
-    assert not cluster.conditions.reservations.by_lane
+    assert not cluster.conditions.reservations.by_class
     assert not any(call.lease.stop for call in cluster.running())
     assert [call.uid for call in cluster.drain_work()] == own
 
@@ -77,8 +77,8 @@ def test_a_dedicated_group_grows_first_but_only_for_its_own_work(dedicated: dict
     cluster = Cluster()
     cluster.start(cluster.function())
 
-    lanes = cluster.leader.planner.lanes_by_function()
-    loads = group_loads(cluster.state, cluster.conditions, lanes, groups, cluster.now_ms)
+    classes = cluster.leader.planner.classes_by_function()
+    loads = group_loads(cluster.state, cluster.conditions, classes, groups, cluster.now_ms)
 
     assert [name for name, load in loads.items() if load.wanted_executors] == [grows]
 

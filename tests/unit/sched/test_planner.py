@@ -160,7 +160,7 @@ def test_a_new_leader_finds_all_queues_and_begins_with_the_highest_priority(site
     assert {site[uid].phase for uid in uids} == {Phase.SUCCEEDED}
 
 
-def test_a_bug_pauses_only_its_lane(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bug_pauses_only_its_class(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.join(slots=2)
     with monkeypatch.context() as patch:
         patch.setattr(placing, "_place_calls", None)
@@ -325,13 +325,13 @@ def test_short_calls_take_further_allocations_only_for_batches_that_are_worth_it
     assert list(Counter(call.lease.seat.id for call in site.running()).values()) == batches
 
 
-@pytest.mark.parametrize("lower_lanes", [0, 70])
+@pytest.mark.parametrize("lower_classes", [0, 70])
 @pytest.mark.parametrize("priority", [50, 60])
-def test_a_stream_of_short_calls_gives_up_its_slot(site: Site, priority: int, lower_lanes: int) -> None:
+def test_a_stream_of_short_calls_gives_up_its_slot(site: Site, priority: int, lower_classes: int) -> None:
     site.join()
     measure(site)
     site.start_many(2)
-    site.start_all([site.starting(overrides=own(priority=1, secrets=(str(n),))) for n in range(lower_lanes)])
+    site.start_all([site.starting(overrides=own(priority=1, secrets=(str(n),))) for n in range(lower_classes)])
     site.start()
     assert len(site.running()) == 3
     other = site.call(site.function("g"), priority=priority)
@@ -558,7 +558,7 @@ def check_nothing_waits_beside_room(site: Site) -> None:
     for load in site.state.index.loads.values():
         assert load.free_slots >= 0
         assert load.resources["cpu"] <= 4_000
-    for queues in site.state.index.lanes.values():
+    for queues in site.state.index.sched_classes.values():
         for queue in queues.values():
             why = site.why(queue.head)
             assert why.obstacle is not None or why.room < why.slots, site[queue.head]

@@ -26,7 +26,7 @@ def site() -> Site:
 
 
 def loads(site: Site) -> dict[str, GroupLoad]:
-    return group_loads(site.state, site.conditions, site.leader.planner.lanes_by_function(), GROUPS, site.now_ms)
+    return group_loads(site.state, site.conditions, site.leader.planner.classes_by_function(), GROUPS, site.now_ms)
 
 
 def wanted(site: Site) -> dict[str, int]:
@@ -98,7 +98,7 @@ def test_many_queues_are_estimated_from_a_sample(site: Site, has_keys: bool, mon
     else:
         site.start_all([site.starting(overrides=own(resources=(("memory", 1 + n),))) for n in range(100)])
     checked = []
-    monkeypatch.setattr(fit, "lane_obstacle", lambda *arguments: checked.append(arguments))
+    monkeypatch.setattr(fit, "class_obstacle", lambda *arguments: checked.append(arguments))
 
     assert wanted(site) == {"cpu": 25}
     assert len(checked) < 50

@@ -9,7 +9,7 @@ from tests.unit.sched.runs import Run
 from tests.unit.sched.support import own
 from tiflow.sched.actions import executors, jobs, templates, workflows
 from tiflow.sched.actions.busy.spare_turns import LOAD_MS_MAX, SLOT_WAIT_MS, TURN_MS
-from tiflow.sched.plan.contenders import LANES_MAX
+from tiflow.sched.plan.contenders import CLASSES_MAX
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.spec.model import Selector
@@ -45,10 +45,10 @@ def in_spares(site: Site) -> list[int]:
     return [call.uid for call in site.running() if call.lease.seat.is_spare]
 
 
-def test_a_woken_workflow_passes_any_number_of_urgent_lanes_but_a_new_run_does_not(site: Site):
+def test_a_woken_workflow_passes_any_number_of_urgent_classes_but_a_new_run_does_not(site: Site):
     run = listening(site, limits=(limit("flows", 1),))
     site.project("default", slots_max=1)
-    for number in range(2 * LANES_MAX + 2):
+    for number in range(2 * CLASSES_MAX + 2):
         site.start(site.function(f"f{number}", priority=100))
     new = site.start("app/w")
 

@@ -6,9 +6,9 @@ A call passes through these stages. The user's thread never waits for the networ
    the caller's own options travel with the call. A task keeps the result of this work, as `prepared`.
 2. `inputs` holds back a call until the futures among its arguments are done and its large values are uploaded.
 3. `queue` holds back a call while its executor is at `max_workers`. A connection has one queue, and so does each
-   executor. Calls with the same job options form a lane. The function's name is one of these options, as a label,
-   so that job lists can show it.
-4. `job` gives the calls of a lane their positions in a job, and `parts` encodes them. The leader receives a template
+   executor. Calls with the same job options form a call group. The function's name is one of these options, as a
+   label, so that job lists can show it.
+4. `job` gives the calls of a group their positions in a job, and `parts` encodes them. The leader receives a template
    only once, and answers with its name.
 5. `conversation` puts the parts of all jobs into one message at a time, and matches the leader's news to each
    `future`. The modules of this stage and the previous one do no I/O.

@@ -6,7 +6,7 @@ from typing import Any
 
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
-from tiflow.client.calls.job import SubmitLane
+from tiflow.client.calls.job import CallGroup
 from tiflow.client.calls.queue import SubmitQueue
 from tiflow.client.calls.templates import ClientTemplate
 from tiflow.client.shipping.refs import Packed
@@ -38,7 +38,7 @@ def calls_of(
     task: Function,
     arguments: Iterable[Arguments],
     queue: SubmitQueue,
-    lane: SubmitLane,
+    group: CallGroup,
     template: ClientTemplate,
     keys: KeyReader,
     upload: Upload,
@@ -49,7 +49,7 @@ def calls_of(
         commands.check_call(task, args, kwargs)
         sources: list[Any] = []
         commands.plain_item(args, sources.append)
-        call = PendingCall(b"", b"", CallFuture(queue, lane, task.__name__), template, keys.keys(args, kwargs))
+        call = PendingCall(b"", b"", CallFuture(queue, group, task.__name__), template, keys.keys(args, kwargs))
         if sources:
             call.arguments = _WaitingItem(args[0], sources, upload)
             call.packed = [call.arguments]

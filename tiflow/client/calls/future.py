@@ -77,9 +77,9 @@ class CallFuture(InputFuture):
     kept: TaskOutcome | None = None  #: the location of a large result that has not been requested yet
     _unread: BaseException | None = None
 
-    def __init__(self, queue: Any, lane: Any, function_name: str) -> None:
+    def __init__(self, queue: Any, group: Any, function_name: str) -> None:
         super().__init__()
-        self.queue, self.lane, self.function_name = queue, lane, function_name
+        self.queue, self.group, self.function_name = queue, group, function_name
 
     def resolve(self, outcome: TaskOutcome | Ref[Any] | BaseException | None) -> None:
         """End the future with an outcome, a result that stays in the cluster, an error, or None to cancel."""

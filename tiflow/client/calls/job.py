@@ -22,19 +22,19 @@ from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
 
 MESSAGE_BYTES = 1 << 20  #: size at which a message takes no further calls
-POSITIONS_MAX = 1 << 31  #: executors number tasks with 32 bits, so a lane then continues in a new job
+POSITIONS_MAX = 1 << 31  #: executors number tasks with 32 bits, so a call group then continues in a new job
 
 Arrival: TypeAlias = tuple[CallFuture, TaskOutcome | None]  #: None if the call was canceled
 
 
 @dataclass(eq=False)
-class SubmitLane:
+class CallGroup:
     """The calls of a queue that have the same job options. They go to one job at a time."""
 
     spec: JobSpec
     name: str  #: name of the first function, used as the prefix of generated job ids
     job: "CallsJob | None" = None  #: the newest one
-    is_retired: bool = False  #: whether its job ends when it has no calls, to make room for other lanes
+    is_retired: bool = False  #: whether its job ends when it has no calls, to make room for other call groups
     in_order: int = 0  #: number of calls in `Inputs` that later calls must stay behind
     key: str = ""  #: its job options as a text
 
@@ -65,7 +65,7 @@ class Sender(Protocol):
 
 
 class CallsJob:
-    """A job of a lane.
+    """A job of a call group.
 
     Attributes:
         first_call: The call for which the job was created, until the job is open.
@@ -74,8 +74,8 @@ class CallsJob:
         last_error: Set once the job has ended; the error of its remaining calls.
     """
 
-    def __init__(self, sender: Sender, lane: SubmitLane, id: str, first_call: PendingCall) -> None:
-        self.lane, self.id, self.uid = lane, id, 0
+    def __init__(self, sender: Sender, group: CallGroup, id: str, first_call: PendingCall) -> None:
+        self.group, self.id, self.uid = group, id, 0
         self.first_call: PendingCall | None = first_call
         self.created = Event()  #: set when the job has its id and its uid, or has ended without them
         self.accepts_calls = True
@@ -149,7 +149,7 @@ class CallsJob:
         if not part.open:
             del self._parts[part.position]
             self._release(part.position)
-        if not self.sent and (self.lane.is_retired or not self.accepts_calls):
+        if not self.sent and (self.group.is_retired or not self.accepts_calls):
             self._sender.send_soon(self)
 
     def _release(self, position: int) -> None:
@@ -182,7 +182,7 @@ class CallsJob:
         self.has_waited &= has_more
 
         # The job only ends after all results have arrived, because an ended job cannot recompute lost results.
-        is_finished = is_drained or self.lane.is_retired or not self.accepts_calls
+        is_finished = is_drained or self.group.is_retired or not self.accepts_calls
         if has_more or not is_finished or self.has_calls():
             return has_more
         if (self._read_files and self._fill_releases(draft)) or draft.room_changes <= 0:

@@ -117,7 +117,7 @@ class LargeResults:
         kept = outcome.data
         if not (isinstance(kept, StoredResult) and kept.file.is_blob):
             return None
-        data = self._client._blobs.read(job.lane.spec.project, kept.file.blob, UNLIMITED)
+        data = self._client._blobs.read(job.group.spec.project, kept.file.blob, UNLIMITED)
         return replace(outcome, data=bytes(data))
 
     def _leave(self, kept: StoredResult, future: CallFuture) -> Ref[Any] | None:
@@ -125,7 +125,7 @@ class LargeResults:
         row, index, file = kept
         if not future.is_input or row.error or file.url or file.size_bytes <= LEFT_BYTES_MIN:
             return None
-        upload = self._client._new_upload(future.job.lane.spec.project)
+        upload = self._client._new_upload(future.job.group.spec.project)
         result = ResultFile(row.executor, future.job.uid, index, row.attempt)
         lease = upload.blobs.adopt(upload.project, file.blob, result)
         if lease is None:

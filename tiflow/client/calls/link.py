@@ -473,7 +473,7 @@ class Link:
         if isinstance(task.work, Python):
             usable_slots(self._masters, selectors, self.stopped, self._for_calls)  # refuses other versions of Python
         task = replace(task, secrets={}, limits=())  # a missing secret or limit fails only the calls that need it
-        spec = replace(job.lane.spec, task=task, open=False)
+        spec = replace(job.group.spec, task=task, open=False)
         spec = replace(spec, labels=spec.labels | own.get("labels", {}))  # lists can find only jobs, and not calls
 
         def request(id: str, token: str, at_ms: int) -> api.OpenCalls:
@@ -481,7 +481,7 @@ class Link:
             return api.OpenCalls(replace(spec, id=id), conversation.client, ttl_ms, token, at_ms, own_task())
 
         opened = starting.submit(
-            self._client, job.id, request, _identifier(job.lane.name), self.stopped, self._for_calls
+            self._client, job.id, request, _identifier(job.group.name), self.stopped, self._for_calls
         )
         self._answered_s = time.monotonic()
         with self._lock:

@@ -63,7 +63,7 @@ class Prepared:
         if "calls_per_worker" in of_template:
             identity = identity_of(named)
         self.template = queue.templates.get(self.name, options.project, of_template, identity)
-        self.lane = queue.lane_for(self.name, options.of_job)
+        self.group = queue.group_for(self.name, options.of_job)
         self.options = msgpack.encode(options.traveling) if options.traveling else b""
         self.parameters: tuple[str, ...] | None = None
         # the items of a chunk have no names by which a secret could be recognized
@@ -110,7 +110,7 @@ class Reusable:
     def is_current(self, task: Function, queue: SubmitQueue) -> bool:
         """Whether preparing the task again would make no difference."""
         prepared = self.prepared
-        if prepared.queue is not queue or prepared.lane.is_retired:
+        if prepared.queue is not queue or prepared.group.is_retired:
             return False
         return self._surroundings.are_unchanged(task) and prepared.template.is_usable()
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import PendingCall
-from tiflow.client.calls.job import Arrival, CallsJob, SubmitLane
+from tiflow.client.calls.job import Arrival, CallGroup, CallsJob
 from tiflow.client.calls.link import Link
 from tiflow.client.calls.templates import Templates
 from tiflow.client.connection import Connection
@@ -24,7 +24,7 @@ from tiflow.spec.model import NO_TASK
 from tiflow.spec.validate import check_job
 
 CLIENT_TTL_S = 30.0
-LANES_MAX = 100  #: maximum number of lanes whose jobs stay open while they have no calls
+GROUPS_MAX = 100  #: maximum number of call groups whose jobs stay open while they have no calls
 LABEL_CHARS_MAX = 60
 ABORT_S_MAX = 2.0  #: canceling gives up if no job ends for this long
 
@@ -32,7 +32,7 @@ ABORT_S_MAX = 2.0  #: canceling gives up if no job ends for this long
 class SubmitQueue:
     """The calls of `submit` and `map` through a connection, or the calls of an executor. Thread-safe.
 
-    The queue passes each call to the job of its lane, and starts a new job when that job has ended.
+    The queue passes each call to the job of its call group, and starts a new job when that job has ended.
     """
 
     def __init__(self, client: Connection, lock: Any, unread: Unread, client_ttl_s: float = CLIENT_TTL_S) -> None:
@@ -49,39 +49,39 @@ class SubmitQueue:
         self.link: Link | None = None
         self._client, self._lock, self._ttl_s = client, lock, client_ttl_s
         self._emptied = threading.Condition(lock)
-        self._lanes: OrderedDict[str, SubmitLane] = OrderedDict()  #: by job options; least recently used first
+        self._groups: OrderedDict[str, CallGroup] = OrderedDict()  #: by job options; least recently used first
         self._id_counts: Counter[str] = Counter()  #: number of jobs for each id that the user has chosen
         self._running: set[CallFuture] = set()  #: the calls that count toward `max_workers`
         self._held: deque[PendingCall] = deque()  #: the calls that wait for a running call to end
 
-    def lane_for(self, name: str, options: dict[str, Any]) -> SubmitLane:
-        """Return the lane for job options. Raises InvalidArgument."""
+    def group_for(self, name: str, options: dict[str, Any]) -> CallGroup:
+        """Return the call group for job options. Raises InvalidArgument."""
         key = repr(sorted(options.items()))
         with self._lock:
-            lane = self._lanes.get(key)
-            if lane is not None:
-                return lane
+            group = self._groups.get(key)
+            if group is not None:
+                return group
             labels = {"function": name[:LABEL_CHARS_MAX], **options.get("labels", {})}
             spec = job_spec(NO_TASK, options | {"labels": labels}, open=True)
             check_job(replace(spec, id=spec.id or "generated"))
-            lane = self._lanes[key] = SubmitLane(spec, name, key=key)
-            if len(self._lanes) > LANES_MAX:
-                self._lanes.popitem(last=False)[1].is_retired = True
+            group = self._groups[key] = CallGroup(spec, name, key=key)
+            if len(self._groups) > GROUPS_MAX:
+                self._groups.popitem(last=False)[1].is_retired = True
                 self._wake()
-            return lane
+            return group
 
-    def add(self, lane: SubmitLane, calls: Sequence[PendingCall]) -> list[PendingCall]:
+    def add(self, group: CallGroup, calls: Sequence[PendingCall]) -> list[PendingCall]:
         """Take over calls, and return those that must pass through `Inputs`. The caller holds the lock, and calls
         `Link.send_calls` after it has released the lock."""
-        if not lane.is_retired:
-            self._lanes.move_to_end(lane.key)
+        if not group.is_retired:
+            self._groups.move_to_end(group.key)
         staged = []
         for call in calls:
             self.open[call.future] = None
             upload = call.template.upload
-            if call.packed or lane.in_order or (upload is not None and not upload.is_flushed):
+            if call.packed or group.in_order or (upload is not None and not upload.is_flushed):
                 call.is_in_order = not call.waits_for()
-                lane.in_order += call.is_in_order
+                group.in_order += call.is_in_order
                 staged.append(call)
             else:
                 self._advance(call)
@@ -89,7 +89,7 @@ class SubmitQueue:
 
     def take_prepared(self, call: PendingCall) -> None:
         with self._lock:
-            call.future.lane.in_order -= call.is_in_order
+            call.future.group.in_order -= call.is_in_order
             self._advance(call)
             self._send_soon()
 
@@ -106,20 +106,20 @@ class SubmitQueue:
                 self._held.append(call)
                 return
             self._running.add(call.future)
-        lane = call.future.lane
-        if lane.job is None or not lane.job.accepts_calls:
-            lane.job = self._new_job(lane, call)
-        lane.job.add(call)
-        self.newest = lane.job
+        group = call.future.group
+        if group.job is None or not group.job.accepts_calls:
+            group.job = self._new_job(group, call)
+        group.job.add(call)
+        self.newest = group.job
 
-    def _new_job(self, lane: SubmitLane, first_call: PendingCall) -> CallsJob:
-        id = lane.spec.id
+    def _new_job(self, group: CallGroup, first_call: PendingCall) -> CallsJob:
+        id = group.spec.id
         self._id_counts[id] += 1
         if id and self._id_counts[id] > 1:
             id = f"{id}-{self._id_counts[id]}"
         if self.link is None or self.link.stopped.is_set():
             self.link = Link(self._client, self, self._lock, self._ttl_s)
-        job = CallsJob(self.link.conversation, lane, id, first_call)
+        job = CallsJob(self.link.conversation, group, id, first_call)
         self.link.add(job)
         return job
 
@@ -167,7 +167,7 @@ class SubmitQueue:
         with self._lock:
             claimed = []
             if job.accepts_calls:
-                held = [future for future in self.open if future.job is None and future.lane is job.lane]
+                held = [future for future in self.open if future.job is None and future.group is job.group]
                 claimed = self._claim(held)
             claimed += self._claim(job.futures())
             job.accepts_calls = False

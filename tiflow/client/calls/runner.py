@@ -12,7 +12,7 @@ from tiflow.client import by_name, starting
 from tiflow.client.calls import commands
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Inputs, PendingCall
-from tiflow.client.calls.job import SubmitLane
+from tiflow.client.calls.job import CallGroup
 from tiflow.client.calls.prepared import Prepared, Reusable, SplitOptions
 from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, SubmitQueue
 from tiflow.client.connection import Connection
@@ -82,16 +82,16 @@ class ClusterRunner:
         template = queue.templates.of_command(
             line_of(task), options.project, with_own_limit(options.of_template, task)
         )
-        lane = queue.lane_for(task.__name__, options.of_job)
+        group = queue.group_for(task.__name__, options.of_job)
         upload = Upload(self.client._blobs, options.project, is_deferred=True)
         ready = commands.calls_of(
-            task, arguments, queue, lane, template, KeyReader(task, options.of_template), upload
+            task, arguments, queue, group, template, KeyReader(task, options.of_template), upload
         )
         if options.traveling:
             encoded = msgpack.encode(options.traveling)
             for call in ready:
                 call.options = encoded
-        self._enqueue(queue, lane, ready, is_lone=len(ready) == 1)
+        self._enqueue(queue, group, ready, is_lone=len(ready) == 1)
         return [call.future for call in ready]
 
     def _options_of(self, task: Function) -> SplitOptions:
@@ -147,7 +147,7 @@ class ClusterRunner:
         futures, ready = [], []
         for args, kwargs in arguments:
             keys = () if key_reader is None else key_reader.keys(args, kwargs)
-            future = CallFuture(queue, prepared.lane, prepared.name)
+            future = CallFuture(queue, prepared.group, prepared.name)
             future.is_wanted = is_wanted
             futures.append(future)
             try:
@@ -171,16 +171,16 @@ class ClusterRunner:
         if pickled is not None and pickled is not prepared.pickled:
             pickled.warn_of_copies(has_initializer=queue.templates.initializer is not None)
 
-        self._enqueue(queue, prepared.lane, ready, is_lone=is_lone)
+        self._enqueue(queue, prepared.group, ready, is_lone=is_lone)
         if "IPython" in sys.modules and notebook.is_active():
             for tally in {queue.tally, self.queue.tally}:
                 tally.add(futures)
         return futures
 
-    def _enqueue(self, queue: SubmitQueue, lane: SubmitLane, calls: list[PendingCall], *, is_lone: bool) -> None:
+    def _enqueue(self, queue: SubmitQueue, group: CallGroup, calls: list[PendingCall], *, is_lone: bool) -> None:
         with self.lock:
             self._check_open(queue)
-            staged = queue.add(lane, calls)
+            staged = queue.add(group, calls)
         if queue.link is not None:
             queue.link.send_calls(is_lone=is_lone)
         for call in staged:

@@ -60,7 +60,7 @@ STATES = (*RISKS, "gone", "unhealthy", "full", "blocked", *_JOB_STATES)
 EACH_MAX = 5  #: maximum number of problems shown per state
 JOBS_MAX = 100  #: maximum number of jobs examined per state
 PAUSED_MAX = 20_000  #: paused jobs that are searched for those that a restore has paused
-LANES_MAX = 2_000  #: lanes that are searched for the caller's queued jobs
+CLASSES_MAX = 2_000  #: scheduling classes that are searched for the caller's queued jobs
 LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
 ARCHIVE_S_MAX = 0.5
 
@@ -288,10 +288,10 @@ def _stopped_jobs(state: State, index: JobIndex, principal: Principal) -> list[P
 
 
 def _queued_jobs(state: State, principal: Principal) -> Iterator[int]:
-    """Yield the uid of the first job in each lane. A long queue must not hide other jobs, and a suspended workflow
-    may have a step that is stuck."""
-    for lane, queues in islice(state.index.lanes.items(), LANES_MAX):
-        if principal.sees(lane.project):
+    """Yield the uid of the first job in each scheduling class. A long queue must not hide other jobs, and a suspended
+    workflow may have a step that is stuck."""
+    for sched_class, queues in islice(state.index.sched_classes.items(), CLASSES_MAX):
+        if principal.sees(sched_class.project):
             yield location_of(state, state.calls[next(iter(queues.values())).head]).job.uid
 
 

@@ -12,7 +12,7 @@ from tiflow.sched.plan import fit
 from tiflow.sched.plan.fit import Demand
 from tiflow.sched.state.calls import Allocation, Call, Kind, Phase
 from tiflow.sched.state.loads import Load
-from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.queues import sched_class_of
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DEVICE
 
@@ -83,7 +83,7 @@ class GpuDeadlocks:
         template, options = template_of(state, call), options_of(state, call)
         if template is None or "gpu" not in dict(options.resources):
             return False
-        demand = Demand(lane_of(call), call, template, options)
+        demand = Demand(sched_class_of(call), call, template, options)
         idle_room = room = 0
         for uid in state.index.executors.values():
             executor = state.executors[uid]

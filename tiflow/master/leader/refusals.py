@@ -11,7 +11,7 @@ from tiflow.sched.plan import fit
 from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Template
-from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.queues import sched_class_of
 from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
 
 AVOIDED_S = 30.0
@@ -46,7 +46,7 @@ class Refusals:
         refused[lease.seat.executor] = now_s
 
         template = template_of(state, call) or Template(call.request.function)
-        demand = Demand(lane_of(call), call, template, options_of(state, call))
+        demand = Demand(sched_class_of(call), call, template, options_of(state, call))
         for uid in state.index.executors.values():
             if uid not in refused and fit.mismatch(state, self._conditions, state.executors[uid], demand) is None:
                 self._avoided_until_s[call.request.function, lease.seat.executor] = now_s + AVOIDED_S

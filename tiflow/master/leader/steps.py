@@ -200,7 +200,7 @@ class StepRequests:
 
     def _reply(self, state: State, admitted: CheckedSteps) -> StepReply:
         reply = step_requests.reply(state, admitted)
-        if state.index.lanes and self._proposer.planner.is_turn_over(admitted.holder.uid):
+        if state.index.sched_classes and self._proposer.planner.is_turn_over(admitted.holder.uid):
             return replace(reply, is_turn_over=True)
         return reply
 

@@ -18,7 +18,7 @@ from tiflow.sched.plan import fit
 from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.plan.scaling import group_loads
 from tiflow.sched.state.calls import Kind, Phase
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
 from tiflow.spec.limits import JOB_PREFIX
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
@@ -29,7 +29,7 @@ from tiflow.views.usage import Usage
 LIMITS_SHOWN_MAX = 100  #: limits with the most waiting calls
 PROJECTS_SHOWN_MAX = 10  #: projects whose tasks use the most CPU
 HOLDERS_SHOWN_MAX = 10  #: executors with the most data
-LANES_MAX = 2_000  #: lanes whose calls are counted by their limits and their maps
+CLASSES_MAX = 2_000  #: scheduling classes whose calls are counted by their limits and their maps
 
 
 def _is_recent(raft: RaftNode, contact_ms: int | None) -> bool:
@@ -86,9 +86,9 @@ def _waiting_by_limit(state: State) -> Counter[str]:
     calls = Counter[str]()
     if not state.limits:
         return calls
-    for lane, items in islice(state.index.lane_items.items(), LANES_MAX):
-        demand = fit.demand_of(state, lane)
-        if demand is None or not demand.options.limits or lane.has_limits_already:
+    for sched_class, items in islice(state.index.class_items.items(), CLASSES_MAX):
+        demand = fit.demand_of(state, sched_class)
+        if demand is None or not demand.options.limits or sched_class.has_limits_already:
             continue
         calls.update({limit.name: items for limit in demand.options.limits})
     return calls
@@ -113,9 +113,9 @@ def _queued_jobs(state: State) -> int:
     """Count the queued calls, and each map with queued items once."""
     queued = sum([count for (_, phase), count in state.index.counts.items() if phase is Phase.QUEUED])
     maps = set()
-    for lane, items in islice(state.index.lane_items.items(), LANES_MAX):
-        if lane.map:
-            maps.add(lane.map)
+    for sched_class, items in islice(state.index.class_items.items(), CLASSES_MAX):
+        if sched_class.map:
+            maps.add(sched_class.map)
             queued -= items
     for owner, items in state.index.owned_prefetched.items():
         if owner in state.calls and state.calls[owner].kind is Kind.MAP:
@@ -184,9 +184,9 @@ def write_executor_groups(
     """A follower has no `leader`, and assumes that all executors are healthy. `now_ms` is log time."""
     if leader is None:
         conditions = Conditions(set(state.index.executors.values()))
-        loads = group_loads(state, conditions, _lanes_by_function(state), groups, now_ms)
+        loads = group_loads(state, conditions, _classes_by_function(state), groups, now_ms)
     else:
-        loads = group_loads(state, leader.conditions, leader.planner.lanes_by_function(), groups, now_ms)
+        loads = group_loads(state, leader.conditions, leader.planner.classes_by_function(), groups, now_ms)
 
     for field, text in (
         ("executors", "Executors that are alive"),
@@ -198,11 +198,11 @@ def write_executor_groups(
         page.gauge(f"tiflow_executor_group_{field}", text, values, "group")
 
 
-def _lanes_by_function(state: State) -> Iterable[Collection[Lane]]:
-    lanes = defaultdict(list)
-    for lane in islice(state.index.lanes, 10 * LANES_MAX):
-        lanes[lane.priority, lane.function].append(lane)
-    return lanes.values()
+def _classes_by_function(state: State) -> Iterable[Collection[SchedulingClass]]:
+    classes = defaultdict(list)
+    for sched_class in islice(state.index.sched_classes, 10 * CLASSES_MAX):
+        classes[sched_class.priority, sched_class.function].append(sched_class)
+    return classes.values()
 
 
 def write_data(page: MetricsPage, state: State, blobs: BlobReplicator) -> None:

@@ -10,7 +10,7 @@ from tiflow.master.work.locations import location_of
 from tiflow.views.records import Explanation
 
 INTERVAL_S: Final = 10.0
-LANES_MAX: Final = 10_000  #: lanes among which one is chosen
+CLASSES_MAX: Final = 10_000  #: scheduling classes among which one is chosen
 FILTERS: Final = (
     *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
     *("project", "dedicated", "reserved", "gang-size", "gang", "quota", "limit", "secret", "backoff", "none"),
@@ -18,12 +18,12 @@ FILTERS: Final = (
 
 
 def sample_refusal(leader: Leader) -> str | None:
-    """Return why the first call of a random lane waits: one of FILTERS. None: no call is queued."""
+    """Return why the first call of a random scheduling class waits: one of FILTERS. None: no call is queued."""
     state = leader.term.state
-    lanes = state.index.lanes
-    if not lanes:
+    classes = state.index.sched_classes
+    if not classes:
         return None
-    queues = next(islice(lanes.values(), random.randrange(min(len(lanes), LANES_MAX)), None))
+    queues = next(islice(classes.values(), random.randrange(min(len(classes), CLASSES_MAX)), None))
     call = state.calls[next(iter(queues.values())).head]
     found = explanations(leader, location_of(state, call).job)
     return _filter_of(found[0]) if found else None

@@ -30,7 +30,7 @@ from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Step
-from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.queues import sched_class_of
 from tiflow.sched.state.state import Clock, State
 from tiflow.spec.names import bare
 from tiflow.spec.selectors import selects, show
@@ -516,7 +516,7 @@ def _gang_filters(
 ) -> list[Filter]:
     template = template_of(state, call)
     assert template is not None
-    demand = Demand(lane_of(call), call, template, options)
+    demand = Demand(sched_class_of(call), call, template, options)
     at_best = 0
     for executor in alive:
         if fit.unsuitable(executor, call.request.project, options) is None:

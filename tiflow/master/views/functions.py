@@ -28,7 +28,7 @@ from tiflow.spec.steps import CALL
 from tiflow.views.apps import FunctionError, ParameterInfo, SignalType
 from tiflow.views.records import EndedTasks, JobInfo
 
-LANES_MAX = 1_000  #: lanes that are searched for the steps and the futures of functions
+CLASSES_MAX = 1_000  #: scheduling classes that are searched for the steps and the futures of functions
 PAGES_MAX = 100  #: pages of a map's results that are searched for failed calls
 EXAMPLES_MAX = 3
 _KINDS = ("positional_only", "positional_or_keyword", "var_positional", "keyword_only", "var_keyword")
@@ -75,9 +75,9 @@ def queued_calls(state: State) -> Counter[str]:
         return queues
 
     functions = {}  #: by the name of a template that is not deployed, the function that its calls run
-    for lane, lane_queues in islice(state.index.lanes.items(), LANES_MAX):
-        if lane.function not in functions:
-            functions[lane.function] = function_of(state, state.calls[next(iter(lane_queues.values())).head])
+    for sched_class, class_queues in islice(state.index.sched_classes.items(), CLASSES_MAX):
+        if sched_class.function not in functions:
+            functions[sched_class.function] = function_of(state, state.calls[next(iter(class_queues.values())).head])
     for (template, phase), count in state.index.counts.items():
         if phase is Phase.QUEUED or phase is Phase.BACKING_OFF:
             queues[template if "/" in template else functions.get(template, "")] += count

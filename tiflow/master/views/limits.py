@@ -1,7 +1,7 @@
 """The view of limits: their use, their queues and their busiest keys.
 
 The counts come from the indexes. No index counts calls by their keys, because only this view would need that. So the
-keys are a sample, which is read from the oldest queues of each lane.
+keys are a sample, which is read from the oldest queues of each scheduling class.
 """
 
 from bisect import bisect_left
@@ -26,13 +26,13 @@ from tiflow.sched.plan.fit import Demand, demand_of
 from tiflow.sched.state.calls import HELD_BACK, Call, Phase
 from tiflow.sched.state.cluster import LimitRow
 from tiflow.sched.state.index import Bucket
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import Clock, State
 from tiflow.spec.limits import Rate
 from tiflow.spec.model import Millis
 from tiflow.views.records import LimitCaller, LimitInfo, LimitKey
 
-READS_MAX = 5_000  #: queues and items whose keys one answer reads, besides READS_MIN in each lane
+READS_MAX = 5_000  #: queues and items whose keys one answer reads, besides READS_MIN in each scheduling class
 READS_MIN = 20
 BUCKETS_MAX = 2_000  #: how many of the newest buckets with holders, and with starts, one answer reads
 ROWS_MAX = 10  #: keys and callers of one limit
@@ -76,8 +76,8 @@ class LimitViews:
 
     def _read(self, ids: set[str]) -> Iterator[None]:
         state = self._state
-        for lane in list(state.index.lanes):
-            yield from self._read_lane(lane, ids)
+        for sched_class in list(state.index.sched_classes):
+            yield from self._read_class(sched_class, ids)
             yield
         for (function, phase), count in list(state.index.counts.items()):
             if phase in _NOT_YET_QUEUED and function in state.index.current:
@@ -90,15 +90,15 @@ class LimitViews:
             self._uses[limit_id].active_keys.add(key)
             yield
 
-    def _read_lane(self, lane: Lane, ids: set[str]) -> Iterator[None]:
+    def _read_class(self, sched_class: SchedulingClass, ids: set[str]) -> Iterator[None]:
         state = self._state
-        if lane not in state.index.lanes or lane.has_limits_already:
+        if sched_class not in state.index.sched_classes or sched_class.has_limits_already:
             return
-        demand = demand_of(state, lane)
+        demand = demand_of(state, sched_class)
         if demand is None or ids.isdisjoint(spec.name for spec in demand.options.limits):
             return
 
-        head, items = demand.call, state.index.lane_items[lane]
+        head, items = demand.call, state.index.class_items[sched_class]
         job = location_of(state, head).job
         name = work_text(payloads.task_spec_of(state, head).work, words=1)
         caller = LimitCaller(name, items, job.request.id, _waits_since_ms(head, job))
@@ -111,7 +111,7 @@ class LimitViews:
         if not any(spec.key for spec in demand.options.limits):
             return
 
-        reads = max(READS_MIN, self._reads_left // 2)  # the other half is for the later lanes
+        reads = max(READS_MIN, self._reads_left // 2)  # the other half is for the later scheduling classes
         for keys, count in islice(self._keys_in(demand, reads), reads):
             self._reads_left -= 1
             for spec, key in zip(demand.options.limits, keys, strict=True):
@@ -122,7 +122,7 @@ class LimitViews:
     def _keys_in(self, demand: Demand, queues_max: int) -> Iterator[tuple[tuple[str, ...], int]]:
         """Yield the keys of queued calls, each with the number of these calls."""
         state, template, options = self._state, demand.template, demand.options
-        queues = islice(state.index.lanes[demand.lane].values(), queues_max)
+        queues = islice(state.index.sched_classes[demand.sched_class].values(), queues_max)
         for uid, items in [(queue.head, queue.items) for queue in queues]:
             head = state.calls.get(uid)
             if head is None or head.phase is not Phase.QUEUED:

@@ -58,7 +58,7 @@ def reserved_rooms(
 ) -> dict[str, list[ReservedRoom]]:
     """Return the reservations by the uid of their executor."""
     rooms = defaultdict(list)
-    for reservation in reservations.by_lane.values():
+    for reservation in reservations.by_class.values():
         call = state.calls.get(reservation.uid)
         if call is None or call.outcome is not None:
             continue

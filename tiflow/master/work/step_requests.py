@@ -440,7 +440,7 @@ def may_linger(state: State, admitted: CheckedSteps) -> bool:
         return False
     if request.linger_ms > LINGER_MS_MIN:
         return True
-    return request.linger_ms > 0 and bool(state.index.free or not state.index.lanes)
+    return request.linger_ms > 0 and bool(state.index.free or not state.index.sched_classes)
 
 
 def is_waiting(state: State, admitted: CheckedSteps) -> bool:

@@ -12,11 +12,11 @@ from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.plan.reservations import Reservation
 from tiflow.sched.state.calls import Allocation, Call, Kind
 from tiflow.sched.state.loads import SUSPECT_LOSSES, AllocationUse, Load
-from tiflow.sched.state.queues import Lane, sharing_key
+from tiflow.sched.state.queues import SchedulingClass, sharing_key
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import PARKED_STEPS_MIN
 
-IsWanted: TypeAlias = Callable[[Allocation, Lane, bool], bool]  #: see `Contenders.want_slot`
+IsWanted: TypeAlias = Callable[[Allocation, SchedulingClass, bool], bool]  #: see `Contenders.want_slot`
 AHEAD_US = 100_000  #: short calls are sent ahead until their allocation has about this much work
 AHEAD_MAX = 512
 #: Behind a task that is not short, but takes at most this long, one call is prefetched, so that the slot is not idle
@@ -38,8 +38,8 @@ def capacity(state: State, demand: Demand) -> int:
     may do. A call with limits would hold them while it waits behind other calls. A start must know at once whether
     the job with its `unique` key has begun, and no call may fail for having been lost too often while it only waited.
     """
-    options, lane = demand.options, demand.lane
-    if lane.is_alone or len(lane.avoided) >= SUSPECT_LOSSES or options.gang or options.max_per_executor:
+    options, sched_class = demand.options, demand.sched_class
+    if sched_class.is_alone or len(sched_class.avoided) >= SUSPECT_LOSSES or options.gang or options.max_per_executor:
         return 1
     if options.at_most_once:  # a lost executor would also fail all the calls that were only waiting there
         return 1
@@ -47,8 +47,8 @@ def capacity(state: State, demand: Demand) -> int:
         return options.calls_per_worker
     if demand.call.request.unique or len(demand.call.lost_on) >= SUSPECT_LOSSES:
         return 1
-    known = state.run_times.get(lane.function)
-    if known is None or (options.limits and not lane.has_limits_already):
+    known = state.run_times.get(sched_class.function)
+    if known is None or (options.limits and not sched_class.has_limits_already):
         return 1
     if 2 * known.run_us <= AHEAD_US:
         return min(AHEAD_US // known.run_us, AHEAD_MAX)
@@ -61,9 +61,9 @@ def is_medium(state: State, call: Call) -> bool:
     return known is not None and AHEAD_US // 2 < known.run_us <= MEDIUM_US_MAX and call.kind is not Kind.WORKFLOW
 
 
-def batch_size(state: State, lane: Lane, waiting: int, allocations: int) -> int:
+def batch_size(state: State, sched_class: SchedulingClass, waiting: int, allocations: int) -> int:
     """Return how many of the waiting short calls the next of these allocations should get."""
-    run_us = state.run_times[lane.function].run_us
+    run_us = state.run_times[sched_class.function].run_us
     if 2 * run_us > AHEAD_US:
         return 1
     even_share = -(-waiting // allocations)
@@ -129,7 +129,7 @@ def open_allocation(state: State, conditions: Conditions, load: Load, demand: De
     if not is_shared:
         return allocation
     turn_ms = PROCESS_TURN_MS if options.calls_per_worker > 1 else 0
-    key = sharing_key(demand.lane, demand.template)
+    key = sharing_key(demand.sched_class, demand.template)
     return replace(allocation, sharing_key=key, refill_until_ms=state.clock.now_ms + turn_ms)
 
 
@@ -138,7 +138,7 @@ def _beside_reservation(
 ) -> tuple[Load, Reservation | None]:
     """Return the load beside which a new allocation must fit, and the reservation from which it borrows room, if any."""
     assert load.executor is not None
-    reservation = conditions.reservations.binding_on(state, load.executor.uid, demand.lane)
+    reservation = conditions.reservations.binding_on(state, load.executor.uid, demand.sched_class)
     if reservation is None:
         return load, None
     with_reserved = reservation.added_to(load)
@@ -147,15 +147,15 @@ def _beside_reservation(
     return load, reservation
 
 
-def has_shared_allocation(state: State, lane: Lane) -> bool:
+def has_shared_allocation(state: State, sched_class: SchedulingClass) -> bool:
     if not state.index.shared_allocations:
         return False
-    demand = fit.demand_of(state, lane)
+    demand = fit.demand_of(state, sched_class)
     return demand is not None and count_shared(state, demand) > 0
 
 
 def count_shared(state: State, demand: Demand) -> int:
-    return len(state.index.shared_allocations.get(sharing_key(demand.lane, demand.template), ()))
+    return len(state.index.shared_allocations.get(sharing_key(demand.sched_class, demand.template), ()))
 
 
 def shared_allocation(
@@ -171,7 +171,7 @@ def shared_allocation(
     An allocation that is always refilled would keep its slot forever. So an allocation takes no more calls while
     `is_wanted` says that other work would get its slot.
     """
-    allocations = state.index.shared_allocations.get(sharing_key(demand.lane, demand.template))
+    allocations = state.index.shared_allocations.get(sharing_key(demand.sched_class, demand.template))
     if calls_max == 1 or allocations is None:
         return None
     is_async = demand.options.calls_per_worker > 1
@@ -190,10 +190,10 @@ def shared_allocation(
             continue
         if fit.mismatch(state, conditions, load.executor, demand) is not None:
             continue
-        reservation = conditions.reservations.binding_on(state, allocation.executor, demand.lane)
+        reservation = conditions.reservations.binding_on(state, allocation.executor, demand.sched_class)
         if reservation is not None and allocation.is_preemptible and not reservation.lends_to_preemptible:
             continue  # the calls on the allocation may be stopping
-        if (has_turn or reservation is None) and not is_wanted(allocation, demand.lane, has_turn):
+        if (has_turn or reservation is None) and not is_wanted(allocation, demand.sched_class, has_turn):
             return use
         wanted.add((allocation.executor, has_turn))
     return None

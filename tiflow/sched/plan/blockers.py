@@ -3,9 +3,9 @@
 The queues of a project and a priority that have the same blocker wait in one line, of which only the first is tried.
 So a blocker must be specific enough that no queue in its line can start if the first one cannot.
 
-Besides SIGNIFICANT_BITS, there is one exception. A lane may use reserved room if it has waited longer than the owner
-of the reservation, but it does not leave its line for that, because each new reservation would have to sort all lines
-again. Behind a younger lane, it therefore waits until that one reservation has been used.
+Besides SIGNIFICANT_BITS, there is one exception. A scheduling class may use reserved room if it has waited longer
+than the owner of the reservation, but it does not leave its line for that, because each new reservation would have to
+sort all lines again. Behind a younger class, it therefore waits until that one reservation has been used.
 """
 
 from collections.abc import Hashable
@@ -38,30 +38,32 @@ class Awaited(Enum):
 
 def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: Obstacle) -> Blocker:
     """Return what a queue with this obstacle waits for."""
-    lane, options = demand.lane, demand.options
+    sched_class, options = demand.sched_class, demand.options
     if obstacle.reason in fit.LIMIT_REASONS:
         bucket: Bucket = obstacle.subject
         return bucket
     if obstacle.reason is Reason.LIMIT_RESERVED:
         return Awaited.ROOM, obstacle.subject
     if obstacle.reason is Reason.WARM_EXECUTOR:
-        return Awaited.ROOM, lane
+        return Awaited.ROOM, sched_class
     if obstacle.reason is Reason.RUN_HELD:
-        return Awaited.MEMORY, lane.project
-    if obstacle.reason in (Reason.PROJECT_MEMORY, Reason.PROJECT_STALLED):  # they spare some lanes of the project
-        return Awaited.OTHER, lane
+        return Awaited.MEMORY, sched_class.project
+    # They spare some scheduling classes of the project.
+    if obstacle.reason in (Reason.PROJECT_MEMORY, Reason.PROJECT_STALLED):
+        return Awaited.OTHER, sched_class
     if obstacle.reason not in fit.ROOM_REASONS:
         return Awaited.OTHER, (obstacle.reason, obstacle.subject)
 
     shape: Hashable = (options.selectors, demand.slots, options.max_per_executor)
     if not fit.could_ever_fit(state, conditions, demand):
         return Awaited.EXECUTOR, (shape, options.resources)
-    # A lane has a line of its own if its room differs from that of similar lanes. Only few lanes can be in this case.
+    # A scheduling class has a line of its own if its room differs from that of similar classes. Only few classes can
+    # be in this case.
     is_capped = options.max_per_executor and demand.call.owner in state.index.owned_running
-    if is_capped or lane in conditions.reservations.by_lane or allocations.count_shared(state, demand):
-        return Awaited.ROOM, lane
+    if is_capped or sched_class in conditions.reservations.by_class or allocations.count_shared(state, demand):
+        return Awaited.ROOM, sched_class
     resources = tuple((name, _rounded(amount)) for name, amount in options.resources)
-    avoided = lane.avoided, conditions.refusing.get(lane.function)
+    avoided = sched_class.avoided, conditions.refusing.get(sched_class.function)
     return Awaited.ROOM, (shape, resources, avoided, options.preemptible, _rounded(options.timeout_ms))
 
 
@@ -86,7 +88,7 @@ class Waker:
         self._alarm_numbers = count()  #: they break ties, because blockers have no order
 
     def set_aside(self, path: Path, blocker: Blocker, until_ms: Millis) -> None:
-        """Set a queue or a lane aside. Unless `until_ms` is 0, wake its blocker at that log time."""
+        """Set a queue or a scheduling class aside. Unless `until_ms` is 0, wake its blocker at that log time."""
         self._turns.set_aside(path, blocker)
         if 0 < until_ms < self._alarm_times.get(blocker, fit.UNLIMITED):
             self._alarm_times[blocker] = until_ms

@@ -10,14 +10,14 @@ from msgspec import Struct
 
 from tiflow.sched.plan.reservations import PATIENCE_MS
 from tiflow.sched.state.index import Bucket
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.spec.model import Millis
 
 
 class Claim(Struct):
     """The limits that the head of a blocked queue needs."""
 
-    lane: Lane
+    sched_class: SchedulingClass
     keys: tuple[str, ...]
     buckets: tuple[Bucket, ...]
     since_ms: Millis  #: log time at which the call was first blocked
@@ -31,16 +31,17 @@ class Claims:
     """All claims. They exist only in the memory of the leader.
 
     Attributes:
-        by_lane: A lane has at most one claim, which is for the queue that was blocked first.
+        by_class: A scheduling class has at most one claim, which is for the queue that was blocked first.
     """
 
     def __init__(self) -> None:
-        self.by_lane: dict[Lane, Claim] = {}
+        self.by_class: dict[SchedulingClass, Claim] = {}
         self._holders: dict[Bucket, Claim] = {}  #: the claim that has last held back a place in each bucket
-        self._unseen: dict[Bucket, set[Lane]] = {}  #: the lanes that have not seen each bucket free; no set is empty
+        #: The scheduling classes that have not seen each bucket free; no set is empty.
+        self._unseen: dict[Bucket, set[SchedulingClass]] = {}
 
     def clear(self) -> None:
-        self.by_lane.clear()
+        self.by_class.clear()
         self._holders.clear()
         self._unseen.clear()
 
@@ -53,10 +54,10 @@ class Claims:
 
     def add(self, claim: Claim, next_allocation: int) -> None:
         """Store a claim, and begin to watch its needs."""
-        self.by_lane[claim.lane] = claim
+        self.by_class[claim.sched_class] = claim
         claim.first_new_allocation = next_allocation
         for bucket in claim.buckets:
-            self._unseen.setdefault(bucket, set()).add(claim.lane)
+            self._unseen.setdefault(bucket, set()).add(claim.sched_class)
 
     def note_free(self, bucket: Bucket) -> None:
         self._unseen.pop(bucket, None)
@@ -66,7 +67,7 @@ class Claims:
         if now_ms - claim.since_ms < PATIENCE_MS:
             return False
         for bucket in claim.buckets:
-            if claim.lane in self._unseen.get(bucket, ()) or self.holder_of(bucket, now_ms) is not None:
+            if claim.sched_class in self._unseen.get(bucket, ()) or self.holder_of(bucket, now_ms) is not None:
                 return False
         return True
 
@@ -78,11 +79,11 @@ class Claims:
         self.add(claim, next_allocation)  # before it holds them again, each need must be free again
 
     def remove(self, claim: Claim) -> None:
-        del self.by_lane[claim.lane]
+        del self.by_class[claim.sched_class]
         for bucket in claim.buckets:
             if self._holders.get(bucket) is claim:
                 del self._holders[bucket]
-            lanes = self._unseen.get(bucket, set())
-            lanes.discard(claim.lane)
-            if not lanes:
+            classes = self._unseen.get(bucket, set())
+            classes.discard(claim.sched_class)
+            if not classes:
                 self._unseen.pop(bucket, None)

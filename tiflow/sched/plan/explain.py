@@ -11,7 +11,7 @@ from tiflow.sched.plan import fit
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle
 from tiflow.sched.plan.reservations import Reservation
 from tiflow.sched.state.calls import Call, Phase
-from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.queues import sched_class_of
 from tiflow.sched.state.state import State
 
 
@@ -22,7 +22,7 @@ class WaitAnalysis(Struct, frozen=True):
     executors: Counter[Obstacle]  #: how many live executors have each obstacle
     room: int  #: the allocations that fit now
     slots: int  #: the slots that the call needs at once
-    reservation: Reservation | None  #: the room that is held back for the head of the call's lane
+    reservation: Reservation | None  #: the room that is held back for the head of the call's scheduling class
 
 
 def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | None:
@@ -30,10 +30,10 @@ def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | 
     template, options = template_of(state, call), options_of(state, call)
     if not (call.phase is Phase.QUEUED or call.is_prefetched) or template is None:
         return None
-    lane = lane_of(call)
+    sched_class = sched_class_of(call)
     keys = limits.keys_of(state, call, template, options)  # a deploy may have changed them
-    demand = Demand(lane, replace(call, keys=keys or ()), template, options)
-    obstacle = fit.lane_obstacle(state, conditions, demand) or fit.queue_obstacle(state, demand.call, options)
+    demand = Demand(sched_class, replace(call, keys=keys or ()), template, options)
+    obstacle = fit.class_obstacle(state, conditions, demand) or fit.queue_obstacle(state, demand.call, options)
 
     shunned = fit.shunned_executors(state, conditions, demand)
     executors, total_room = Counter[Obstacle](), 0
@@ -45,5 +45,5 @@ def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | 
             executors[room] += 1
     obstacle = obstacle or fit.reserved_limit_obstacle(state, conditions, demand)
     obstacle = obstacle or fit.project_obstacle(state, conditions, demand)
-    reservation = conditions.reservations.by_lane.get(lane)
+    reservation = conditions.reservations.by_class.get(sched_class)
     return WaitAnalysis(obstacle, executors, total_room, demand.slots, reservation)

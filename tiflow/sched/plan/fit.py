@@ -23,7 +23,7 @@ from tiflow.sched.state.cluster import Executor, Template
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load
 from tiflow.sched.state.options import CallOptions
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
 from tiflow.spec.model import ExecutorGroup, Millis
 from tiflow.spec.selectors import selects
@@ -110,7 +110,7 @@ class Conditions(Struct, frozen=True):
 class Demand(Struct, frozen=True):
     """The call at the head of a queue, with the version and the options that it would run with."""
 
-    lane: Lane
+    sched_class: SchedulingClass
     call: Call
     template: Template
     options: CallOptions
@@ -125,28 +125,28 @@ class Demand(Struct, frozen=True):
     @property
     def buckets(self) -> tuple[Bucket, ...]:
         """The buckets of limits that the call has yet to acquire."""
-        if self.lane.has_limits_already:
+        if self.sched_class.has_limits_already:
             return ()
         return buckets_of(self.options, self.call.keys)
 
 
-def demand_of(state: State, lane: Lane) -> Demand | None:
-    """Return the head of a lane's oldest queue; None if a deploy has removed its function."""
-    queue = next(iter(state.index.lanes[lane].values()))
+def demand_of(state: State, sched_class: SchedulingClass) -> Demand | None:
+    """Return the head of a scheduling class's oldest queue; None if a deploy has removed its function."""
+    queue = next(iter(state.index.sched_classes[sched_class].values()))
     call = state.calls[queue.head]
     template = template_of(state, call)
     if template is None:
         return None
-    return Demand(lane, call, template, options_of(state, call))
+    return Demand(sched_class, call, template, options_of(state, call))
 
 
-def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
-    """Return what keeps all queues of a lane from starting on any executor."""
+def class_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
+    """Return what keeps all queues of a scheduling class from starting on any executor."""
     if state.index.is_paused and not conditions.checks_deploy(demand.call):
         return Obstacle(Reason.CLUSTER_PAUSED)
     if demand.template.app in state.index.paused_apps:
         return Obstacle(Reason.APP_PAUSED, demand.template.app)
-    project = demand.lane.project
+    project = demand.sched_class.project
     if not has_room_to_run(state, demand.call):
         return Obstacle(Reason.PROJECT_MEMORY, project, state.clock.now_ms + MEMORY_CHECK_MS)
     if demand.call.kind is Kind.WORKFLOW and holding.must_wait(state, demand.call):
@@ -157,7 +157,7 @@ def lane_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obsta
     for name in demand.options.secrets:
         if not conditions.is_secret_usable(name):
             return Obstacle(Reason.SECRET, name)
-    if demand.lane.has_limits_already:
+    if demand.sched_class.has_limits_already:
         return None
     for limit in demand.options.limits:
         if limit.key and not state.limits[limit.name].is_paused:
@@ -189,16 +189,16 @@ def queue_obstacle(state: State, call: Call, options: CallOptions) -> Obstacle |
 
 def reserved_limit_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
     """Return the bucket whose free places a call must leave to calls that have a reservation or a claim."""
-    reservations, lane = conditions.reservations, demand.lane
+    reservations, sched_class = conditions.reservations, demand.sched_class
     for bucket in demand.buckets:
-        holders = [one for one in reservations.by_lane.values() if bucket in one.buckets]
-        reserved = sum(reservations.binds(state, one, lane) for one in holders)
+        holders = [one for one in reservations.by_class.values() if bucket in one.buckets]
+        reserved = sum(reservations.binds(state, one, sched_class) for one in holders)
         obstacle = bucket_obstacle(state, bucket, reserved)
         if obstacle is not None:
             return Obstacle(Reason.LIMIT_RESERVED, bucket, obstacle.until_ms)
 
         claim = conditions.claims.holder_of(bucket, state.clock.now_ms)
-        if claim is None or claim.lane == lane or claim.lane.priority < lane.priority:
+        if claim is None or claim.sched_class == sched_class or claim.sched_class.priority < sched_class.priority:
             continue
         obstacle = bucket_obstacle(state, bucket, reserved + 1)
         if obstacle is not None:
@@ -249,16 +249,18 @@ def free_quota(state: State, name: str) -> int:
 
 def project_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
     """Return the quota that keeps a call from taking new allocations. The call may still join an allocation."""
-    lane, reservations = demand.lane, conditions.reservations
-    project = state.projects.get(lane.project)
+    sched_class, reservations = demand.sched_class, conditions.reservations
+    project = state.projects.get(sched_class.project)
     if project is None or not project.slots_max:
         return None
-    free = free_quota(state, lane.project)
-    for reservation in reservations.by_lane.values():
-        if reservation.lane.project == lane.project and reservations.binds(state, reservation, lane):
+    free = free_quota(state, sched_class.project)
+    for reservation in reservations.by_class.values():
+        if reservation.sched_class.project == sched_class.project and reservations.binds(
+            state, reservation, sched_class
+        ):
             free -= reservation.allocation_count
     if free < demand.slots:
-        return Obstacle(Reason.PROJECT_SLOTS, lane.project)
+        return Obstacle(Reason.PROJECT_SLOTS, sched_class.project)
     return None
 
 
@@ -271,7 +273,7 @@ def mismatch(state: State, conditions: Conditions, executor: Executor, demand: D
     options = demand.options
     if not options.selectors and not options.resources and executor.dedication is None:
         return None
-    return unsuitable(executor, demand.lane.project, options)
+    return unsuitable(executor, demand.sched_class.project, options)
 
 
 def unsuitable(machine: Executor | ExecutorGroup, project: str, options: CallOptions) -> Obstacle | None:
@@ -315,14 +317,14 @@ def room_on(
     if obstacle is not None:
         return obstacle
     if executor.uid in shunned:
-        if executor.uid in conditions.full.get(demand.lane.project, ()):
-            return Obstacle(Reason.DISK, demand.lane.project)
+        if executor.uid in conditions.full.get(demand.sched_class.project, ()):
+            return Obstacle(Reason.DISK, demand.sched_class.project)
         return Obstacle(Reason.SHUNNED)
     room = free_room(load, demand)
     if not isinstance(room, int) or executor.uid not in conditions.reservations.by_executor:
         return room
 
-    reservation = conditions.reservations.binding_on(state, executor.uid, demand.lane)
+    reservation = conditions.reservations.binding_on(state, executor.uid, demand.sched_class)
     if reservation is None or reservation.lends_to(demand.options, state.clock.wall_ms):
         return room
     room = free_room(reservation.added_to(load), demand)
@@ -378,14 +380,14 @@ def shunned_executors(state: State, conditions: Conditions, demand: Demand) -> C
     call that was lost repeatedly avoids the other such calls. If it is lost again, the calls beside it succeed
     elsewhere.
     """
-    full = conditions.full.get(demand.lane.project, ())  # these are never used
-    if not demand.lane.avoided and not state.faults and not conditions.refusing:
+    full = conditions.full.get(demand.sched_class.project, ())  # these are never used
+    if not demand.sched_class.avoided and not state.faults and not conditions.refusing:
         return full
-    shunned = {*full, *demand.lane.avoided, *conditions.refusing.get(demand.lane.function, ())}
+    shunned = {*full, *demand.sched_class.avoided, *conditions.refusing.get(demand.sched_class.function, ())}
     for faults in state.faults.values():
         if faults.excluded_until_ms and faults.name in state.index.executors:
             shunned.add(state.index.executors[faults.name])
-    if len(demand.lane.avoided) >= SUSPECT_LOSSES:
+    if len(demand.sched_class.avoided) >= SUSPECT_LOSSES:
         shunned.update(uid for uid, load in state.index.loads.items() if load.suspects)
     if not shunned or not could_ever_fit(state, conditions, demand, shunned):
         return full

@@ -14,7 +14,7 @@ from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Allocation, Call
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.index import Bucket
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
 
 _free_slots = attrgetter("free_slots")
@@ -25,49 +25,51 @@ class Blocked(Struct, frozen=True):
 
     obstacle: Obstacle
     demand: Demand
-    is_whole_lane: bool = True
+    is_whole_class: bool = True
 
 
 def serve(
-    state: State, conditions: Conditions, lane: Lane, keys: tuple[str, ...], is_wanted: IsWanted
+    state: State, conditions: Conditions, sched_class: SchedulingClass, keys: tuple[str, ...], is_wanted: IsWanted
 ) -> Blocked | None:
     """Grant one allocation's worth of calls from the head of a queue, or all members of a gang.
 
     A head that no longer belongs in its queue is moved instead. The result is None if the queue has changed.
     """
-    queues = state.index.lanes[lane]
+    queues = state.index.sched_classes[sched_class]
     call = state.calls[queues[keys].head]
     template, options = template_of(state, call), options_of(state, call)
     if template is None and state.index.is_paused:  # it must not fail before its app was deployed again
-        return Blocked(Obstacle(Reason.CLUSTER_PAUSED), Demand(lane, call, Template(lane.function), options))
+        return Blocked(
+            Obstacle(Reason.CLUSTER_PAUSED), Demand(sched_class, call, Template(sched_class.function), options)
+        )
     if grants.move_if_misplaced(state, call, template, options):
         return None
     assert template is not None
 
-    demand = Demand(lane, call, template, options)
-    obstacle = fit.lane_obstacle(state, conditions, demand)
+    demand = Demand(sched_class, call, template, options)
+    obstacle = fit.class_obstacle(state, conditions, demand)
     if obstacle is not None:
         return Blocked(obstacle, demand)
     if keys:
         obstacle = fit.queue_obstacle(state, call, options)
         if obstacle is not None:
-            return Blocked(obstacle, demand, is_whole_lane=False)
-    if options.limits and (conditions.reservations.by_lane or conditions.claims.by_lane):
+            return Blocked(obstacle, demand, is_whole_class=False)
+    if options.limits and (conditions.reservations.by_class or conditions.claims.by_class):
         obstacle = fit.reserved_limit_obstacle(state, conditions, demand)
         if obstacle is not None:
             _, key = obstacle.subject
-            return Blocked(obstacle, demand, is_whole_lane=not key)
+            return Blocked(obstacle, demand, is_whole_class=not key)
     serial = warmth.serial_bucket(state, demand) if options.limits else None
     if serial is not None:
         obstacle = warmth.obstacle_of(state, conditions, demand, serial)
         if obstacle is not None:
             return Blocked(obstacle, demand)
 
-    if options.gang and lane.map:
+    if options.gang and sched_class.map:
         is_placed = _place_gang(state, conditions, demand)
     else:
         is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted, serial)
-    if is_placed and options.limits and conditions.claims.by_lane:
+    if is_placed and options.limits and conditions.claims.by_class:
         for bucket in demand.buckets:
             conditions.claims.note_free(bucket)
     if is_placed:
@@ -99,7 +101,9 @@ def _place_calls(
             if not is_async:
                 count = min(
                     count,
-                    allocations.batch_size(state, demand.lane, waiting, allocations.count_shared(state, demand)),
+                    allocations.batch_size(
+                        state, demand.sched_class, waiting, allocations.count_shared(state, demand)
+                    ),
                 )
             _fill(state, conditions, demand, use.allocation, count)
             return True
@@ -111,27 +115,27 @@ def _place_calls(
     count = calls_max if allocation.sharing_key else 1
     if not is_async and min(count, waiting) > 1:
         free_slots = sum(map(_free_slots, state.index.free.values()))
-        count = min(count, allocations.batch_size(state, demand.lane, waiting, free_slots))
+        count = min(count, allocations.batch_size(state, demand.sched_class, waiting, free_slots))
     _fill(state, conditions, demand, allocation, count)
     return True
 
 
 def _fill(state: State, conditions: Conditions, demand: Demand, allocation: Allocation, count: int) -> None:
     """Grant up to `count` items from the head of a queue. A call with limits needs its own turn and check."""
-    lane, first, template, options = demand.lane, demand.call, demand.template, demand.options
-    if options.limits and not lane.has_limits_already:
+    sched_class, first, template, options = demand.sched_class, demand.call, demand.template, demand.options
+    if options.limits and not sched_class.has_limits_already:
         count = 1
     call, rounds = first, 0
     while True:
         items = min(count, call.count, LEASE_ITEMS_MAX)
         grants.grant(state, call, items, allocation, template, options)
         count -= items
-        if not count or first.keys not in state.index.lanes.get(lane, ()):
+        if not count or first.keys not in state.index.sched_classes.get(sched_class, ()):
             return
         rounds += 1
         if rounds >= fit.ROUNDS_MIN and conditions.is_entry_late():
             return
-        call = state.calls[state.index.lanes[lane][first.keys].head]
+        call = state.calls[state.index.sched_classes[sched_class][first.keys].head]
         if (call.request.unique or call.lost_on) and allocations.capacity(state, replace(demand, call=call)) == 1:
             return
         if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):

@@ -16,7 +16,7 @@ from tiflow.sched.plan.shares import Shares, slots_of
 from tiflow.sched.plan.spares import Spares
 from tiflow.sched.plan.turns import COMPARED_MAX, Blocker, Path, Turns
 from tiflow.sched.state.calls import Call, Phase
-from tiflow.sched.state.queues import Lane, lane_of
+from tiflow.sched.state.queues import SchedulingClass, sched_class_of
 from tiflow.sched.state.state import State
 from tiflow.sched.transaction import Transaction
 from tiflow.spec.model import Millis
@@ -27,7 +27,7 @@ VISITS_MAX, WRITES_MAX, FOUND_QUEUES_MAX = 300, 150, 1_000
 #: A blocked queue with a regular expression counts as this many visits, because it has matched every executor's
 #: label.
 REGEX_VISITS = 60
-BUG_PAUSE_MS = 10_000  #: how long a lane is skipped after it has raised an exception
+BUG_PAUSE_MS = 10_000  #: how long a scheduling class is skipped after it has raised an exception
 #: A change in one of these tables may give room to any call.
 _ROOM_TABLES = frozenset({"projects", "executors", "drains", "faults"})
 
@@ -76,8 +76,8 @@ class Planner:
         self._spares.wake_all()
         self.is_behind, self.is_idle = True, False
 
-    def lanes_by_function(self) -> Iterator[Collection[Lane]]:
-        """Yield the lanes of each function and priority, for `scaling`."""
+    def classes_by_function(self) -> Iterator[Collection[SchedulingClass]]:
+        """Yield the scheduling classes of each function and priority, for `scaling`."""
         return self._turns.siblings(depth=3)
 
     def is_turn_over(self, uid: int) -> bool:
@@ -97,31 +97,31 @@ class Planner:
         self._writes_max = len(state.undo_log) + WRITES_MAX
         if self.is_idle:
             self._serve_only_queue(transaction)
-        if state.index.lanes or not self.is_idle:
+        if state.index.sched_classes or not self.is_idle:
             self._follow_writes()
         if self._old_queues is not None:
             self._find_old_queues(self._old_queues)
         if waker.alarms or waker.pending:
             self._lifted |= waker.catch_up(state.clock.now_ms)
 
-        while state.index.lanes and state.index.free and self._has_budget():
+        while state.index.sched_classes and state.index.free and self._has_budget():
             if not self._take_turn(transaction):
                 break
-        if state.index.lanes and not state.index.free:
+        if state.index.sched_classes and not state.index.free:
             self._serve_without_slots(transaction)
-        if state.index.lanes and state.index.prefetched:
+        if state.index.sched_classes and state.index.prefetched:
             self._recalls.plan(transaction)
         if state.index.woken or self._spares.is_active:
             self._spares.plan(transaction)
             self._follow_writes()
 
         self._lifted = set()
-        is_cut_short = bool(state.index.lanes) and not self._has_budget()
+        is_cut_short = bool(state.index.sched_classes) and not self._has_budget()
         self.is_behind = is_cut_short or bool(waker.pending) or self._old_queues is not None
         self.next_alarm_ms = waker.alarms[0][0] if waker.alarms else None
         if state.index.woken:
             self.next_alarm_ms = self._spares.earliest_ms(self.next_alarm_ms)
-        self.is_idle = not (state.index.lanes or waker.alarms or self.is_behind)
+        self.is_idle = not (state.index.sched_classes or waker.alarms or self.is_behind)
 
     def _has_budget(self) -> bool:
         if self.visits >= self._visits_min and self._conditions.is_entry_late():
@@ -135,14 +135,14 @@ class Planner:
 
         If the queue is blocked or raises an exception, its next visit finds the same, and sets the queue aside.
         """
-        lanes = self._state.index.lanes
-        while len(lanes) == 1 and self._has_budget():
-            ((lane, queues),) = lanes.items()
+        classes = self._state.index.sched_classes
+        while len(classes) == 1 and self._has_budget():
+            ((sched_class, queues),) = classes.items()
             if len(queues) > 1:
                 return
             (keys,) = queues
             self.visits += 1
-            reply = transaction.run(placing.serve, self._conditions, lane, keys, self._contenders.want_slot)
+            reply = transaction.run(placing.serve, self._conditions, sched_class, keys, self._contenders.want_slot)
             if reply.error is not None or reply.value is not None:
                 return
 
@@ -168,7 +168,7 @@ class Planner:
         """
         path = self._turns.first(project, self._slots_at)
         assert path is not None
-        if path[-2] in self._reservations.by_lane:
+        if path[-2] in self._reservations.by_class:
             return self._turns.first(project) or path
         if self._lifted and self._lifted_buckets(path):
             return self._keep_turns_at_limits(project, path)
@@ -189,7 +189,7 @@ class Planner:
         return min(candidates, key=lambda path: (self._slots_at(path[:-2]), self._slots_at(path)))
 
     def _slots_at(self, path: Path) -> int:
-        """Return how many slots a function or a queue holds. The lanes of a function count as equal."""
+        """Return how many slots a function or a queue holds. The scheduling classes of a function count as equal."""
         match path[2:]:
             case (function,):
                 return slots_of(self._state, function)
@@ -201,40 +201,44 @@ class Planner:
 
     def _lifted_buckets(self, path: Path) -> set[Blocker]:
         state = self._state
-        lane, keys = path[-2:]
-        options = options_of(state, state.calls[state.index.lanes[lane][keys].head])
+        sched_class, keys = path[-2:]
+        options = options_of(state, state.calls[state.index.sched_classes[sched_class][keys].head])
         return self._lifted & {(limit.name, key) for limit in options.limits for key in ("", *keys)}
 
     def _serve_without_slots(self, transaction: Transaction) -> None:
-        """Visit the lanes that need no free slot, because they can share an allocation, preempt calls or reserve room.
+        """Visit the scheduling classes that need no free slot, because they can share an allocation, preempt calls or reserve room.
 
         Queues that wait for their keys are visited too. Until they are set aside, they would count as contenders.
         """
         state, conditions = self._state, self._conditions
-        lanes = self._contenders.first_lanes()
+        classes = self._contenders.first_classes()
         if self._lifted:  # queues are woken in the order in which they were set aside, so a served one must be last
-            lanes.sort(key=lambda lane: (-lane.priority, not self._is_in_line(lane)))
-        for lane in lanes:
-            may_start = may_preempt(state, conditions, lane) or allocations.has_shared_allocation(state, lane)
-            if not (may_start or is_new_and_large(state, conditions, lane) or self._waits_for_key(lane)):
+            classes.sort(key=lambda sched_class: (-sched_class.priority, not self._is_in_line(sched_class)))
+        for sched_class in classes:
+            may_start = may_preempt(state, conditions, sched_class) or allocations.has_shared_allocation(
+                state, sched_class
+            )
+            if not (
+                may_start or is_new_and_large(state, conditions, sched_class) or self._waits_for_key(sched_class)
+            ):
                 continue
-            path = self._turns.first(_path_of(lane))
+            path = self._turns.first(_path_of(sched_class))
             while path is not None and self._has_budget():
                 is_served = self._visit(transaction, path)
-                previous, path = path, self._turns.first(_path_of(lane))
-                if not is_served and path == previous:  # the obstacle concerns the whole lane
+                previous, path = path, self._turns.first(_path_of(sched_class))
+                if not is_served and path == previous:  # the obstacle concerns the whole scheduling class
                     break
 
-    def _is_in_line(self, lane: Lane) -> bool:
-        """Whether the next queue of a lane has not been served since it was set aside."""
-        path = self._turns.first(_path_of(lane))
+    def _is_in_line(self, sched_class: SchedulingClass) -> bool:
+        """Whether the next queue of a scheduling class has not been served since it was set aside."""
+        path = self._turns.first(_path_of(sched_class))
         return path is not None and self._turns.is_in_blocker_line(path)
 
-    def _waits_for_key(self, lane: Lane) -> bool:
-        """Whether a keyed limit blocks the next queue of a lane."""
+    def _waits_for_key(self, sched_class: SchedulingClass) -> bool:
+        """Whether a keyed limit blocks the next queue of a scheduling class."""
         state = self._state
-        queues = state.index.lanes.get(lane, {})
-        path = self._turns.first(_path_of(lane)) if any(queues) else None
+        queues = state.index.sched_classes.get(sched_class, {})
+        path = self._turns.first(_path_of(sched_class)) if any(queues) else None
         if path is None:
             return False
         head = state.calls[queues[path[-1]].head]
@@ -242,18 +246,18 @@ class Planner:
 
     def _visit(self, transaction: Transaction, path: Path) -> bool:
         """Serve a queue or set it aside. Return whether it was served."""
-        lane, keys = path[-2:]
+        sched_class, keys = path[-2:]
         self.visits += 1
-        reply = transaction.run(placing.serve, self._conditions, lane, keys, self._contenders.want_slot)
+        reply = transaction.run(placing.serve, self._conditions, sched_class, keys, self._contenders.want_slot)
         if reply.error is not None:
             self._pause_after_bug(path)
             return False
         if reply.value is not None:
             self._handle_obstacle(transaction, path, reply.value)
             return False
-        if lane in self._reservations.waiting_since_ms:
-            self._stop_waiting(lane)
-        if self._reservations.by_lane and self._state.projects:  # the shares have changed, on which `binds` depends
+        if sched_class in self._reservations.waiting_since_ms:
+            self._stop_waiting(sched_class)
+        if self._reservations.by_class and self._state.projects:  # the shares have changed, on which `binds` depends
             self._waker.wake_groups(Awaited.ROOM)
         self._follow_writes()
         self._turns.send_back(path)
@@ -265,7 +269,7 @@ class Planner:
         for selector in demand.options.selectors:
             if selector.op == "regex":
                 self._visits_max -= REGEX_VISITS
-        had_reservation = demand.lane in self._reservations.by_lane
+        had_reservation = demand.sched_class in self._reservations.by_class
         reply = transaction.run(reserve, self._conditions, blocked)
         if reply.error is not None:
             self._pause_after_bug(path)
@@ -273,11 +277,12 @@ class Planner:
         if reply.value:
             self._waker.wake_groups(Awaited.ROOM)
         self._followed_writes = len(state.undo_log)  # a preemption frees no room until the calls have stopped
-        if blocked.is_whole_lane:
+        if blocked.is_whole_class:
             path = path[:-1]
         keeps_turn = obstacle.reason is Reason.SLOTS and not state.index.free  # for the next free slot
-        # A new reservation moves the lane out of a blocker's line, or it could wait behind lanes that it holds back.
-        has_new_reservation = not had_reservation and demand.lane in self._reservations.by_lane
+        # A new reservation moves the scheduling class out of a blocker's line, or it could wait behind classes that
+        # it holds back.
+        has_new_reservation = not had_reservation and demand.sched_class in self._reservations.by_class
         if keeps_turn and not (has_new_reservation and self._turns.is_in_blocker_line(path)):
             return
         blocker = blocker_of(state, self._conditions, demand, obstacle)
@@ -286,13 +291,13 @@ class Planner:
             self._turns.wake(blocker)
 
     def _pause_after_bug(self, path: Path) -> None:
-        lane = path[-2]
-        self._stop_waiting(lane)
-        self._waker.set_aside(path[:-1], (Awaited.OTHER, lane), self._state.clock.now_ms + BUG_PAUSE_MS)
+        sched_class = path[-2]
+        self._stop_waiting(sched_class)
+        self._waker.set_aside(path[:-1], (Awaited.OTHER, sched_class), self._state.clock.now_ms + BUG_PAUSE_MS)
 
-    def _stop_waiting(self, lane: Lane) -> None:
-        self._reservations.waiting_since_ms.pop(lane, None)
-        if self._reservations.release(lane) is not None:
+    def _stop_waiting(self, sched_class: SchedulingClass) -> None:
+        self._reservations.waiting_since_ms.pop(sched_class, None)
+        if self._reservations.release(sched_class) is not None:
             self._waker.wake_groups(Awaited.ROOM)
 
     # ---- keeping up with the state
@@ -306,7 +311,8 @@ class Planner:
             elif table is state.apps or (table is state.cluster and old is not None and old.is_paused):
                 self.wake_all()
             elif table is state.limits:
-                self._waker.wake_groups(key, Awaited.ROOM)  # a lane that is blocked now must release its reservation
+                # A scheduling class that is blocked now must release its reservation.
+                self._waker.wake_groups(key, Awaited.ROOM)
             elif table is state.secrets:
                 self._waker.wake_groups(Awaited.OTHER)
                 self._spares.wake_all()
@@ -317,7 +323,7 @@ class Planner:
 
     def _follow_call(self, old: Call | None, new: Call | None) -> None:
         if new is not None and new.phase is Phase.QUEUED:
-            self._turns.add(_path_of(lane_of(new), new.keys))
+            self._turns.add(_path_of(sched_class_of(new), new.keys))
             if new.spare_at_ms:
                 self._spares.wake_at(new.spare_at_ms)
         if old is None:
@@ -337,16 +343,16 @@ class Planner:
 
     def _leave_queue(self, call: Call) -> None:
         """Forget what was kept for a call that has left its queue, and the queue itself if it is empty."""
-        lane, reservations = lane_of(call), self._reservations
-        queues = self._state.index.lanes.get(lane, ())
+        sched_class, reservations = sched_class_of(call), self._reservations
+        queues = self._state.index.sched_classes.get(sched_class, ())
         if call.keys not in queues:
-            self._turns.remove(_path_of(lane, call.keys))
-        reservation = reservations.by_lane.get(lane)
+            self._turns.remove(_path_of(sched_class, call.keys))
+        reservation = reservations.by_class.get(sched_class)
         is_head_gone = not queues or (reservation is not None and reservation.uid == call.uid)
-        if is_head_gone and lane in reservations.waiting_since_ms:
-            self._stop_waiting(lane)
+        if is_head_gone and sched_class in reservations.waiting_since_ms:
+            self._stop_waiting(sched_class)
 
-        claim = self._conditions.claims.by_lane.get(lane)
+        claim = self._conditions.claims.by_class.get(sched_class)
         if claim is not None and claim.keys == call.keys:
             self._conditions.claims.remove(claim)
             if claim.until_ms:
@@ -356,20 +362,20 @@ class Planner:
         """Add a slice of the queues that existed before this planner."""
         found = list(islice(paths, FOUND_QUEUES_MAX))
         for path in found:
-            lane, keys = path[-2:]
-            if keys in self._state.index.lanes.get(lane, ()):
+            sched_class, keys = path[-2:]
+            if keys in self._state.index.sched_classes.get(sched_class, ()):
                 self._turns.add(path)
         if len(found) < FOUND_QUEUES_MAX:
             self._old_queues = None
 
 
-def _path_of(lane: Lane, *keys: tuple[str, ...]) -> Path:
-    """Return the path of a lane in the tree of turns, or with `keys` the path of one of its queues."""
-    return lane.priority, lane.project, lane.function, lane, *keys
+def _path_of(sched_class: SchedulingClass, *keys: tuple[str, ...]) -> Path:
+    """Return the path of a scheduling class in the tree of turns, or with `keys` the path of one of its queues."""
+    return sched_class.priority, sched_class.project, sched_class.function, sched_class, *keys
 
 
 def _paths_of_queues(state: State) -> Iterator[Path]:
     """Yield the paths of all queues, highest priority first. The state may change in between."""
-    for lane in sorted(state.index.lanes, key=attrgetter("priority"), reverse=True):
-        for keys in list(state.index.lanes.get(lane, ())):
-            yield _path_of(lane, keys)
+    for sched_class in sorted(state.index.sched_classes, key=attrgetter("priority"), reverse=True):
+        for keys in list(state.index.sched_classes.get(sched_class, ())):
+            yield _path_of(sched_class, keys)

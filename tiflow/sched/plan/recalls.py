@@ -11,7 +11,7 @@ from tiflow.sched.actions import calls
 from tiflow.sched.plan.allocations import is_overdue
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.state.calls import Allocation, Code
-from tiflow.sched.state.queues import Lane, lane_of
+from tiflow.sched.state.queues import SchedulingClass, sched_class_of
 from tiflow.sched.state.state import State
 from tiflow.sched.transaction import Transaction
 from tiflow.spec.model import Millis
@@ -24,7 +24,8 @@ PREFETCH_TURN_MS = 500
 SEARCH_EVERY_MS = 100
 #: A search ends after it has checked this many allocations, or written this many rows.
 ALLOCATIONS_MAX, WRITES_MAX = 256, 150
-MISSES_MAX = 512  #: it also ends after this many comparisons of a lane with an allocation that no lane wants
+#: It also ends after this many comparisons of a scheduling class with an allocation that no class wants.
+MISSES_MAX = 512
 
 
 class Recalls:
@@ -38,42 +39,43 @@ class Recalls:
 
     def plan(self, transaction: Transaction) -> None:
         """Call this after the slots have been granted."""
-        lanes, now_ms = self._contenders.lanes(), self._state.clock.now_ms
-        if not lanes:
+        classes, now_ms = self._contenders.classes(), self._state.clock.now_ms
+        if not classes:
             return
-        if lanes[0].priority > self._priority or now_ms >= self._next_search_ms:
+        if classes[0].priority > self._priority or now_ms >= self._next_search_ms:
             self._next_search_ms = now_ms + SEARCH_EVERY_MS
-            transaction.run(self._search, lanes)
-        self._priority = lanes[0].priority
+            transaction.run(self._search, classes)
+        self._priority = classes[0].priority
 
-    def _search(self, state: State, lanes: list[Lane]) -> None:
+    def _search(self, state: State, classes: list[SchedulingClass]) -> None:
         writes_max = len(state.undo_log) + WRITES_MAX
-        cleared = Counter[Lane]()
-        unwanted: set[tuple[str, Lane, bool]] = set()  # allocations that agree in executor, lane and turn are alike
+        cleared = Counter[SchedulingClass]()
+        # Allocations that agree in executor, scheduling class and turn are alike.
+        unwanted: set[tuple[str, SchedulingClass, bool]] = set()
         # These allocations move on first.
         oldest_first = sorted(min(fences) for fences in state.index.prefetched.values())
         for fence in oldest_first[:ALLOCATIONS_MAX]:
             first = state.calls[state.index.fences[fence]]
             assert first.lease is not None
-            allocation, holder = first.lease.seat, lane_of(first)
+            allocation, holder = first.lease.seat, sched_class_of(first)
             has_turn = state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_TURN_MS
             if (allocation.executor, holder, has_turn) in unwanted:
                 continue
-            if len(unwanted) * len(lanes) >= MISSES_MAX:
+            if len(unwanted) * len(classes) >= MISSES_MAX:
                 return
-            others = [lane for lane in lanes if not _queues_behind(lane, holder)]
-            lane = self._contenders.first_for(allocation, holder, others, has_turn)
-            if lane is None:
+            others = [sched_class for sched_class in classes if not _queues_behind(sched_class, holder)]
+            sched_class = self._contenders.first_for(allocation, holder, others, has_turn)
+            if sched_class is None:
                 unwanted.add((allocation.executor, holder, has_turn))
                 continue
             if not _take_back(state, allocation):
                 continue
             use = state.index.loads[allocation.executor].allocations[allocation.id]
             if not (use.begun and is_overdue(state, first, use)):  # otherwise this slot may stay busy for long
-                cleared[lane] += 1
-            if cleared[lane] == state.index.lane_items[lane]:
-                lanes = [other for other in lanes if other != lane]
-            if not lanes or len(state.undo_log) >= writes_max:
+                cleared[sched_class] += 1
+            if cleared[sched_class] == state.index.class_items[sched_class]:
+                classes = [other for other in classes if other != sched_class]
+            if not classes or len(state.undo_log) >= writes_max:
                 return
 
 
@@ -98,9 +100,12 @@ def take_back_slow(state: State) -> bool:
     return False
 
 
-def _queues_behind(lane: Lane, holder: Lane) -> bool:
-    """Whether a lane has only later calls of the same work. Submitted batches wait in a lane without a map."""
-    return (lane.priority, lane.function) == (holder.priority, holder.function) and lane.map in (0, holder.map)
+def _queues_behind(sched_class: SchedulingClass, holder: SchedulingClass) -> bool:
+    """Whether a scheduling class has only later calls of the same work. Submitted batches wait in a class without a map."""
+    return (sched_class.priority, sched_class.function) == (holder.priority, holder.function) and sched_class.map in (
+        0,
+        holder.map,
+    )
 
 
 def _take_back(state: State, allocation: Allocation) -> bool:

@@ -10,20 +10,21 @@ from tiflow.sched.state.calls import Allocation
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.options import CallOptions
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 
-#: How long a lane waits before its reservation also binds calls of its own priority. Reserved room is often idle, and
-#: most calls find room without a reservation.
+#: How long a scheduling class waits before its reservation also binds calls of its own priority. Reserved room is
+#: often idle, and most calls find room without a reservation.
 PATIENCE_MS = 2_000
-RESERVATIONS_MAX = 16  #: each one is renewed whenever a call ends; further lanes wait until they are among the oldest
+#: Each one is renewed whenever a call ends; further scheduling classes wait until they are among the oldest.
+RESERVATIONS_MAX = 16
 
 
 class Reservation(Struct, frozen=True):
-    """The allocations that the call at the head of a lane will take, once the calls in their way have ended."""
+    """The allocations that the call at the head of a scheduling class will take, once the calls in their way have ended."""
 
-    lane: Lane
+    sched_class: SchedulingClass
     uid: int  #: the call
     options: CallOptions
     #: By the uid of the executor; they exist in no lease, and have negative ids.
@@ -62,72 +63,84 @@ class Reservation(Struct, frozen=True):
 
 
 class Reservations:
-    """All reservations. A lane has at most one, and so has an executor.
+    """All reservations. A scheduling class has at most one, and so has an executor.
 
     Attributes:
-        waiting_since_ms: For each lane that has found no room since it was last served, the log time at which that
-            first happened. It includes the lanes that have a reservation.
+        waiting_since_ms: For each class that has found no room since it was last served, the log time at which that
+            first happened. It includes the classes that have a reservation.
     """
 
     def __init__(self) -> None:
-        self.by_lane: dict[Lane, Reservation] = {}
+        self.by_class: dict[SchedulingClass, Reservation] = {}
         self.by_executor: dict[str, Reservation] = {}
-        self.waiting_since_ms: dict[Lane, Millis] = {}
+        self.waiting_since_ms: dict[SchedulingClass, Millis] = {}
 
     def clear(self) -> None:
-        self.by_lane.clear()
+        self.by_class.clear()
         self.by_executor.clear()
         self.waiting_since_ms.clear()
 
-    def has_place_for(self, lane: Lane) -> bool:
-        """Whether a lane may have one of the RESERVATIONS_MAX reservations."""
-        return len(self.by_lane) < RESERVATIONS_MAX or any(self.goes_before(lane, other) for other in self.by_lane)
+    def has_place_for(self, sched_class: SchedulingClass) -> bool:
+        """Whether a scheduling class may have one of the RESERVATIONS_MAX reservations."""
+        return len(self.by_class) < RESERVATIONS_MAX or any(
+            self.goes_before(sched_class, other) for other in self.by_class
+        )
 
     def add(self, reservation: Reservation) -> bool:
-        """Add the reservation of a lane that has none. Return whether other reservations had to give way."""
-        displaced = {self.by_executor[uid].lane for uid in reservation.allocations if uid in self.by_executor}
-        if not displaced and len(self.by_lane) >= RESERVATIONS_MAX:
-            displaced.add(max(self.by_lane, key=lambda lane: (-lane.priority, self.waiting_since_ms[lane])))
-        for lane in displaced:
-            self.release(lane)
-        self.by_lane[reservation.lane] = reservation
+        """Add the reservation of a scheduling class that has none. Return whether other reservations had to give way."""
+        displaced = {self.by_executor[uid].sched_class for uid in reservation.allocations if uid in self.by_executor}
+        if not displaced and len(self.by_class) >= RESERVATIONS_MAX:
+            displaced.add(
+                max(
+                    self.by_class, key=lambda sched_class: (-sched_class.priority, self.waiting_since_ms[sched_class])
+                )
+            )
+        for sched_class in displaced:
+            self.release(sched_class)
+        self.by_class[reservation.sched_class] = reservation
         self.by_executor.update(dict.fromkeys(reservation.allocations, reservation))
         return bool(displaced)
 
-    def release(self, lane: Lane) -> Reservation | None:
-        """Remove the reservation of a lane, and return it; None if the lane has none."""
-        reservation = self.by_lane.pop(lane, None)
+    def release(self, sched_class: SchedulingClass) -> Reservation | None:
+        """Remove the reservation of a scheduling class, and return it; None if the class has none."""
+        reservation = self.by_class.pop(sched_class, None)
         if reservation is not None:
             for uid in reservation.allocations:
                 del self.by_executor[uid]
         return reservation
 
-    def goes_before(self, lane: Lane, other: Lane) -> bool:
-        """Whether a lane has a higher priority than a waiting lane, or has waited longer at the same priority."""
-        if lane.priority != other.priority:
-            return lane.priority > other.priority
-        return lane in self.waiting_since_ms and self.waiting_since_ms[lane] < self.waiting_since_ms[other]
+    def goes_before(self, sched_class: SchedulingClass, other: SchedulingClass) -> bool:
+        """Whether a scheduling class has a higher priority than a waiting class, or has waited longer at the same priority."""
+        if sched_class.priority != other.priority:
+            return sched_class.priority > other.priority
+        return (
+            sched_class in self.waiting_since_ms and self.waiting_since_ms[sched_class] < self.waiting_since_ms[other]
+        )
 
-    def may_reserve(self, lane: Lane, executor: str) -> bool:
-        """Whether an executor has no reservation, or only a reservation that must give way to this lane."""
+    def may_reserve(self, sched_class: SchedulingClass, executor: str) -> bool:
+        """Whether an executor has no reservation, or only a reservation that must give way to this scheduling class."""
         reservation = self.by_executor.get(executor)
-        return reservation is None or reservation.lane == lane or self.goes_before(lane, reservation.lane)
+        return (
+            reservation is None
+            or reservation.sched_class == sched_class
+            or self.goes_before(sched_class, reservation.sched_class)
+        )
 
-    def binding_on(self, state: State, executor: str, lane: Lane) -> Reservation | None:
-        """Return the reservation that the calls of a lane must respect on an executor; None if there is none."""
+    def binding_on(self, state: State, executor: str, sched_class: SchedulingClass) -> Reservation | None:
+        """Return the reservation that the calls of a scheduling class must respect on an executor; None if there is none."""
         reservation = self.by_executor.get(executor)
-        if reservation is not None and self.binds(state, reservation, lane):
+        if reservation is not None and self.binds(state, reservation, sched_class):
             return reservation
         return None
 
-    def binds(self, state: State, reservation: Reservation, lane: Lane) -> bool:
-        """Whether the calls of a lane must leave the room of a reservation free."""
-        owner = reservation.lane
-        if lane == owner or self.goes_before(lane, owner):
+    def binds(self, state: State, reservation: Reservation, sched_class: SchedulingClass) -> bool:
+        """Whether the calls of a scheduling class must leave the room of a reservation free."""
+        owner = reservation.sched_class
+        if sched_class == owner or self.goes_before(sched_class, owner):
             return False
-        if lane.priority < owner.priority:
+        if sched_class.priority < owner.priority:
             return True
         if state.clock.now_ms < self.waiting_since_ms[owner] + PATIENCE_MS:
             return False
-        is_further_below = slots_per_weight(state, lane.project) < slots_per_weight(state, owner.project)
+        is_further_below = slots_per_weight(state, sched_class.project) < slots_per_weight(state, owner.project)
         return not (reservation.respects_weights and is_further_below)

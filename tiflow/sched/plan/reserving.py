@@ -1,7 +1,8 @@
 """Reserves room for a call that smaller calls would overtake forever, and preempts calls for a higher priority.
 
-Both choose the best `vacancies` for the head of a lane. If calls only need to be preempted, they are preempted now.
-Otherwise the call waits for its vacancies, and nothing is preempted until the preemption lets the call start.
+Both choose the best `vacancies` for the head of a scheduling class. If calls only need to be preempted, they are
+preempted now. Otherwise the call waits for its vacancies, and nothing is preempted until the preemption lets the call
+start.
 
 A reservation stays on its executors, where no new call can get in its way. It may move to better executors, because
 a call in its way may never end. But the time between two moves doubles, so it stays long enough for any call that
@@ -25,44 +26,45 @@ from tiflow.sched.plan.reservations import PATIENCE_MS, Reservation
 from tiflow.sched.plan.vacancies import Departure, Occupant, Vacancy, in_the_way, vacancies_on
 from tiflow.sched.state.calls import Allocation, Call, Code, Phase
 from tiflow.sched.state.loads import Load
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
 
 CANDIDATES_MAX = 16  #: executors that are compared for one call, in addition to one for each allocation that it wants
-PREEMPTED_ALLOCATIONS_MAX = 100  #: allocations that are freed for a lane at the same time, unless it is a larger gang
+#: Allocations that are freed for a scheduling class at the same time, unless it is a larger gang.
+PREEMPTED_ALLOCATIONS_MAX = 100
 
 
-def may_preempt(state: State, conditions: Conditions, lane: Lane) -> bool:
-    """Whether any running call might be preempted for a lane."""
+def may_preempt(state: State, conditions: Conditions, sched_class: SchedulingClass) -> bool:
+    """Whether any running call might be preempted for a scheduling class."""
     preemptible = state.index.preemptible
     if not preemptible.size:
         return False
-    return preemptible.first[0] < lane.priority or lane in conditions.reservations.by_lane
+    return preemptible.first[0] < sched_class.priority or sched_class in conditions.reservations.by_class
 
 
-def is_new_and_large(state: State, conditions: Conditions, lane: Lane) -> bool:
-    """Whether a lane may need a reservation, and has not asked for one since it was last served."""
-    if lane in conditions.reservations.waiting_since_ms:
+def is_new_and_large(state: State, conditions: Conditions, sched_class: SchedulingClass) -> bool:
+    """Whether a scheduling class may need a reservation, and has not asked for one since it was last served."""
+    if sched_class in conditions.reservations.waiting_since_ms:
         return False
-    demand = fit.demand_of(state, lane)
+    demand = fit.demand_of(state, sched_class)
     return demand is not None and (demand.slots > 1 or bool(demand.options.resources))
 
 
 def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
-    """Make, renew or release the reservation of a blocked lane. Return whether other lanes may have gained room."""
+    """Make, renew or release the reservation of a blocked scheduling class. Return whether other classes may have gained room."""
     reservations, demand, reason = conditions.reservations, blocked.demand, blocked.obstacle.reason
     if reason in (Reason.CONCURRENCY, Reason.RATE, Reason.SLOTS) and demand.buckets:
         _claim_limits(state, conditions, demand)
-    old = reservations.by_lane.get(demand.lane)
-    if old is not None and not blocked.is_whole_lane and state.calls[old.uid].keys != demand.call.keys:
-        return False  # the reservation is for another queue of the lane
+    old = reservations.by_class.get(demand.sched_class)
+    if old is not None and not blocked.is_whole_class and state.calls[old.uid].keys != demand.call.keys:
+        return False  # the reservation is for another queue of the scheduling class
 
     new = None
     if reason is Reason.SLOTS or (reason is Reason.PROJECT_SLOTS and _can_fill_quota(state, demand)):
-        reservations.waiting_since_ms.setdefault(demand.lane, state.clock.now_ms)
-        if old is not None or reservations.has_place_for(demand.lane):
+        reservations.waiting_since_ms.setdefault(demand.sched_class, state.clock.now_ms)
+        if old is not None or reservations.has_place_for(demand.sched_class):
             new = _VacancySearch(state, conditions, blocked, old).reserve()
-    reservations.release(demand.lane)
+    reservations.release(demand.sched_class)
     if new is None:
         return old is not None
 
@@ -73,9 +75,9 @@ def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
 def _claim_limits(state: State, conditions: Conditions, demand: Demand) -> None:
     """Note which needs of a blocked call are free now, and hold back its limits if the rules of `claims` allow."""
     claims, now_ms = conditions.claims, state.clock.now_ms
-    if demand.lane not in claims.by_lane:
-        claims.add(Claim(demand.lane, demand.call.keys, demand.buckets, now_ms), state.next_uid)
-    claim = claims.by_lane[demand.lane]
+    if demand.sched_class not in claims.by_class:
+        claims.add(Claim(demand.sched_class, demand.call.keys, demand.buckets, now_ms), state.next_uid)
+    claim = claims.by_class[demand.sched_class]
     if claim.buckets != demand.buckets:
         return
     for bucket in claim.buckets:
@@ -109,11 +111,11 @@ def _without_new_allocations(load: Load, first_new_allocation: int) -> Load:
 
 def _can_fill_quota(state: State, demand: Demand) -> bool:
     """Whether a call is a gang that needs several slots of its project's quota at once, but not more than it has."""
-    return 1 < demand.slots <= state.projects[demand.lane.project].slots_max
+    return 1 < demand.slots <= state.projects[demand.sched_class.project].slots_max
 
 
 class _VacancySearch:
-    """One search for the vacancies of a lane's head. `old` is the reservation that the lane has so far."""
+    """One search for the vacancies of a scheduling class's head. `old` is the reservation that the class has so far."""
 
     def __init__(self, state: State, conditions: Conditions, blocked: Blocked, old: Reservation | None) -> None:
         self._state = state
@@ -125,7 +127,7 @@ class _VacancySearch:
         self._can_preempt = blocked.obstacle.reason is Reason.SLOTS and not gpus.is_fraction(demand.options.resources)
 
     def reserve(self) -> Reservation | None:
-        """Return the reservation that the lane should have, and preempt calls if that frees all its allocations."""
+        """Return the reservation that the scheduling class should have, and preempt calls if that frees all its allocations."""
         vacancies = self._vacancies_by_preemption()
         if vacancies:
             return self._take(vacancies)
@@ -151,9 +153,9 @@ class _VacancySearch:
         if not ends_by_ms:
             _preempt(state, leaving, demand.call)
 
-        waited_ms = state.clock.now_ms - self._conditions.reservations.waiting_since_ms[demand.lane]
+        waited_ms = state.clock.now_ms - self._conditions.reservations.waiting_since_ms[demand.sched_class]
         return Reservation(
-            demand.lane,
+            demand.sched_class,
             demand.call.uid,
             demand.options,
             allocations={uid: [vacancy.allocation for vacancy in chosen] for uid, chosen in by_executor.items()},
@@ -168,7 +170,7 @@ class _VacancySearch:
     def _has_equal_running(self) -> bool:
         """Whether the function has running calls, and the end of a single call would make room for this call."""
         state, demand = self._state, self._demand
-        if demand.slots > 1 or (demand.lane.function, Phase.RUNNING) not in state.index.counts:
+        if demand.slots > 1 or (demand.sched_class.function, Phase.RUNNING) not in state.index.counts:
             return False
         loads = self._candidates(state.index.loads, 1).values()
         return any(
@@ -180,10 +182,10 @@ class _VacancySearch:
     def _vacancies_by_preemption(self) -> list[Vacancy]:
         """Return a vacancy for as many waiting calls of the queue as possible, without waiting for any call's end."""
         state, demand = self._state, self._demand
-        if not self._can_preempt or not may_preempt(state, self._conditions, demand.lane):
+        if not self._can_preempt or not may_preempt(state, self._conditions, demand.sched_class):
             return []
         wanted = _wanted_allocations(state, demand)
-        lower = takewhile(lambda key: key[0] < demand.lane.priority, state.index.preemptible)
+        lower = takewhile(lambda key: key[0] < demand.sched_class.priority, state.index.preemptible)
         loads = self._candidates(chain(self._old_executors, map(itemgetter(1), lower)), wanted)
         if demand.slots > 1:
             loads |= self._candidates(state.index.free, wanted)
@@ -215,7 +217,7 @@ class _VacancySearch:
         return vacancies if len(vacancies) == demand.slots else []
 
     def _candidates(self, uids: Iterable[str], wanted: int) -> dict[str, Load]:
-        """Return the first of these executors that suit the call, and that no more urgent lane has reserved."""
+        """Return the first of these executors that suit the call, and that no more urgent scheduling class has reserved."""
         state, conditions, demand = self._state, self._conditions, self._demand
         shunned = fit.shunned_executors(state, conditions, demand)
         found: dict[str, Load] = {}
@@ -225,7 +227,7 @@ class _VacancySearch:
             load = state.index.loads.get(uid)
             if load is None or load.executor is None or uid in found or uid in shunned:
                 continue
-            if not conditions.reservations.may_reserve(demand.lane, uid):
+            if not conditions.reservations.may_reserve(demand.sched_class, uid):
                 continue
             if fit.mismatch(state, conditions, load.executor, demand) is None:
                 found[uid] = load
@@ -238,7 +240,7 @@ class _VacancySearch:
     def _may_stop(self, allocation: Allocation, priority: int) -> bool:
         if not self._can_preempt or not allocation.is_preemptible:
             return False
-        return priority < self._demand.lane.priority or allocation.id in self._borrowers
+        return priority < self._demand.sched_class.priority or allocation.id in self._borrowers
 
 
 def _has_smaller_allocation(load: Load, demand: Demand) -> bool:
@@ -246,7 +248,7 @@ def _has_smaller_allocation(load: Load, demand: Demand) -> bool:
     for use in load.allocations.values():
         amounts = dict(use.allocation.resources)
         if not any(name in amounts for name, _ in demand.options.resources):
-            continue  # it competes only for a slot, for which the lanes take turns
+            continue  # it competes only for a slot, for which the scheduling classes take turns
         if any(amounts.get(name, 0) < amount for name, amount in demand.options.resources):
             return True
     return False
@@ -256,9 +258,9 @@ def _wanted_allocations(state: State, demand: Demand) -> int:
     """Return how many allocations the queue of a call is certain to take if they become free."""
     if demand.options.gang or demand.buckets:
         return demand.slots
-    waiting = state.index.lanes[demand.lane][demand.call.keys].items
+    waiting = state.index.sched_classes[demand.sched_class][demand.call.keys].items
     wanted = ceil(waiting / allocations.capacity(state, demand))
-    return min(wanted, fit.free_quota(state, demand.lane.project), PREEMPTED_ALLOCATIONS_MAX)
+    return min(wanted, fit.free_quota(state, demand.sched_class.project), PREEMPTED_ALLOCATIONS_MAX)
 
 
 def _preempt(state: State, occupants: list[Occupant], waiting: Call) -> None:

@@ -4,8 +4,8 @@ An allocation takes a share of an executor: 1/N if N such allocations fit on one
 group, its busy executors evidently have no room for them, so the group needs all its busy executors, plus new
 executors for the waiting calls. While nothing waits, the group needs only the sum of the shares of its allocations.
 
-The waiting calls are counted by their queues. If a function has many lanes or a lane has many keys, a sample stands
-for all of them, so the cost depends only on the numbers of functions and of running calls.
+The waiting calls are counted by their queues. If a function has many scheduling classes or a class has many keys, a
+sample stands for all of them, so the cost depends only on the numbers of functions and of running calls.
 """
 
 from collections import defaultdict
@@ -25,11 +25,11 @@ from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.index import Bucket, Timer
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.options import CallOptions, Resources
-from tiflow.sched.state.queues import Lane, lane_of
+from tiflow.sched.state.queues import SchedulingClass, sched_class_of
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DEVICE, GROUP_LABEL, ExecutorGroup, Millis, is_automatic
 
-SAMPLE_MAX = 32  #: lanes of one function, and queues of one lane
+SAMPLE_MAX = 32  #: scheduling classes of one function, and queues of one class
 RETRY_LEAD_MS = 60_000  #: retries count this long before they are due, so that an executor has time to start
 TIMERS_MAX = 1_000  #: timers that are searched for such retries
 
@@ -44,20 +44,20 @@ class GroupLoad(Struct, frozen=True):
 def group_loads(
     state: State,
     conditions: Conditions,
-    lanes_by_function: Iterable[Collection[Lane]],
+    classes_by_function: Iterable[Collection[SchedulingClass]],
     groups: Sequence[ExecutorGroup],
     now_ms: Millis,
 ) -> dict[str, GroupLoad]:
     """Return the load of each group, by its name.
 
     Args:
-        lanes_by_function: The result of `Planner.lanes_by_function`.
+        classes_by_function: The result of `Planner.classes_by_function`.
         now_ms: The present log time, which is later than that of the state if the log is idle.
     """
     backlog = _Backlog(state, conditions, groups)
-    for lanes in sorted(lanes_by_function, key=lambda lanes: next(iter(lanes)).priority, reverse=True):
-        for lane in islice(lanes, SAMPLE_MAX):
-            backlog.add_lane(lane, weight=max(1.0, len(lanes) / SAMPLE_MAX))
+    for classes in sorted(classes_by_function, key=lambda classes: next(iter(classes)).priority, reverse=True):
+        for sched_class in islice(classes, SAMPLE_MAX):
+            backlog.add_class(sched_class, weight=max(1.0, len(classes) / SAMPLE_MAX))
     for at_ms, timer, uid in islice(state.index.timers, TIMERS_MAX):
         if timer is Timer.RETRY and at_ms <= now_ms + RETRY_LEAD_MS:
             backlog.add_call(state.calls[uid], state.calls[uid].count)
@@ -89,13 +89,14 @@ class _Backlog:
         self._calls_by_bucket: defaultdict[Bucket, float] = defaultdict(float)
         self._slots_by_project: defaultdict[str, float] = defaultdict(float)
 
-    def add_lane(self, lane: Lane, weight: float) -> None:
-        """Add the calls of a lane, which stands for `weight` lanes."""
-        queues = self._state.index.lanes.get(lane)
-        demand = fit.demand_of(self._state, lane) if queues else None
+    def add_class(self, sched_class: SchedulingClass, weight: float) -> None:
+        """Add the calls of a scheduling class, which stands for `weight` classes."""
+        queues = self._state.index.sched_classes.get(sched_class)
+        demand = fit.demand_of(self._state, sched_class) if queues else None
         if not queues or demand is None:
             return
-        if any(limit.key for limit in demand.options.limits):  # the other lanes may well have the same keys
+        # The other scheduling classes may well have the same keys.
+        if any(limit.key for limit in demand.options.limits):
             weight = max(1.0, len(queues) / SAMPLE_MAX)
         for keys, queue in islice(queues.items(), SAMPLE_MAX):
             self._add(demand, keys, queue.items, weight)
@@ -104,23 +105,23 @@ class _Backlog:
         template, options = template_of(self._state, call), options_of(self._state, call)
         if template is not None and not call.is_paused:
             keys = limits.keys_of(self._state, call, template, options) or ()
-            self._add(Demand(lane_of(call), call, template, options), keys, items, 1.0)
+            self._add(Demand(sched_class_of(call), call, template, options), keys, items, 1.0)
 
     def _add(self, demand: Demand, keys: tuple[str, ...], items: int, weight: float) -> None:
         """Add the items of a queue, as far as their limits and their project's quota would let them start."""
-        state, lane, options = self._state, demand.lane, demand.options
-        group = _best_group(self._groups, lane.project, options)
-        obstacle = fit.lane_obstacle(state, self._conditions, demand)
+        state, sched_class, options = self._state, demand.sched_class, demand.options
+        group = _best_group(self._groups, sched_class.project, options)
+        obstacle = fit.class_obstacle(state, self._conditions, demand)
         if group is None or (obstacle is not None and obstacle.reason not in fit.LIMIT_REASONS):
             return
         calls = items * weight
-        if not lane.has_limits_already:
+        if not sched_class.has_limits_already:
             calls = self._take_limits(options, keys, calls, weight)
-        free_quota = fit.free_quota(state, lane.project) - self._slots_by_project[lane.project]
+        free_quota = fit.free_quota(state, sched_class.project) - self._slots_by_project[sched_class.project]
         if free_quota < demand.slots > 1:  # a part of a gang cannot start
             return
         slots = max(0.0, min(calls / options.calls_per_worker, free_quota))
-        self._slots_by_project[lane.project] += slots
+        self._slots_by_project[sched_class.project] += slots
         self.slots[group.name] += slots
         self.executors[group.name] += slots / _allocations_on(group, options.resources)
         if options.max_per_executor and demand.call.owner:

@@ -1,11 +1,12 @@
 """Divides the slots among the work that waits at the same priority.
 
 A free slot goes to the project that holds the fewest slots for its weight. Within that project, it goes to the
-function and then to the limit key that hold the fewest. Equals take turns, and so do the lanes of one function.
+function and then to the limit key that hold the fewest. Equals take turns, and so do the scheduling classes of one
+function.
 """
 
 from tiflow.sched.state.index import Sharer
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
 
 
@@ -22,11 +23,11 @@ def slots_of(state: State, sharer: Sharer) -> int:
     return len(state.index.allocations_of.get(sharer, ()))
 
 
-def is_owed_slot(state: State, waiting: Lane, holder: Lane) -> bool:
-    """Whether a waiting lane would go before another lane of its priority, if that lane gave up one of its slots.
+def is_owed_slot(state: State, waiting: SchedulingClass, holder: SchedulingClass) -> bool:
+    """Whether a waiting scheduling class would go before another class of its priority, if that class gave up one of its slots.
 
     The holder wins a tie, or an odd slot would change hands forever, and would be idle each time. But work that has
-    no slot at all always gets its turn, and so do lanes that have their share in common.
+    no slot at all always gets its turn, and so do classes that have their share in common.
     """
     if waiting.project != holder.project:
         held = slots_per_weight(state, waiting.project)

@@ -5,7 +5,7 @@ slots. In a spare process, the function only decides what happens next. It leave
 that would run in its process, and `actions.busy.spare_turns` stops it if it takes too long.
 
 A woken workflow also stays in its ordinary queue, and takes whichever comes first. This module finds it in
-`Index.woken`, so it does not matter how many other calls and lanes are waiting.
+`Index.woken`, so it does not matter how many other calls and scheduling classes are waiting.
 """
 
 from collections.abc import Iterator
@@ -18,15 +18,16 @@ from tiflow.sched.plan import fit
 from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.state.calls import Allocation, Call
 from tiflow.sched.state.cluster import Executor
-from tiflow.sched.state.queues import Lane
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
 from tiflow.sched.transaction import Transaction
 from tiflow.spec.model import Millis
 
 GRANTS_MAX = 20  #: in one plan
 ERROR_PAUSE_MS = 1_000
-#: By project, a heap with the first woken workflow of each lane: negative priority, `spare_at_ms`, uid and lane.
-_Heads: TypeAlias = dict[str, list[tuple[int, Millis, int, Lane]]]
+#: By project, a heap with the first woken workflow of each scheduling class: negative priority, `spare_at_ms`, uid
+#: and class.
+_Heads: TypeAlias = dict[str, list[tuple[int, Millis, int, SchedulingClass]]]
 
 
 class Spares:
@@ -44,7 +45,8 @@ class Spares:
         self._conditions = conditions
         self._turns = 0
         self._last_turns: dict[str, int] = {}  #: by project
-        self._unfit: set[Lane] = set()  #: the lanes that could not use a spare process even if all were free
+        #: The scheduling classes that could not use a spare process even if all were free.
+        self._unfit: set[SchedulingClass] = set()
 
     def earliest_ms(self, other_ms: Millis | None) -> Millis | None:
         """Return the log time of the next plan, if another alarm is set for `other_ms`."""
@@ -58,7 +60,7 @@ class Spares:
         self._alarm_ms = self.earliest_ms(at_ms)
 
     def wake_all(self) -> None:
-        """Try all lanes again, because executors, apps, projects or secrets have changed."""
+        """Try all scheduling classes again, because executors, apps, projects or secrets have changed."""
         self._unfit.clear()
         self._alarm_ms = 0
 
@@ -80,8 +82,8 @@ class Spares:
         if not free:
             return
         heads: _Heads = {}
-        for lane in self._state.index.woken:
-            self._add_head(heads, lane)
+        for sched_class in self._state.index.woken:
+            self._add_head(heads, sched_class)
 
         turns_max = self._turns + GRANTS_MAX
         while heads and free:
@@ -89,49 +91,49 @@ class Spares:
                 self.wake_at(0)
                 return
             project = min(heads, key=lambda name: (self._last_turns.get(name, 0), name))
-            *_, uid, lane = heappop(heads[project])
+            *_, uid, sched_class = heappop(heads[project])
             if not heads[project]:
                 del heads[project]
-            reply = transaction.run(self._serve, lane, uid, free)
+            reply = transaction.run(self._serve, sched_class, uid, free)
             if reply.error is not None:
                 self.wake_at(self._state.clock.now_ms + ERROR_PAUSE_MS)
             elif reply.value:
                 self._turns += 1
                 self._last_turns[project] = self._turns
-                self._add_head(heads, lane)
+                self._add_head(heads, sched_class)
 
-    def _add_head(self, heads: _Heads, lane: Lane) -> None:
-        woken = self._state.index.woken.get(lane)
-        if woken is None or lane in self._unfit:
+    def _add_head(self, heads: _Heads, sched_class: SchedulingClass) -> None:
+        woken = self._state.index.woken.get(sched_class)
+        if woken is None or sched_class in self._unfit:
             return
         at_ms, uid = woken.first
         if at_ms > self._state.clock.now_ms:
             self.wake_at(at_ms)
         else:
-            heappush(heads.setdefault(lane.project, []), (-lane.priority, at_ms, uid, lane))
+            heappush(heads.setdefault(sched_class.project, []), (-sched_class.priority, at_ms, uid, sched_class))
 
-    def _serve(self, state: State, lane: Lane, uid: int, free: dict[str, Executor]) -> bool:
+    def _serve(self, state: State, sched_class: SchedulingClass, uid: int, free: dict[str, Executor]) -> bool:
         """Give a workflow one of the `free` spare processes. Return whether the workflow has left its queue."""
         call, conditions = state.calls[uid], self._conditions
         template, options = template_of(state, call), options_of(state, call)
         if template is None or needs_more_than_a_process(state, call):
-            self._unfit.add(lane)
+            self._unfit.add(sched_class)
             return False
         if grants.move_if_misplaced(state, call, template, options):
             return True
-        demand = Demand(lane, call, template, options)
-        obstacle = fit.lane_obstacle(state, conditions, demand)
+        demand = Demand(sched_class, call, template, options)
+        obstacle = fit.class_obstacle(state, conditions, demand)
         if obstacle is not None:
             if obstacle.until_ms:
                 self.wake_at(obstacle.until_ms)
             else:
-                self._unfit.add(lane)
+                self._unfit.add(sched_class)
             return False
 
         executor = _choose(state, conditions, demand, free)
         if executor is None:
             if not fit.could_ever_fit(state, conditions, demand):
-                self._unfit.add(lane)
+                self._unfit.add(sched_class)
             return False
         allocation = Allocation(state.new_uid(), executor.uid, executor.incarnation, is_spare=True)
         grants.grant(state, call, 1, allocation, template, options)

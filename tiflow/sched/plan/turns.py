@@ -1,15 +1,15 @@
 """Decides whose turn it is, and keeps blocked queues out of the way until their blocker changes.
 
-The queues are the leaves of a tree whose levels are priority, project, function, lane and keys. Of the children of
-a node, the one that holds the fewest slots goes first, and equal children take turns. So a function with a million
-keys gets no more slots than a function with one.
+The queues are the leaves of a tree whose levels are priority, project, function, scheduling class and keys. Of the
+children of a node, the one that holds the fewest slots goes first, and equal children take turns. So a function with
+a million keys gets no more slots than a function with one.
 
 A blocked child is set aside in a line of its parent, under whatever blocks it. Waking the blocker only opens that
 line. The planner then tries the children of the line, and the first child that is still blocked closes the
 line again. A limit that frees one place therefore costs two visits, however many queues wait in the line.
 
-An only child is set aside together with its parent. So a thousand functions that each have one lane wait in one line
-of their project, and so do a thousand lanes that each have one key.
+An only child is set aside together with its parent. So a thousand functions that each have one class wait in one line
+of their project, and so do a thousand classes that each have one key.
 """
 
 from collections import OrderedDict

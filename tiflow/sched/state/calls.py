@@ -329,7 +329,7 @@ class Hold(IntEnum):
     """How a call is treated while its project is short of memory; see `actions.busy.holding`."""
 
     NONE = 0
-    HELD = 1  #: a new run that waits in a lane of held runs
+    HELD = 1  #: a new run that waits in a scheduling class of held runs
     EXTRA = 2  #: a run that has begun without room, because no other run was progressing
     AWAITED = 3  #: begun work waits for it
 
@@ -355,7 +355,7 @@ class Call(Record, frozen=True):
     position: int = 0  #: within the owner: the index of the first item, or the number of the submission or the step
     count: int = 1  #: the number of items
     #: Set for the items of a submitted map until their first grant. Such a map is only a batch of a client's calls,
-    #: so its items wait in the lane of their function, and keep their place in its queue.
+    #: so its items wait in the scheduling class of their function, and keep their place in its queue.
     is_batch: bool = False
 
     #: The version of the app that runs the call; "" until the call is granted. A call that waits again loses its

@@ -49,7 +49,7 @@ from tiflow.sched.state.cluster import (
 from tiflow.sched.state.loads import SUSPECT_LOSSES, AllocationUse, Load, add_to
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Chore, Chunk, Input, KeptLog, LinePlace, Page, Published, Signal, Step, Work
-from tiflow.sched.state.queues import Lane, Queue, lane_of
+from tiflow.sched.state.queues import Queue, SchedulingClass, sched_class_of
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.model import Millis
@@ -157,10 +157,12 @@ class Index:
         self.memory_bytes = 0  #: of all projects
         self.grown_bytes = 0  #: only increases; the leader estimates the size of a log entry from it
 
-        self.lanes: dict[Lane, dict[tuple[str, ...], Queue]] = {}  #: no lane and no queue is empty
-        self.lane_items: defaultdict[Lane, int] = defaultdict(int)  #: the sum of `Queue.items` of each lane
-        #: By lane, `spare_at_ms` and uid of the queued workflows that may use a spare process. No set is empty.
-        self.woken: dict[Lane, SortedSet[tuple[Millis, int]]] = {}
+        #: No scheduling class and no queue is empty.
+        self.sched_classes: dict[SchedulingClass, dict[tuple[str, ...], Queue]] = {}
+        #: The sum of `Queue.items` of each scheduling class.
+        self.class_items: defaultdict[SchedulingClass, int] = defaultdict(int)
+        #: By class, `spare_at_ms` and uid of the queued workflows that may use a spare process. No set is empty.
+        self.woken: dict[SchedulingClass, SortedSet[tuple[Millis, int]]] = {}
         self.timers: SortedSet[Alarm] = SortedSet()  #: in log time
         self.wall_timers: SortedSet[Alarm] = SortedSet()
         self.receipts: SortedSet[Alarm] = SortedSet()  #: in log time; also tells which receipt is the oldest
@@ -284,14 +286,14 @@ class Index:
             group.uids.append(call.uid)
             group.request_bytes += call.request_bytes
 
-        uids: defaultdict[Lane, list[int]] = defaultdict(list)
+        uids: defaultdict[SchedulingClass, list[int]] = defaultdict(list)
         for group in groups.values():
             if group.uids:
                 self._count_alike_jobs(group)
-                uids[lane_of(group.first)] += group.uids
-        for lane, lane_uids in uids.items():
-            self.lanes.setdefault(lane, {}).setdefault((), Queue()).add_single_calls(lane_uids)
-            self.lane_items[lane] += len(lane_uids)
+                uids[sched_class_of(group.first)] += group.uids
+        for sched_class, class_uids in uids.items():
+            self.sched_classes.setdefault(sched_class, {}).setdefault((), Queue()).add_single_calls(class_uids)
+            self.class_items[sched_class] += len(class_uids)
 
     def _count_alike_jobs(self, group: _AlikeJobs) -> None:
         request, number = group.first.request, len(group.uids)
@@ -405,14 +407,14 @@ class Index:
         self.runs.update((name, run.role, run.uid), sign)
 
     def _count_queued(self, call: Call, sign: int) -> None:
-        lane = lane_of(call)
-        queues = self.lanes.setdefault(lane, {})
+        sched_class = sched_class_of(call)
+        queues = self.sched_classes.setdefault(sched_class, {})
         queue = queues.get(call.keys)
         if queue is None:
             queue = queues[call.keys] = Queue()
-        self.lane_items[lane] += sign * call.count
+        self.class_items[sched_class] += sign * call.count
         if call.spare_at_ms:
-            self._count_woken(lane, call, sign)
+            self._count_woken(sched_class, call, sign)
         if sign > 0:
             queue.add(call)
             return
@@ -420,15 +422,15 @@ class Index:
         if not queue.head:
             del queues[call.keys]
         if not queues:
-            del self.lanes[lane], self.lane_items[lane]
+            del self.sched_classes[sched_class], self.class_items[sched_class]
 
-    def _count_woken(self, lane: Lane, call: Call, sign: int) -> None:
-        woken = self.woken.get(lane)
+    def _count_woken(self, sched_class: SchedulingClass, call: Call, sign: int) -> None:
+        woken = self.woken.get(sched_class)
         if woken is None:
-            woken = self.woken[lane] = SortedSet()
+            woken = self.woken[sched_class] = SortedSet()
         woken.update((call.spare_at_ms, call.uid), sign)
         if not woken.size:
-            del self.woken[lane]
+            del self.woken[sched_class]
 
     def _count_lease(self, call: Call, lease: Lease, items: int, sign: int) -> None:
         """`items` is the number of items that are left, multiplied by `sign`."""

@@ -77,8 +77,8 @@ class Overrides(Record, frozen=True):
     blobs: tuple[Blob, ...] = ()  #: the data that `payload` refers to
 
 
-#: The options that decide where and when a call can start. Calls that differ in one of them wait in different lanes.
-#: The priority is not listed, because a call copies it when the call is created.
+#: The options that decide where and when a call can start. Calls that differ in one of them wait in different
+#: scheduling classes. The priority is not listed, because a call copies it when the call is created.
 PLACEMENT_OPTIONS = frozenset(
     {
         "resources",

@@ -15,11 +15,11 @@ from tiflow.sched.state.sorted_set import SortedSet
 _encode = msgpack.Encoder().encode
 
 
-class Lane(Struct, frozen=True, cache_hash=True):
+class SchedulingClass(Struct, frozen=True, cache_hash=True):
     """What calls have in common if the same executors and the same limits suit them.
 
-    A lane has one queue for each combination of limit keys. It names a function and not its options, so a deploy
-    moves no call, however many are waiting.
+    A scheduling class has one queue for each combination of limit keys. It names a function and not its options, so a
+    deploy moves no call, however many are waiting.
     """
 
     priority: int
@@ -27,7 +27,8 @@ class Lane(Struct, frozen=True, cache_hash=True):
     function: str
     version: str = ""  #: "" for the current version
     placement: tuple[Any, ...] = ()  #: see `placement_of`
-    map: int = 0  #: each map has its own lane, so that a large map does not delay other calls of its function
+    #: Each map has its own scheduling class, so that a large map does not delay other calls of its function.
+    map: int = 0
     avoided: tuple[str, ...] = ()  #: the uids of the executors on which the calls were recently lost
     is_alone: bool = False
     has_limits_already: bool = False  #: whether the calls are workflows that have acquired their limits earlier
@@ -35,7 +36,7 @@ class Lane(Struct, frozen=True, cache_hash=True):
 
 
 class Queue(Struct, gc=False):
-    """The uids of the calls that wait in one lane with the same keys, oldest first.
+    """The uids of the calls that wait in one scheduling class with the same keys, oldest first.
 
     If calls have many different keys, most queues have only one or two calls. They do without a set, to save memory.
     """
@@ -82,8 +83,8 @@ class Queue(Struct, gc=False):
             self.tail = None
 
 
-def lane_of(call: Call) -> Lane:
-    """Return the lane of a queued call."""
+def sched_class_of(call: Call) -> SchedulingClass:
+    """Return the scheduling class of a queued call."""
     request = call.request
     placement: tuple[Any, ...] = ()
     if request.overrides is not None:
@@ -93,7 +94,7 @@ def lane_of(call: Call) -> Lane:
     is_held = call.hold is Hold.HELD
     # The event of a follow-up is in the variables of its process, and each held run needs its own check for room.
     is_alone = call.is_alone or request.cause is not None or is_held
-    return Lane(
+    return SchedulingClass(
         call.priority,
         request.project,
         request.function,
@@ -107,14 +108,14 @@ def lane_of(call: Call) -> Lane:
     )
 
 
-def sharing_key(lane: Lane, template: Template) -> bytes:
+def sharing_key(sched_class: SchedulingClass, template: Template) -> bytes:
     """Return a digest that is equal for calls which may share an allocation. They run with the version `template`."""
-    code = lane.function
+    code = sched_class.function
     if template.process_key and not template.version:  # the function of a script can have many templates
         callee = callee_of(template.name, template)
         if callee.identity:
             code = template.process_key + callee.identity
         elif not callee.functions:  # different pickled functions can have the same name
             code = template.process_key + callee.function
-    alike = (lane.priority, code, template.version, lane.placement, lane.map)
+    alike = (sched_class.priority, code, template.version, sched_class.placement, sched_class.map)
     return blake2b(_encode(alike), digest_size=16).digest()

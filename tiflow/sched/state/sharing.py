@@ -6,7 +6,7 @@ from msgspec.structs import force_setattr
 
 from tiflow.sched.state.calls import Call, Code, Kind, PastAttempt
 from tiflow.sched.state.index import shared_step_key
-from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.queues import sched_class_of
 from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Change
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -26,7 +26,7 @@ def _shared_spec(spec: StepSpec) -> StepSpec:
 
 def _keys_of_queue(state: State, call: Call) -> tuple[str, ...]:
     """Return the object that the other calls of a queue use. There may be far more queues than a cache holds."""
-    queue = state.index.lanes.get(lane_of(call), {}).get(call.keys)
+    queue = state.index.sched_classes.get(sched_class_of(call), {}).get(call.keys)
     if queue is None:
         return shared_keys(call.keys)
     return state.calls[queue.head].keys

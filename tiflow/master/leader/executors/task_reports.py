@@ -45,7 +45,7 @@ class TaskReports:
             is_urgent = True
             if event.placement in awaited and awaited[event.placement](session, event):
                 # Its client has the result. Unless a call needs the slot, it can share an entry with the next call.
-                is_urgent = bool(self._term.machine.state.index.lanes)
+                is_urgent = bool(self._term.machine.state.index.sched_classes)
             replies.append(enqueue(partial(record, event=event), is_urgent=is_urgent))
         replies[-1].add_done_callback(partial(self._acknowledge, batch, replies))
 

@@ -1,7 +1,7 @@
 """Holds back new runs of workflows while their project is short of memory. `quotas` has the thresholds.
 
 A new run shares its queue with the children and the woken runs of its function. If it must wait when it reaches the
-head of that queue, it moves to a lane of held runs, so that it is in nobody's way.
+head of that queue, it moves to a scheduling class of held runs, so that it is in nobody's way.
 
 A run is never held back if begun work waits for it, whether directly, through inputs or in a line. Such calls are
 marked as `Hold.AWAITED`. The mark passes to the next call of a line, because the waiter may stand further behind.
@@ -13,7 +13,7 @@ from tiflow.sched.actions import inputs, quotas
 from tiflow.sched.actions.lookup import first_in_lines
 from tiflow.sched.state.calls import Call, Hold, Kind
 from tiflow.sched.state.parts import Chore, Work
-from tiflow.sched.state.queues import lane_of
+from tiflow.sched.state.queues import sched_class_of
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import SIGNAL
 
@@ -44,7 +44,7 @@ def move_if_held(state: State, call: Call) -> bool:
     if call.hold is Hold.HELD or not is_new_run(state, call):
         return False
     held = replace(call, hold=Hold.HELD, spare_at_ms=0)
-    has_predecessors = call.keys in state.index.lanes.get(lane_of(held), ())
+    has_predecessors = call.keys in state.index.sched_classes.get(sched_class_of(held), ())
     if not has_predecessors and quotas.has_room_for_run(state, call.request.project):
         return False
     state.calls.put(held)
