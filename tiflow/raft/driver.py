@@ -221,8 +221,8 @@ class RaftDriver:
         if self._identity is not None and not self._file.existed:
             self._file.close()
             raise FailedPrecondition(
-                f"{self._directory} belongs to cluster {self._identity.cluster_id}, but its write-ahead log, which holds "
-                "the votes of this master, is missing; remove the directory so that the master can join again"
+                f"{self._directory} belongs to cluster {self._identity.cluster_id}, but its write-ahead log, which "
+                "holds the votes of this master, is missing; remove the directory so that the master can join again"
             )
         if self._identity is None and not self._is_fresh():
             self._file.close()

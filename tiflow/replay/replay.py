@@ -168,7 +168,7 @@ class Replay:
         return StepFuture(self._waiter, spec.number).blocking_result()
 
     def _call_here(self, spec: StepSpec, task: Function, traits: StepTraits, given: Arguments) -> StepOutcome | None:
-        """Run a new step. Return its outcome if the history does not have the step yet; see `WorkflowHistory.record_later`."""
+        """Run a new step. Return its outcome if the step is not recorded yet; see `WorkflowHistory.record_later`."""
         arguments: bytes | Arguments = given
         if not (traits.binds_nothing and SCALARS.issuperset(map(type, (*given[0], *given[1].values())))):
             dumped = self._dump(spec, task, (*given, self.history.callers.shared_variables()))

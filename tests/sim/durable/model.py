@@ -8,10 +8,10 @@ from typing import Any
 
 from msgspec import Struct, msgpack
 from msgspec.structs import astuple, replace
-from tests.sim.raft.history import Violation
 
 from tests.sim.durable.process import Process
 from tests.sim.durable.values import Value, Values
+from tests.sim.raft.oracle import Violation
 from tiflow.master.work.steps import rows_of, step_of
 from tiflow.python import calls
 from tiflow.python.running import CurrentAttempt
@@ -50,7 +50,7 @@ def is_paused_by_restore(job: Call) -> bool:
 
 class KnownJob(Struct):
     ended: dict[int, RecordedStep] = {}  #: the recorded steps
-    history: list[str] = []  #: what its function has seen since the last retry
+    observations: list[str] = []  #: what its function has seen since the last retry
     signals: dict[str, list[int]] = {}  #: the accepted values, by name
     effects: dict[tuple[int, int], tuple[int, ...]] = {}  #: by step and fence: its value
     fences: dict[int, int] = {}  #: by step: the highest one that had an effect under a valid lease
@@ -181,11 +181,11 @@ class Model:
         if process.is_unconfirmed:  # if the step is lost, the next replay may see something else
             process.unconfirmed.append(what)
             return
-        if process.position == len(process.history):
-            process.history.append(what)
+        if process.position == len(process.observations):
+            process.observations.append(what)
         else:
             self.counts["replayed"] += 1
-        before = process.history[process.position]
+        before = process.observations[process.position]
         self.require(what == before, "a replay sees something else", process, before, what)
         process.position += 1
 
@@ -193,8 +193,9 @@ class Model:
         """The function has received `Canceled`."""
         self.require(process.canceled is None, "Canceled is raised twice", process)
         process.canceled = error
-        if "Canceled" not in process.history:  # an earlier process may have gone on with calls that it never sent
-            del process.history[process.position :]
+        # An earlier process may have gone on with calls that it never sent.
+        if "Canceled" not in process.observations:
+            del process.observations[process.position :]
         self.check_seen(process, "Canceled")
         if process.fence in self._state().index.fences:
             steps = steps_of(self._state(), process.uid).values()
@@ -295,7 +296,7 @@ class Model:
             if present is None or present.order == step.order:
                 continue
             if step.spec.kind == SLEEP:
-                known.ended[number], known.history = replace(step, order=present.order), []
+                known.ended[number], known.observations = replace(step, order=present.order), []
                 self.counts["overtaken timers"] += 1
             elif step.spec.kind == SIGNAL and (job.stop or job.outcome) and present.outcome is None:
                 del known.ended[number]
@@ -305,7 +306,7 @@ class Model:
         self.require(len(steps) == 1, "a new round has old steps", steps)
         self.require(uid not in state.index.owned_calls, "a new round has old tasks", uid)
         known.values |= set(known.effects.values())
-        known.ended, known.history, known.effects, known.fences, known.names = {}, [], {}, {}, {}
+        known.ended, known.observations, known.effects, known.fences, known.names = {}, [], {}, {}, {}
         known.round, known.received, known.strays = known.round + 1, known.received_at_end, False
         known.timed_out = 0
         self.counts["rounds"] += 1
@@ -410,5 +411,5 @@ class Model:
                 self.require(not (causes and step.outcome.data), "a failure stays, but not its cause", step, causes)
                 is_unseen = has_raised and step.order > known.known_at_end and not step.outcome.is_failed_cleanup
                 self.require(not is_unseen, "a retry keeps a failure that the function has not seen", step)
-        known.history, known.known_at_end, known.timed_out = [], 0, 0
+        known.observations, known.known_at_end, known.timed_out = [], 0, 0
         self.counts["retries"] += 1

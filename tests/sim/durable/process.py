@@ -76,8 +76,8 @@ class Process:
             self.uid = spec.work.checks.uid
             self.model = Mock(jobs=model.jobs, effect=lambda *_: model.violate("a check has run a step"))
         job = model.jobs[self.uid]
-        self.strays, self.history = job.strays, job.history
-        self.position = 0  #: in `history`
+        self.strays, self.observations = job.strays, job.observations
+        self.position = 0  #: in `observations`
         self.signals = list(job.received)  #: the names of the signals that the function has received in all rounds
         self.round = job.round
         self.canceled: BaseException | None = None
@@ -114,15 +114,11 @@ class Process:
         return (assignment.job_uid, assignment.spec) == (self.uid, self.assignment.spec)
 
     def unpark(self, calls: StepCalls, allocation: Allocation, assignment: pb.Assignment) -> None:
-        self._calls, self.allocation, self.assignment, self.fence = (
-            calls,
-            allocation,
-            assignment,
-            assignment.placement,
-        )
+        self._calls, self.allocation = calls, allocation
+        self.assignment, self.fence = assignment, assignment.placement
         self.end, self.told, self._call_id = None, b"", 0
         job = self.model.jobs[self.uid]  # a restore replaces the model of the job, and parked processes outlast it
-        self.strays, self.history = job.strays, job.history
+        self.strays, self.observations = job.strays, job.observations
 
     def kill(self, kind: str = "failed") -> None:
         self._exit(kind, error="killed" * (kind == "failed"), step=self._step)

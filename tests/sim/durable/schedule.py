@@ -19,7 +19,7 @@ from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.world import Trace
 from tiflow.master.work import step_requests
-from tiflow.replay import data, history
+from tiflow.replay import data
 from tiflow.sched.actions.workflows import history
 from tiflow.sched.state.calls import Phase
 from tiflow.spec.model import Blob
@@ -42,7 +42,7 @@ def simulation(rng: Random, trace: Trace = None, *, is_crowded: bool = False) ->
         mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
         mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
         mock.patch.object(history, "PAGE_STEPS", rng.choice((2, 2_000))),
-        mock.patch.object(history, "PARKED_STEPS_MIN", 0),
+        mock.patch("tiflow.replay.history.PARKED_STEPS_MIN", 0),
         mock.patch("time.process_time", float),
         mock.patch("tiflow.replay.replay.time", SimpleNamespace(monotonic_ns=int)),
         mock.patch("tiflow.python.running.stop_reason_of", _stop_reason),

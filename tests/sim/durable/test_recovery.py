@@ -5,13 +5,13 @@ from random import Random
 
 import pytest
 from msgspec import msgpack
-from tests.sim.raft.history import Violation
 
 from tests.sim.durable.disasters import Disasters
 from tests.sim.durable.faults import Faults
 from tests.sim.durable.planted import PLANTS
 from tests.sim.durable.schedule import simulation
 from tests.sim.durable.world import Session, World
+from tests.sim.raft.oracle import Violation
 from tests.sim.raft.planted import planted
 from tiflow.master.work.steps import rows_of
 from tiflow.rpc import tiflow_pb2 as pb

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
-from tests.sim.raft.history import Violation
 
 from tests.sim.durable import programs
 from tests.sim.durable.model import Model, is_paused_by_restore
 from tests.sim.durable.process import Process
 from tests.sim.durable.values import Values
 from tests.sim.raft.loop import Clock, Loop
+from tests.sim.raft.oracle import Violation
 from tests.sim.raft.world import Trace
 from tests.unit.sched import invariants
 from tiflow.errors import FailedPrecondition

@@ -44,11 +44,8 @@ class Fairness:
         return planner._old_queues is None and not (planner._waker.pending or may_poll_memory)
 
     def _check(self, state, call, allocation):
-        conditions, load, sched_class = (
-            self._masters.conditions,
-            state.index.loads[allocation.executor],
-            sched_class_of(call),
-        )
+        conditions, sched_class = self._masters.conditions, sched_class_of(call)
+        load = state.index.loads[allocation.executor]
         is_joining = allocation.id in load.allocations
         if conditions.reservations.by_class or (is_joining and load.free_slots > 0):
             return

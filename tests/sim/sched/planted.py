@@ -203,14 +203,7 @@ PLANTS = {
         changes=BUSY,
     ),
     "prefetch-ignores-priorities": Plant(
-        (
-            Edit(
-                Contenders,
-                "first_for",
-                "sched_class.priority < holder.priority",
-                "sched_class.priority != holder.priority",
-            ),
-        ),
+        (Edit(Contenders, "first_for", ".priority < holder.priority", ".priority != holder.priority"),),
         changes=BUSY,
         seeds=(1,),
     ),

@@ -35,7 +35,7 @@ def test_a_sorted_set_behaves_like_a_sorted_list(seed: int, monkeypatch: pytest.
 
 @pytest.mark.parametrize("seed", range(6))
 def test_every_queue_that_is_not_blocked_gets_a_turn_and_no_other_queue_is_served(seed: int) -> None:
-    """The model knows what blocks each queue or scheduling class. The tree learns that only from visits, as in the planner."""
+    """The model knows what blocks each queue or class. The tree learns that only from visits, as in the planner."""
     random, turns = Random(seed), Turns(fixed_levels=seed % 2)
     queues, active = set(), set()
     blocker_of = {path: random.choice([None, *BLOCKERS]) for path in PATHS}

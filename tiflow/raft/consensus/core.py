@@ -1,4 +1,4 @@
-"""The Raft core: pysyncobj's election and replication loop with our write-ahead log, snapshots, transport and safety rules.
+"""The Raft core: pysyncobj's election and replication loop with our log, snapshots, transport and safety rules.
 
 The core never blocks and does not depend on asyncio: the caller drives it with `_onTick` and with messages, and the
 core requests a tick with `wake`. It overrides name-mangled private methods, so the library is pinned to the audited

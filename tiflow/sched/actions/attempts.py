@@ -144,7 +144,7 @@ def set_blocked(state: State, uid: int, fence: int, items: int, is_stalled: bool
 
 
 def may_block(state: State, lease: Lease, items: int) -> bool:
-    """Whether these items of a lease may be its blocked items. Each blocked allocation is a process that takes memory."""
+    """Whether these items of a lease may be its blocked items. Each blocked allocation keeps a process in memory."""
     load = state.index.loads[lease.seat.executor]
     use = load.allocations[lease.seat.id]
     blocked = use.blocked - lease.blocked.bit_count() + (items & lease.left).bit_count()

@@ -111,7 +111,7 @@ def _prefer_local_data(conditions: Conditions, loads: list[Load], demand: Demand
 
 
 def open_allocation(state: State, conditions: Conditions, load: Load, demand: Demand, is_shared: bool) -> Allocation:
-    """Return a new allocation on an executor that has room for it. Calls can join the allocation if it has a `sharing_key`."""
+    """Return a new allocation on an executor that has room. A `sharing_key` lets further calls join it."""
     executor, options = load.executor, demand.options
     assert executor is not None
     lender = None
@@ -136,7 +136,7 @@ def open_allocation(state: State, conditions: Conditions, load: Load, demand: De
 def _beside_reservation(
     state: State, conditions: Conditions, load: Load, demand: Demand
 ) -> tuple[Load, Reservation | None]:
-    """Return the load beside which a new allocation must fit, and the reservation from which it borrows room, if any."""
+    """Return the load beside which a new allocation must fit, and the reservation that lends the room, if any."""
     assert load.executor is not None
     reservation = conditions.reservations.binding_on(state, load.executor.uid, demand.sched_class)
     if reservation is None:
@@ -147,7 +147,7 @@ def _beside_reservation(
     return load, reservation
 
 
-def has_shared_allocation(state: State, sched_class: SchedulingClass) -> bool:
+def has_shared(state: State, sched_class: SchedulingClass) -> bool:
     if not state.index.shared_allocations:
         return False
     demand = fit.demand_of(state, sched_class)
@@ -158,7 +158,7 @@ def count_shared(state: State, demand: Demand) -> int:
     return len(state.index.shared_allocations.get(sharing_key(demand.sched_class, demand.template), ()))
 
 
-def shared_allocation(
+def find_shared(
     state: State,
     conditions: Conditions,
     demand: Demand,

@@ -45,7 +45,7 @@ class Contenders:
         return sorted(classes, key=_priority, reverse=True)
 
     def first_classes(self) -> list[SchedulingClass]:
-        """Return up to CLASSES_MAX scheduling classes that lack nothing but room, as far as is known, highest priority first.
+        """Return up to CLASSES_MAX scheduling classes that seem to lack nothing but room, highest priority first.
 
         Of the classes that were set aside for the same kind of room, only the first is included.
         """
@@ -60,14 +60,13 @@ class Contenders:
     def first_for(
         self, allocation: Allocation, holder: SchedulingClass, classes: list[SchedulingClass], has_turn: bool
     ) -> SchedulingClass | None:
-        """Return the first of some `classes()` that needs an allocation and goes before its holder; None if no scheduling class does."""
+        """Return the first of some `classes()` that needs an allocation and goes before its holder, or None."""
         state = self._state
         for sched_class in classes:
             if sched_class.priority < holder.priority:
                 break
-            if sched_class.priority == holder.priority and (
-                has_turn or not shares.is_owed_slot(state, sched_class, holder)
-            ):
+            is_equal = sched_class.priority == holder.priority
+            if is_equal and (has_turn or not shares.is_owed_slot(state, sched_class, holder)):
                 continue
             # The tree already has the scheduling classes of an entry that is not committed.
             if sched_class not in state.index.sched_classes:
@@ -99,7 +98,10 @@ class Contenders:
         return self.first_for(lease.seat, sched_class_of(workflow), self.classes(), has_turn) is not None
 
     def _needs_allocation(self, demand: Demand, allocation: Allocation, project: str) -> bool:
-        """Whether an allocation of a project is in the way of a call. Waiting for a GPU must not slow all workflows down."""
+        """Whether an allocation of a project is in the way of a call.
+
+        A call that waits for a GPU must not slow all workflows down.
+        """
         state, conditions = self._state, self._conditions
         if fit.class_obstacle(state, conditions, demand) is not None:
             return False

@@ -255,9 +255,8 @@ def project_obstacle(state: State, conditions: Conditions, demand: Demand) -> Ob
         return None
     free = free_quota(state, sched_class.project)
     for reservation in reservations.by_class.values():
-        if reservation.sched_class.project == sched_class.project and reservations.binds(
-            state, reservation, sched_class
-        ):
+        is_same_project = reservation.sched_class.project == sched_class.project
+        if is_same_project and reservations.binds(state, reservation, sched_class):
             free -= reservation.allocation_count
     if free < demand.slots:
         return Obstacle(Reason.PROJECT_SLOTS, sched_class.project)

@@ -21,7 +21,10 @@ def is_fraction(resources: Resources) -> bool:
 
 
 def choose(load: Load, resources: Resources) -> tuple[int, ...]:
-    """Return the devices of a new allocation, which must fit. A fraction takes the fullest device, to keep others whole."""
+    """Return the devices of a new allocation, which must fit.
+
+    A fraction takes the fullest device, to keep the other devices whole.
+    """
     amount = dict(resources).get("gpu")
     if amount is None:
         return ()

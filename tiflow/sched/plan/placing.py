@@ -39,9 +39,8 @@ def serve(
     call = state.calls[queues[keys].head]
     template, options = template_of(state, call), options_of(state, call)
     if template is None and state.index.is_paused:  # it must not fail before its app was deployed again
-        return Blocked(
-            Obstacle(Reason.CLUSTER_PAUSED), Demand(sched_class, call, Template(sched_class.function), options)
-        )
+        demand = Demand(sched_class, call, Template(sched_class.function), options)
+        return Blocked(Obstacle(Reason.CLUSTER_PAUSED), demand)
     if grants.move_if_misplaced(state, call, template, options):
         return None
     assert template is not None
@@ -95,16 +94,12 @@ def _place_calls(
     is_async = demand.options.calls_per_worker > 1
 
     if load is None or is_async:
-        use = allocations.shared_allocation(state, conditions, demand, calls_max, shunned, is_wanted)
+        use = allocations.find_shared(state, conditions, demand, calls_max, shunned, is_wanted)
         if use is not None:
             count = calls_max - use.items
             if not is_async:
-                count = min(
-                    count,
-                    allocations.batch_size(
-                        state, demand.sched_class, waiting, allocations.count_shared(state, demand)
-                    ),
-                )
+                shared_count = allocations.count_shared(state, demand)
+                count = min(count, allocations.batch_size(state, demand.sched_class, waiting, shared_count))
             _fill(state, conditions, demand, use.allocation, count)
             return True
     if load is None:

@@ -206,7 +206,7 @@ class Planner:
         return self._lifted & {(limit.name, key) for limit in options.limits for key in ("", *keys)}
 
     def _serve_without_slots(self, transaction: Transaction) -> None:
-        """Visit the scheduling classes that need no free slot, because they can share an allocation, preempt calls or reserve room.
+        """Visit the classes that need no free slot: they can share an allocation, preempt calls or reserve room.
 
         Queues that wait for their keys are visited too. Until they are set aside, they would count as contenders.
         """
@@ -215,12 +215,9 @@ class Planner:
         if self._lifted:  # queues are woken in the order in which they were set aside, so a served one must be last
             classes.sort(key=lambda sched_class: (-sched_class.priority, not self._is_in_line(sched_class)))
         for sched_class in classes:
-            may_start = may_preempt(state, conditions, sched_class) or allocations.has_shared_allocation(
-                state, sched_class
-            )
-            if not (
-                may_start or is_new_and_large(state, conditions, sched_class) or self._waits_for_key(sched_class)
-            ):
+            may_start = may_preempt(state, conditions, sched_class) or allocations.has_shared(state, sched_class)
+            needs_visit = may_start or is_new_and_large(state, conditions, sched_class)
+            if not (needs_visit or self._waits_for_key(sched_class)):
                 continue
             path = self._turns.first(_path_of(sched_class))
             while path is not None and self._has_budget():

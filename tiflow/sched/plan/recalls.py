@@ -29,7 +29,7 @@ MISSES_MAX = 512
 
 
 class Recalls:
-    """Each search clears one allocation for each waiting call, so a single urgent call does not disturb a whole cluster."""
+    """Each search clears one allocation per waiting call, so one urgent call does not disturb a whole cluster."""
 
     def __init__(self, state: State, contenders: Contenders) -> None:
         self._state = state
@@ -101,11 +101,9 @@ def take_back_slow(state: State) -> bool:
 
 
 def _queues_behind(sched_class: SchedulingClass, holder: SchedulingClass) -> bool:
-    """Whether a scheduling class has only later calls of the same work. Submitted batches wait in a class without a map."""
-    return (sched_class.priority, sched_class.function) == (holder.priority, holder.function) and sched_class.map in (
-        0,
-        holder.map,
-    )
+    """Whether a class has only later calls of the same work. Submitted batches wait in a class without a map."""
+    is_same_work = (sched_class.priority, sched_class.function) == (holder.priority, holder.function)
+    return is_same_work and sched_class.map in (0, holder.map)
 
 
 def _take_back(state: State, allocation: Allocation) -> bool:

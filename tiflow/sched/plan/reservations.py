@@ -22,7 +22,7 @@ RESERVATIONS_MAX = 16
 
 
 class Reservation(Struct, frozen=True):
-    """The allocations that the call at the head of a scheduling class will take, once the calls in their way have ended."""
+    """The allocations that the first call of a scheduling class will take, once the calls in their way end."""
 
     sched_class: SchedulingClass
     uid: int  #: the call
@@ -82,19 +82,16 @@ class Reservations:
 
     def has_place_for(self, sched_class: SchedulingClass) -> bool:
         """Whether a scheduling class may have one of the RESERVATIONS_MAX reservations."""
-        return len(self.by_class) < RESERVATIONS_MAX or any(
-            self.goes_before(sched_class, other) for other in self.by_class
-        )
+        if len(self.by_class) < RESERVATIONS_MAX:
+            return True
+        return any(self.goes_before(sched_class, other) for other in self.by_class)
 
     def add(self, reservation: Reservation) -> bool:
-        """Add the reservation of a scheduling class that has none. Return whether other reservations had to give way."""
+        """Add the reservation of a class that has none. Return whether other reservations had to give way."""
         displaced = {self.by_executor[uid].sched_class for uid in reservation.allocations if uid in self.by_executor}
         if not displaced and len(self.by_class) >= RESERVATIONS_MAX:
-            displaced.add(
-                max(
-                    self.by_class, key=lambda sched_class: (-sched_class.priority, self.waiting_since_ms[sched_class])
-                )
-            )
+            least_urgent = max(self.by_class, key=lambda owner: (-owner.priority, self.waiting_since_ms[owner]))
+            displaced.add(least_urgent)
         for sched_class in displaced:
             self.release(sched_class)
         self.by_class[reservation.sched_class] = reservation
@@ -110,24 +107,21 @@ class Reservations:
         return reservation
 
     def goes_before(self, sched_class: SchedulingClass, other: SchedulingClass) -> bool:
-        """Whether a scheduling class has a higher priority than a waiting class, or has waited longer at the same priority."""
+        """Whether a class has a higher priority than a waiting class, or has waited longer at the same priority."""
         if sched_class.priority != other.priority:
             return sched_class.priority > other.priority
-        return (
-            sched_class in self.waiting_since_ms and self.waiting_since_ms[sched_class] < self.waiting_since_ms[other]
-        )
+        since_ms = self.waiting_since_ms
+        return sched_class in since_ms and since_ms[sched_class] < since_ms[other]
 
     def may_reserve(self, sched_class: SchedulingClass, executor: str) -> bool:
-        """Whether an executor has no reservation, or only a reservation that must give way to this scheduling class."""
+        """Whether an executor has no reservation, or only a reservation that must give way to this class."""
         reservation = self.by_executor.get(executor)
-        return (
-            reservation is None
-            or reservation.sched_class == sched_class
-            or self.goes_before(sched_class, reservation.sched_class)
-        )
+        if reservation is None or reservation.sched_class == sched_class:
+            return True
+        return self.goes_before(sched_class, reservation.sched_class)
 
     def binding_on(self, state: State, executor: str, sched_class: SchedulingClass) -> Reservation | None:
-        """Return the reservation that the calls of a scheduling class must respect on an executor; None if there is none."""
+        """Return the reservation that the calls of a scheduling class must respect on an executor, if any."""
         reservation = self.by_executor.get(executor)
         if reservation is not None and self.binds(state, reservation, sched_class):
             return reservation

@@ -51,7 +51,10 @@ def is_new_and_large(state: State, conditions: Conditions, sched_class: Scheduli
 
 
 def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
-    """Make, renew or release the reservation of a blocked scheduling class. Return whether other classes may have gained room."""
+    """Make, renew or release the reservation of a blocked scheduling class.
+
+    Return whether other classes may have gained room.
+    """
     reservations, demand, reason = conditions.reservations, blocked.demand, blocked.obstacle.reason
     if reason in (Reason.CONCURRENCY, Reason.RATE, Reason.SLOTS) and demand.buckets:
         _claim_limits(state, conditions, demand)
@@ -88,7 +91,7 @@ def _claim_limits(state: State, conditions: Conditions, demand: Demand) -> None:
 
 
 def _has_had_room(state: State, conditions: Conditions, demand: Demand, first_new_allocation: int) -> bool:
-    """Whether a call would fit on some executor, if the allocations from `first_new_allocation` on had not been opened."""
+    """Whether a call would fit on some executor without the allocations from `first_new_allocation` on."""
     shunned = fit.shunned_executors(state, conditions, demand)
     for load in state.index.loads.values():
         if load.executor is None or not fit.idle_room(state, conditions, load.executor, demand):
@@ -115,7 +118,7 @@ def _can_fill_quota(state: State, demand: Demand) -> bool:
 
 
 class _VacancySearch:
-    """One search for the vacancies of a scheduling class's head. `old` is the reservation that the class has so far."""
+    """One search for vacancies for the head of a scheduling class. `old` is the class's reservation so far."""
 
     def __init__(self, state: State, conditions: Conditions, blocked: Blocked, old: Reservation | None) -> None:
         self._state = state
@@ -127,15 +130,14 @@ class _VacancySearch:
         self._can_preempt = blocked.obstacle.reason is Reason.SLOTS and not gpus.is_fraction(demand.options.resources)
 
     def reserve(self) -> Reservation | None:
-        """Return the reservation that the scheduling class should have, and preempt calls if that frees all its allocations."""
+        """Return the reservation that the class should have, and preempt calls if that frees all its room."""
         vacancies = self._vacancies_by_preemption()
         if vacancies:
             return self._take(vacancies)
         vacancies = self._old_vacancies()
         if vacancies and self._old is not None:  # even the GPUs stay the same
-            return replace(
-                self._take(vacancies), allocations=self._old.allocations, stays_until_ms=self._old.stays_until_ms
-            )
+            renewed = self._take(vacancies)
+            return replace(renewed, allocations=self._old.allocations, stays_until_ms=self._old.stays_until_ms)
         vacancies = self._new_vacancies()
         if vacancies:
             return self._take(vacancies)
@@ -217,7 +219,7 @@ class _VacancySearch:
         return vacancies if len(vacancies) == demand.slots else []
 
     def _candidates(self, uids: Iterable[str], wanted: int) -> dict[str, Load]:
-        """Return the first of these executors that suit the call, and that no more urgent scheduling class has reserved."""
+        """Return the first of these executors that suit the call, and that no more urgent class has reserved."""
         state, conditions, demand = self._state, self._conditions, self._demand
         shunned = fit.shunned_executors(state, conditions, demand)
         found: dict[str, Load] = {}

@@ -24,7 +24,7 @@ def slots_of(state: State, sharer: Sharer) -> int:
 
 
 def is_owed_slot(state: State, waiting: SchedulingClass, holder: SchedulingClass) -> bool:
-    """Whether a waiting scheduling class would go before another class of its priority, if that class gave up one of its slots.
+    """Whether a waiting scheduling class would go before a holder of its priority, if the holder gave up one slot.
 
     The holder wins a tie, or an odd slot would change hands forever, and would be idle each time. But work that has
     no slot at all always gets its turn, and so do classes that have their share in common.

@@ -511,7 +511,7 @@ class Index:
         return items
 
     def _list_allocation(self, allocation: Allocation, load: Load) -> None:
-        """Update where the planner finds room, after an allocation has come or gone, or has taken or given up its slot."""
+        """Update where the planner finds room, after an allocation has come, gone, or taken or given up its slot."""
         if load.executor is not None and load.free_slots > 0:
             self.free[allocation.executor] = load
         else:

@@ -61,7 +61,10 @@ class Load(Struct):
     def count_items(
         self, allocation: Allocation, items: int, begun: int = 0, blocked: int = 0, begun_at_ms: Millis = 0
     ) -> tuple[int, int]:
-        """Add items to an allocation, or remove them if the numbers are negative. Return the change in allocations and slots."""
+        """Add items to an allocation, or remove them if the numbers are negative.
+
+        Return the change in the numbers of allocations and of slots.
+        """
         use = self.allocations.get(allocation.id)
         if use is None:
             use = self.allocations[allocation.id] = AllocationUse(allocation)
