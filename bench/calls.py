@@ -37,7 +37,7 @@ from tiflow.client.calls import conversation
 
 #: Each budget is 20 % above a measured count. "limit" is a `start` of a task that also has a limit.
 BUDGETS = {"submit": 1_125, "start": 910, "limit": 1_000, "workflow": 5_310}
-ROLES = ("client", "leader", "agents", "guardians", "workers")
+ROLES = ("client", "leader", "agents", "supervisors", "workers")
 WARM_UPS, REPETITIONS = 20, 25
 SETTLE_S = 0.02  #: time for the acknowledgements that follow an operation
 #: The result of `submit` arrives before its second log entry, so a repetition lasts until the leader has applied two.
@@ -139,8 +139,10 @@ class Recordings:
 def roles_of(cluster: Cluster) -> dict[int, str]:
     roles = {os.getpid(): "client", cluster.pid(cluster.wait_leader()): "leader"}
     for name in cluster.executors:
-        agent, reaper, guardian, *workers = tree(cluster.pid(name))
-        roles |= {agent: "agents", reaper: "guardians", guardian: "guardians"} | dict.fromkeys(workers, "workers")
+        agent, reaper, supervisor, *workers = tree(cluster.pid(name))
+        roles |= {agent: "agents", reaper: "supervisors", supervisor: "supervisors"} | dict.fromkeys(
+            workers, "workers"
+        )
     return roles
 
 

@@ -1,4 +1,4 @@
-"""Cleanup after a test has killed an executor together with its guardian and reaper."""
+"""Cleanup after a test has killed an executor together with its supervisor and reaper."""
 
 import json
 import time

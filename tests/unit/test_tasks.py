@@ -1,11 +1,11 @@
-"""The supervisor of background tasks: no exception is lost, and no task outlives its scope."""
+"""Scopes for background tasks: no exception is lost, and no task outlives its scope."""
 
 import asyncio
 
 import pytest
 from structlog.testing import capture_logs
 
-from tiflow.daemon.tasks import Scope, first, supervise
+from tiflow.daemon.tasks import Scope, first, run_main
 
 
 class Bug(Exception):
@@ -52,7 +52,7 @@ async def test_a_failure_in_a_scope_that_nobody_has_entered_stops_the_process():
         await forever()
 
     with pytest.raises(Bug):
-        await supervise(main())
+        await run_main(main())
 
 
 async def test_a_failure_during_a_cancellation_stops_the_process_and_the_cancellation_goes_on():
@@ -66,7 +66,7 @@ async def test_a_failure_during_a_cancellation_stops_the_process_and_the_cancell
         await forever()
 
     with pytest.raises(Bug):
-        await supervise(main())
+        await run_main(main())
     await asyncio.wait(owners)
     assert owners[0].cancelled()
 

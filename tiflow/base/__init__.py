@@ -1,7 +1,7 @@
 """Small helpers that know nothing about jobs or clusters.
 
-Every process uses this package, including clients on macOS and Windows, the guardian and the worker processes. Those
-processes must start quickly, so each module imports as little as it can, and this file imports nothing.
+Every process uses this package, including clients on macOS and Windows, the supervisor and the worker processes.
+Those processes must start quickly, so each module imports as little as it can, and this file imports nothing.
 
 - `values` parses durations, sizes and addresses, and `toml` reads TOML files. Their errors name the key, the value
   and the remedy. `terminal` formats numbers for people.

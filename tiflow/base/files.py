@@ -1,4 +1,4 @@
-"""Operations on files that the standard library lacks. Standard library only: the guardian imports this."""
+"""Operations on files that the standard library lacks. Standard library only: the supervisor imports this."""
 
 import errno
 import os

@@ -1,6 +1,6 @@
 """Writes the final output of a process without blocking, so that it can exit even if its stderr is not read.
 
-Standard library only, and no threads: the guardian imports this.
+Standard library only, and no threads: the supervisor imports this.
 """
 
 import os

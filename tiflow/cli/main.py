@@ -1,7 +1,7 @@
 """The `tiflow` command. An error produces one line on stderr and an exit code (`tiflow.errors`), never a traceback.
 
 The modules named in COMMANDS are imported when their command is used. That keeps `tiflow --help` fast, and lets an
-executor start its guardian before gRPC is loaded.
+executor start its supervisor before gRPC is loaded.
 """
 
 import io

@@ -3,7 +3,7 @@
 Each of these processes runs one asyncio event loop (`eventloop.py`), and that thread owns all of the process's state.
 Two things follow from that.
 
-First, no background task may fail unnoticed. `tasks.py` is the supervisor: every task belongs to a scope, and an
+First, no background task may fail unnoticed. Every task belongs to a scope (`tasks.py`), and an
 unexpected exception travels up through the scopes until it stops the process. The linter forbids other ways to
 create tasks.
 

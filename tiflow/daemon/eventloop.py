@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 import uvloop
 
-from tiflow.daemon.tasks import supervise
+from tiflow.daemon.tasks import run_main
 
 T = TypeVar("T")
 
@@ -28,9 +28,9 @@ def prepare_grpc() -> None:
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine like `asyncio.run`, but on uvloop, and with the supervisor of background tasks."""
+    """Run a coroutine like `asyncio.run`, but on uvloop, and fail if a background task fails."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(supervise(main))
+        return runner.run(run_main(main))
 
 
 def until_round_s(interval_s: float) -> float:

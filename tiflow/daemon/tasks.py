@@ -1,4 +1,4 @@
-"""The supervisor of background tasks. No other module of a master or an executor creates asyncio tasks.
+"""Scopes for background tasks. No other module of a master or an executor creates asyncio tasks.
 
 Every task belongs to a `Scope`, and the scope sees how the task ends, as a nursery does in Trio. A master has a scope
 for its process, one for each term as leader, and one for each session. An unexpected exception is logged and then
@@ -22,7 +22,7 @@ class Scope:
     the block is canceled, and `async with` raises the task's exception itself, not an ExceptionGroup.
 
     An object that starts tasks from callbacks may also keep a scope without entering it. A failure in such a scope
-    stops the process (see `supervise`).
+    stops the process (see `run_main`).
     """
 
     def __init__(self, name: str) -> None:
@@ -151,7 +151,7 @@ class Scope:
 _process_scopes: WeakKeyDictionary[asyncio.AbstractEventLoop, Scope] = WeakKeyDictionary()
 
 
-async def supervise(main: Coroutine[Any, Any, T]) -> T:
+async def run_main(main: Coroutine[Any, Any, T]) -> T:
     """Run the main coroutine of a process.
 
     If a task fails in a scope that was never entered, cancel `main` and raise the task's exception.

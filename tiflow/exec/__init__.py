@@ -1,8 +1,8 @@
 """The executor, which runs the tasks that the leader assigns to its machine. It consists of several processes.
 
 The agent process talks to the masters and decides what runs. `main.py` starts it, `executor.py` builds its parts,
-and `context.py` holds the components that they share. The guardian process (`guardian/`) forks every task, and kills
-all tasks when the executor's lease expires, even if the agent hangs. Its children are commands, and the Python
+and `context.py` holds the components that they share. The supervisor process (`supervisor/`) forks every task, and
+kills all tasks when the executor's lease expires, even if the agent hangs. Its children are commands, and the Python
 processes whose code is in `worker/`.
 
 An assignment goes through these steps:
@@ -12,12 +12,13 @@ An assignment goes through these steps:
 3. The state machine in `agent/` splits it into batches, and returns a `Run` action when a slot is free. Short
    calls of the same template follow in that action, even if they belong to other jobs.
 4. `AgentRunner.perform` gives the batch to the driver for its kind of work, also in `run/`.
-5. The driver takes a box, and asks the guardian for a process (`boxes/`). The child enters its sandbox (`sandbox/`).
+5. The driver takes a sandbox, and asks the supervisor for a process (`sandboxes/`). The child enters the sandbox
+   (`supervisor/isolation/`).
 6. When a task ends, the driver moves its results to the data directory (`data/`) and tells the state machine. The
    report is written to the journal (`reports/`), and the session sends it to the leader.
 
 `dev/` connects an executor to the terminal of `tiflow dev`.
 
-`linux/` wraps the operating system for all of these. The guardian and the worker processes fork, so their code
-(`guardian/`, and the packages that it imports) must not import gRPC, which starts threads.
+`linux/` wraps the operating system for all of these. The supervisor and the worker processes fork, so their code
+(`supervisor/`, and the packages that it imports) must not import gRPC, which starts threads.
 """

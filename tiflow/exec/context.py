@@ -5,14 +5,14 @@ from dataclasses import dataclass, field
 from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.linux.gpus import Gpus
 from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.reports.progress import ProgressReader, UsageReport
+from tiflow.exec.sandboxes.pool import SandboxPool
+from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.exec.worker.main import Settings
 from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.security.tls import Credentials
@@ -42,8 +42,8 @@ class ExecutorContext:
     settings: Settings  #: the settings that apply to the processes of tasks
     credentials: Credentials
     agent: Agent
-    guardian: GuardianClient
-    boxes: Boxes
+    supervisor: SupervisorClient
+    sandboxes: SandboxPool
     journal: ReportJournal
     ended_attempts: AttemptStore
     task_logs: TaskLogs

@@ -21,9 +21,6 @@ from tiflow.daemon import log as logging_setup
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.boxes.confinement import Confinement
-from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.disk import DiskMonitor
@@ -40,7 +37,10 @@ from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
-from tiflow.exec.worker.forking.safety import ForkSandbox
+from tiflow.exec.sandboxes.confinement import Confinement
+from tiflow.exec.sandboxes.pool import SandboxPool
+from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
+from tiflow.exec.worker.forking.safety import ForkSupport
 from tiflow.exec.worker.main import Settings
 from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb
@@ -61,7 +61,7 @@ if TYPE_CHECKING:  # only executors that join with a token need the libraries th
     from tiflow.exec.net.joining import Enrollment
 
 OTHER_THREADS = 8  #: threads for periodic checks and connections
-RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
+RESTART_S_MIN = 2.0  #: minimum time between two starts, if the supervisor dies repeatedly
 HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after the tasks were stopped
 LEADER_WAIT_S_MAX = 300.0  #: the same wait before `drain-timeout`; limited because the masters may never return
 
@@ -78,8 +78,8 @@ class Startup:
     slots: int
     resources: dict[str, int]
     gpus: Gpus
-    sandbox: Confinement
-    guardian: GuardianClient
+    confinement: Confinement
+    supervisor: SupervisorClient
     restart: procs.Restart
     tls: Tls | None
     enrollment: "Enrollment | None"  #: renews the certificate of an executor that has joined with a token
@@ -96,7 +96,7 @@ async def serve(startup: Startup) -> None:
 class ExecutorProcess:
     def __init__(self, startup: Startup, tasks: Scope) -> None:
         config = startup.config
-        # generated only now: tasks are forks of the guardian, and must not have the key in their memory
+        # generated only now: tasks are forks of the supervisor, and must not have the key in their memory
         key = os.urandom(KEY_BYTES)
         context = _context(startup, tasks, key)
         connections = Connections(context.credentials, (config.addr, config.advertise_addr))
@@ -116,9 +116,9 @@ class ExecutorProcess:
 
     async def run(self) -> None:
         context = self._context
-        context.guardian.attach(self._runner.handle_event, self._restart_without_guardian)
-        # on a busy machine, a guardian that is still starting would be killed as unresponsive
-        await context.guardian.pids()
+        context.supervisor.attach(self._runner.handle_event, self._restart_without_supervisor)
+        # on a busy machine, a supervisor that is still starting would be killed as unresponsive
+        await context.supervisor.pids()
         self._set_up_loop()
         async with self._serve_grpc(), self._serve_http():
             log.info(
@@ -127,7 +127,7 @@ class ExecutorProcess:
                 uid=context.uid,
                 address=context.config.addr,
                 slots=context.agent.slots,
-                guardian=context.guardian.pid,
+                supervisor=context.supervisor.pid,
             )
             self._disk.check()  # before the first task can arrive
             try:
@@ -198,7 +198,7 @@ class ExecutorProcess:
         context.tasks.spawn(Sampler(context, self._runner).run())
         context.tasks.spawn(expiry.warn(self._startup.tls, self._session.note_certificate))
         context.tasks.spawn(self._blobs.holder.run())
-        context.tasks.spawn(context.boxes.keep_published())
+        context.tasks.spawn(context.sandboxes.keep_published())
         for _ in range(COPIERS):
             context.tasks.spawn(context.task_logs.stored.copy_pending())
         if enrollment is not None:
@@ -263,34 +263,34 @@ class ExecutorProcess:
         while self._runner.busy or self._context.agent.killing:  # noqa: ASYNC110  once, at the end
             await asyncio.sleep(0.01)
 
-    def _restart_without_guardian(self) -> None:
-        """Replace this process after the guardian died: nothing would kill the tasks when the lease expires."""
-        guardian = self._context.guardian
+    def _restart_without_supervisor(self) -> None:
+        """Replace this process after the supervisor died: nothing would kill the tasks when the lease expires."""
+        supervisor = self._context.supervisor
         stopping = self._context.agent.draining
-        log.error("guardian_died", consequence="its tasks are killed and run again", restarts=not stopping)
+        log.error("supervisor_died", consequence="its tasks are killed and run again", restarts=not stopping)
         for signum in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signum, signal.SIG_DFL)
-        error = "the guardian of its executor was killed while only this task ran"
-        if self._startup.sandbox.protects_guardian or guardian.was_killed:
-            error = ""  # no task can have killed the guardian
-        self._runner.record_guardian_crash(error)
-        guardian.clean_up_after_crash()
+        error = "the supervisor of its executor was killed while only this task ran"
+        if self._startup.confinement.protects_supervisor or supervisor.was_killed:
+            error = ""  # no task can have killed the supervisor
+        self._runner.record_supervisor_crash(error)
+        supervisor.clean_up_after_crash()
         logging_setup.finish()
         if stopping:
             os._exit(70)
-        time.sleep(max(0.0, guardian.started_s + RESTART_S_MIN - time.monotonic()))
+        time.sleep(max(0.0, supervisor.started_s + RESTART_S_MIN - time.monotonic()))
         self._startup.restart()
 
 
 def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
     """Create the shared components. `key` signs the tokens of tasks."""
-    config, sandbox, data_dir = startup.config, startup.sandbox, startup.settings.data_dir
+    config, confinement, data_dir = startup.config, startup.confinement, startup.settings.data_dir
     credentials: Credentials = startup.tls
     if credentials is None and not config.security.insecure:
         credentials = LocalKey.load(EXECUTOR, config.name)
     channels = Channels(credentials)
-    boxes = Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env)
-    forks = ForkSandbox(boxes.fork_obstacle(), sandbox.policy.mounts)
+    sandboxes = SandboxPool(data_dir, key, startup.tls, confinement.policy, confinement.uids, config.env)
+    forks = ForkSupport(sandboxes.fork_obstacle(), confinement.policy.mounts)
     return ExecutorContext(
         config=config,
         uid=startup.uid,
@@ -298,8 +298,8 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         credentials=credentials,
         agent=Agent(startup.slots, startup.gpus.devices),
         gpus=startup.gpus,
-        guardian=startup.guardian,
-        boxes=boxes,
+        supervisor=startup.supervisor,
+        sandboxes=sandboxes,
         journal=ReportJournal(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
         task_logs=TaskLogs(
@@ -314,14 +314,14 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         channels=channels,
         masters=Masters(channels, config.join),
         tasks=tasks,
-        image_engine=sandbox.labels.get(CONTAINERS_LABEL, ""),
+        image_engine=confinement.labels.get(CONTAINERS_LABEL, ""),
         memory_bytes=startup.resources.get("memory", AMOUNT_MAX),
     )
 
 
 def _identity(startup: Startup) -> pb.Hello:
     config = startup.config
-    labels = {versions.LABEL: versions.PYTHON} | startup.sandbox.labels | startup.gpus.labels
+    labels = {versions.LABEL: versions.PYTHON} | startup.confinement.labels | startup.gpus.labels
     return pb.Hello(
         uid=startup.uid,
         name=config.name,
@@ -347,7 +347,7 @@ async def _at_most(timeout_s: float) -> AsyncIterator[None]:
 
 
 def _exit_on_bug(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Exit if a callback has raised, because the state may be inconsistent. The guardian kills the tasks."""
+    """Exit if a callback has raised, because the state may be inconsistent. The supervisor kills the tasks."""
     if "handle" not in context:  # not a callback; the errors of background tasks go to their scopes
         loop.default_exception_handler(context)
         return

@@ -1,7 +1,7 @@
-"""Starts an executor: locks the data directory, sets up the sandbox, and starts the guardian.
+"""Starts an executor: locks the data directory, sets up the sandbox, and starts the supervisor.
 
 gRPC starts threads and reads variables when it is imported. So this module imports it, and with it `executor.py`,
-only after the guardian has started.
+only after the supervisor has started.
 """
 
 import contextlib
@@ -28,12 +28,12 @@ from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data
 from tiflow.daemon import eventloop
 from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.boxes import confinement
-from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.data.location import location
 from tiflow.exec.dev.protocol import DevSettings
 from tiflow.exec.dev.variables import developer_variables
 from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user
+from tiflow.exec.sandboxes import confinement
+from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.exec.worker.main import Settings
 from tiflow.security.principal import EXECUTOR
 from tiflow.spec.model import BLOCKED_MAX, DEVICE
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from tiflow.exec.net.joining import Enrollment
     from tiflow.security.tls import Tls
 
-LOCK_S_MAX = 10.0  #: time that an earlier guardian on the same directory gets to kill its children
+LOCK_S_MAX = 10.0  #: time that an earlier supervisor on the same directory gets to kill its children
 #: sockets, pipes and tokens of three worker processes, one of which writes logs; a command needs fewer
 FILES_PER_SLOT = 18
 FILES_PER_BLOCKED = 6  #: files of a task that waits for other jobs: one worker process or command
@@ -76,11 +76,11 @@ def _run(config: ExecutorConfig, config_path: str, dev: DevSettings | None) -> i
         uid = identity(data_dir)
         if is_temporary(data_dir):
             log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
-        sandbox = confinement.set_up(config, config_path, data_dir, user, uids)
+        confined = confinement.set_up(config, config_path, data_dir, user, uids)
         settings = _task_settings(config, data_dir, user, dev)  # first: tasks must not inherit gRPC's variables
         # the name includes the location, so that a copy of the data directory cannot clear the original's cgroup
         groups = _cgroups(config, f"{uid}-{location(data_dir)}")
-        guardian = GuardianClient.start(lock_fd, groups, sandbox.policy, user.name if user else "", settings.env)
+        supervisor = SupervisorClient.start(lock_fd, groups, confined.policy, user.name if user else "", settings.env)
         try:
             eventloop.prepare_grpc()
             logging_setup.capture_grpc()
@@ -101,17 +101,17 @@ def _run(config: ExecutorConfig, config_path: str, dev: DevSettings | None) -> i
                 slots=slots,
                 resources=machine.resources | config.capacity | devices.resources,
                 gpus=devices,
-                sandbox=sandbox,
-                guardian=guardian,
+                confinement=confined,
+                supervisor=supervisor,
                 restart=restart,
                 tls=tls,
                 enrollment=enrollment,
                 is_dev=dev is not None,
             )
             eventloop.run(executor.serve(startup))
-            guardian.set_final_report("")  # the leader knows that this executor has stopped
+            supervisor.set_final_report("")  # the leader knows that this executor has stopped
         finally:
-            guardian.close()
+            supervisor.close()
     return 0
 
 
@@ -209,7 +209,7 @@ def _gpus(config: ExecutorConfig) -> gpus.Gpus:
 
 def _check_open_files(slots: int) -> None:
     """Raise the limit on open files of this process, and check that it suffices. Tasks keep the original limit,
-    because the guardian was started before."""
+    because the supervisor was started before."""
     _, most = procs.raise_open_files()
     needed = slots * FILES_PER_SLOT + (slots + BLOCKED_MAX) * FILES_PER_BLOCKED + OTHER_FILES
     if most != resource.RLIM_INFINITY and needed > most:

@@ -20,7 +20,7 @@ from tests.support.volumes import MIB
 from tests.system.chaos.deployed_app import NAME, SHOP
 from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, delete, patiently
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.boxes.pool import FREE_MAX
+from tiflow.exec.sandboxes.pool import FREE_MAX
 from tiflow.meta.archive_file import FILE_NAME
 
 PAGE_JOBS = 5_000
@@ -34,7 +34,8 @@ TOLERANCES = {
     "blobs": 0,  # nothing is left that could need one
     "processes": 2,  # below an executor; a process that checked a deploy may stay warm for ten minutes
     "files": 10,  # the segments of the Raft log, snapshots and journals come and go
-    "files of boxes": 2 * FREE_MAX,  # an executor keeps empty boxes for later tasks, each with a file beside it
+    # an executor keeps empty sandboxes for later tasks, each with a file beside it
+    "files of sandboxes": 2 * FREE_MAX,
     "disk bytes": 16 * MIB,  # the Raft log is cut in whole segments
     "archive bytes": 48 * MIB,  # the SQLite file never shrinks, and jobs collect in it while the database is down
     "descriptors": 32,  # a channel keeps up to 16 connections for later requests
@@ -45,15 +46,15 @@ TOLERANCES = {
 def measure(cluster: Cluster, name: str) -> Usage:
     pid = cluster.pid(name)
     sizes = dict(_files(cluster.data_dir(name)))
-    in_boxes = sum(path.parts[0] == "work" for path in sizes)
+    in_sandboxes = sum(path.parts[0] == "work" for path in sizes)
     in_archive = sum(size for path, size in sizes.items() if path.name.startswith(FILE_NAME))
     # Unlike the whole resident memory, this part does not change when the kernel drops the pages of libraries.
     (memory_kib,) = re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     return {
         "blobs": sum(_is_blob(path) for path in sizes),
         "processes": len(descendants(pid)),
-        "files": len(sizes) - in_boxes,
-        "files of boxes": in_boxes,
+        "files": len(sizes) - in_sandboxes,
+        "files of sandboxes": in_sandboxes,
         "disk bytes": sum(sizes.values()) - in_archive,
         "archive bytes": in_archive,
         "descriptors": len(os.listdir(f"/proc/{pid}/fd")),

@@ -217,7 +217,7 @@ class Nemesis:
         return f"killed all processes of {name}"
 
     def _freeze_host(self) -> str:
-        """Unlike `_pause`, this also stops the guardian, which would kill the tasks when the lease runs out."""
+        """Unlike `_pause`, this also stops the supervisor, which would kill the tasks when the lease runs out."""
         name = self._random.choice(EXECUTORS)
         pid = self._cluster.pid(name)
         self.freezes.append(Freeze(os.readlink(f"/proc/{pid}/ns/net"), time.monotonic(), math.inf))

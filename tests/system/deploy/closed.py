@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from tests.system.deploy.engine import Failed, log
 from tests.system.deploy.pods import Cluster, until
-from tiflow.exec.sandbox import landlock
+from tiflow.exec.supervisor.isolation import landlock
 
 HAS_LANDLOCK: Final = landlock.abi() >= landlock.ABI_SIGNALS  #: containers have no namespaces instead
 OUTPUTS: Final = 'outputs = ["own"]'  #: a task with outputs starts in a directory of its own

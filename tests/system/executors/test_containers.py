@@ -402,9 +402,9 @@ def processes_of(marker: str) -> dict[int, str]:
 
 
 def kill_everything(cluster: Cluster, name: str) -> None:
-    """Kill agent, reaper and guardian, without giving any of them the time to kill a task."""
+    """Kill agent, reaper and supervisor, without giving any of them the time to kill a task."""
     agent = cluster.pid(name)
-    own = [pid for pid in descendants(agent) if b"guardian" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    own = [pid for pid in descendants(agent) if b"supervisor" in Path(f"/proc/{pid}/cmdline").read_bytes()]
     own.sort(key=lambda pid: -len(descendants(pid)))
     for signum in (signal.SIGSTOP, signal.SIGKILL):
         for pid in (own[1], own[0], agent):  # children first: the kernel continues a stopped orphan

@@ -16,7 +16,7 @@ import tiflow
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import eventually
 from tiflow.errors import NotFound
-from tiflow.exec.sandbox.policy import Kernel, Requirements, decide
+from tiflow.exec.supervisor.isolation.policy import Kernel, Requirements, decide
 
 
 @pytest.mark.tier(3)

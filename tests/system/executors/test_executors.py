@@ -200,7 +200,7 @@ faults.EXCLUDED_MS = attempts.AVOID_MS = 600_000
 @pytest.mark.tier(3)
 def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_cluster: NewCluster, tmp_path: Path):
     """The other executor has no free slot. The lost task waits for it, and does not return to the excluded one."""
-    ttl = {"keepalive-ttl": "60s"}  # so that the guardian reports each death before the lease expires
+    ttl = {"keepalive-ttl": "60s"}  # so that the supervisor reports each death before the lease expires
     cluster, go = (
         new_cluster(masters=1, executors=1, master_config=ttl, patches={"m1": LONG_EXCLUSION}),
         tmp_path / "go",
@@ -214,7 +214,7 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
     eventually(lambda: [task.state for task in job.tasks()] == ["running"])
 
     for count in range(1, 4):
-        # the guardian must know the leader, and the leader must know of the death before the executor is restarted
+        # the supervisor must know the leader, and the leader must know of the death before the executor is restarted
         eventually(lambda count=count: cluster.log("sick").count("session_opened") == count)
         cluster.kill("sick")
         eventually(lambda count=count: count in [one.failures for one in client.admin.executors()])

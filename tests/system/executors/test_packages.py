@@ -274,7 +274,7 @@ def test_a_failed_build_names_the_package_and_is_not_repeated_for_each_task(clus
     assert eventually(lambda: builds(cluster, job.id, "environment_failed")) == 1
 
 
-def test_a_build_is_shown_runs_in_a_box_and_ends_with_its_job(cluster: Cluster, wheels: Path, tmp_path: Path):
+def test_a_build_is_shown_runs_in_a_sandbox_and_ends_with_its_job(cluster: Cluster, wheels: Path, tmp_path: Path):
     code = f"""
 import fcntl, os, time
 lock = open("{tmp_path}/lock", "w")

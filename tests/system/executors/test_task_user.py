@@ -92,8 +92,9 @@ def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluste
     script = "touch x $TMPDIR/x; seq 99999"
     later = start_command(client, ["sh", "-ec", script], result="stdout", outputs=["x"], retries=0)
     assert later.wait(timeout=60).state == "succeeded"
-    boxes = cluster.data_dir("e1") / "work"
-    eventually(lambda: all(os.path.exists(box / "tmp") for box in boxes.glob("*/")))  # the locked one is removed
+    sandboxes = cluster.data_dir("e1") / "work"
+    # the locked one is removed
+    eventually(lambda: all(os.path.exists(sandbox / "tmp") for sandbox in sandboxes.glob("*/")))
 
 
 def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):

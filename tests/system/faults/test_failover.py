@@ -320,15 +320,15 @@ def first_child(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
 
 
-def test_a_guardian_that_hangs_is_killed_and_its_tasks_run_again(new_cluster: NewCluster, tmp_path: Path):
+def test_a_supervisor_that_hangs_is_killed_and_its_tasks_run_again(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(master_config=CONFIG)
     job = HeldJob(cluster.client(), tmp_path, count=2)
     reaper = first_child(cluster.pid(job.executor_of_first_task()))
-    guardian = first_child(reaper)
+    supervisor = first_child(reaper)
 
-    for pid in (reaper, guardian):  # the reaper would resume the guardian
+    for pid in (reaper, supervisor):  # the reaper would resume the supervisor
         os.kill(pid, signal.SIGSTOP)
-    eventually(lambda: not Path(f"/proc/{guardian}").exists())
+    eventually(lambda: not Path(f"/proc/{supervisor}").exists())
 
     assert job.finish() == [2, 1]
 

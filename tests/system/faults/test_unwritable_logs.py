@@ -25,7 +25,7 @@ import threading
 from tiflow.daemon.log import background, queued, sinks
 waiting, drain = threading.Event(), queued.QueuedStream.drain
 def write(fd, data):
-    if b"guardian_died" in data or b"executor_stopped" in data:
+    if b"supervisor_died" in data or b"executor_stopped" in data:
         waiting.wait()
     return sinks.write_blocking(fd, data)
 background.write_blocking = write
@@ -57,11 +57,11 @@ def test_a_hanging_reader_of_stderr_blocks_no_process(new_cluster: NewCluster):
 
 def test_the_last_lines_before_a_restart_and_an_exit_are_written(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=1, patches={"e1": SLOW_LOG})
-    reaper = eventually(lambda: re.search(r"guardian=(\d+)", cluster.log("e1")))[1]
+    reaper = eventually(lambda: re.search(r"supervisor=(\d+)", cluster.log("e1")))[1]
     with open(f"/proc/{reaper}/task/{reaper}/children") as children:
         os.kill(int(children.read()), signal.SIGKILL)
     eventually(lambda: cluster.log("e1").count("executor_registered") == 2)
     cluster.kill("e1", signal.SIGTERM)
 
-    assert "guardian_died" in cluster.log("e1")
+    assert "supervisor_died" in cluster.log("e1")
     assert "executor_stopped" in cluster.log("e1")

@@ -29,7 +29,7 @@ def test_after_an_election_tasks_continue_and_none_runs_twice(new_cluster, tmp_p
         eventually(marks.exists)
         before = {(one.name, one.incarnation) for one in client.admin.executors() if one.name != "e1"}
 
-        cluster.pause("e1")  # its task runs until the guardian sees the end of the lease
+        cluster.pause("e1")  # its task runs until the supervisor sees the end of the lease
         cluster.kill(cluster.wait_leader())
         cluster.add_executor("e2", labels={"real": "yes"})
 

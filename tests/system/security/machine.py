@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import tiflow
-from tiflow.exec.boxes import confinement
 from tiflow.exec.linux import recipes, syscalls
-from tiflow.exec.sandbox import namespaces, policy
+from tiflow.exec.sandboxes import confinement
+from tiflow.exec.supervisor.isolation import namespaces, policy
 
 ORDINARY_UID = 61_234
 FOUR_CAPABILITIES = (0, 5, 6, 7)  #: CHOWN, KILL, SETGID, SETUID

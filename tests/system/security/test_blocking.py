@@ -23,7 +23,7 @@ except OSError as error: raise SystemExit(f"errno {error.errno}")
 
 def test_own_uids_are_not_reused_and_cannot_splice_into_their_output():
     settings = {"sandbox": {"level": "user"}}
-    # not in /tmp: the way to a box there is a part of its private /tmp, so that it is never reused anyway
+    # not in /tmp: the way to a sandbox there is a part of its private /tmp, so that it is never reused anyway
     with TemporaryDirectory(dir="/var/tmp") as directory, ExitStack() as stack:
         os.chmod(directory, 0o755)
         cluster = stack.enter_context(Cluster(masters=1, executors=1, data_dir=directory, executor_config=settings))

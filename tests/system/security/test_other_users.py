@@ -62,7 +62,7 @@ def test_an_executor_restarts_on_its_port_which_no_other_process_can_take(
     (executor,) = cluster["executors"]
 
     def reapers() -> list[str]:
-        return re.findall(r"guardian=(\d+)", (tmp_path / "dev/e0.log").read_text())
+        return re.findall(r"supervisor=(\d+)", (tmp_path / "dev/e0.log").read_text())
 
     for starts in (2, 3):
         reaper = eventually(reapers)[-1]

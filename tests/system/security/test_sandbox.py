@@ -27,13 +27,13 @@ from tests.support.calls import start_command
 from tests.support.cluster import EARLY, SLOWDOWN, Cluster
 from tests.support.forked import Forked
 from tests.support.ports import free_port
-from tests.system.security import in_a_box, machine
+from tests.system.security import in_a_sandbox, machine
 from tests.unit.exec.conftest import Executor, alive, descendants, start_in_launcher
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
 from tiflow.client.contexts import config_path
 from tiflow.exec.linux import capacity, syscalls
-from tiflow.exec.sandbox import landlock, private_paths
-from tiflow.exec.sandbox.policy import PROMISES
+from tiflow.exec.supervisor.isolation import landlock, private_paths
+from tiflow.exec.supervisor.isolation.policy import PROMISES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.security.local_key import LocalKey
@@ -103,7 +103,7 @@ class Site:
         config["env"] = {"HOME": str(top / "home")} if "user" in sandbox else {}  # nobody has none
         self.settings.write_text(json.dumps(config))
         self.settings.chmod(0o600)
-        self.program = shutil.copy(in_a_box.__file__, self.submit)
+        self.program = shutil.copy(in_a_sandbox.__file__, self.submit)
         for path in (top, *top.rglob("*")) if user == "ordinary" else ():
             os.chown(path, machine.ORDINARY_UID, machine.ORDINARY_UID)
         env = {"HOME": str(top / "home"), "XDG_CONFIG_HOME": str(top / keys), "PASSWORD": "secret"}
@@ -184,13 +184,13 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     cgroup, cleaned = capacity.own_cgroup() or "/none", site.submit / "cleaned"
     leader.assign(command(1, "sh", "-c", VICTIM, str(cleaned), str(cgroup), grace_ms=int(1_000 * WAIT_S)))
     ends = await site.run(
-        python(2, "in_a_box:leave_mark", path=[site.submit]),
+        python(2, "in_a_sandbox:leave_mark", path=[site.submit]),
         command(
             3, "sh", "-c", "mkdir out; echo kept >out/x; (sleep 0.1; echo late) &", outputs=("out",), grace_ms=60_000
         ),
         command(4, "sh", "-c", "exit 7"),
         command(5, "sh", "-c", "kill -USR1 $$"),
-        python(8, "in_a_box:allocate", path=[site.submit], ulimits=Ulimits(memory_bytes=32 << 20)),
+        python(8, "in_a_sandbox:allocate", path=[site.submit], ulimits=Ulimits(memory_bytes=32 << 20)),
     )
     assert "memory" in ends.pop().error.lower()
     assert [end.error for end in ends] == ["", "", "exit code 7", "killed by SIGUSR1"]
@@ -216,7 +216,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
         "files": {name: (str(path), path.stat().st_size) for name, path in files.items()},
         "agent": agent,
         "thread": next(int(one) for one in os.listdir(f"/proc/{agent}/task") if int(one) != agent),
-        "guardian": executor.guardian,
+        "supervisor": executor.supervisor,
         "task": victim,
         "may_signal_all": user == "ordinary" or "signals" in promised,  # no signal to the machine of the tests
         "cgroup": str(cgroup) if capacity.own_cgroup() else "",
@@ -226,13 +226,14 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     argv, env = (sys.executable, site.program, json.dumps(facts)), {"PYTHONPATH": str(Path(__file__).parents[3])}
     for attack in (
         assignment(6, Command(argv), 0, 1, env=env),
-        python(7, "in_a_box:run", path=[site.submit], items=msgpack.encode([facts])),
-        python(2_000, "in_a_box:run", path=[site.submit], items=msgpack.encode([facts]), recycle_after=1),  # a fork
+        python(7, "in_a_sandbox:run", path=[site.submit], items=msgpack.encode([facts])),
+        # a fork
+        python(2_000, "in_a_sandbox:run", path=[site.submit], items=msgpack.encode([facts]), recycle_after=1),
     ):
         (end,) = await site.run(attack)
         assert end.kind == "succeeded", end.error
         check(json.loads((data / f"logs/{attack.placement}/0.1.out").read_text()), promised, row)
-    if has_launchers(victim) and "uid" not in promised:  # tasks with their own uids never reuse a box
+    if has_launchers(victim) and "uid" not in promised:  # tasks with their own uids never reuse a sandbox
         attack = command(9, "sh", "-c", 'exec "$@"', "sh", *argv, env=env)
         placement = await start_in_launcher(executor, leader, attack)
         await leader.until(lambda: leader.ends(placement), WAIT_S)
@@ -403,7 +404,7 @@ def check(outcomes: dict[str, str], promised: set[str], row: str) -> None:
 ANNOUNCE = """
 import sys
 from tests.system.security import machine
-from tiflow.exec.sandbox import private_paths
+from tiflow.exec.supervisor.isolation import private_paths
 machine.enter(sys.argv[1])
 sys.exit(len(private_paths.add(sys.argv[2:])))
 """

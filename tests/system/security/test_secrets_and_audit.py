@@ -77,7 +77,7 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
     (cluster.directory / "backup").write_bytes(b"".join(client.admin.backup()))
     assert not [path for path in files_in(cluster.directory) if PASSWORD.encode() in content(path)]
     eventually(
-        lambda: not [pid for pid in cluster._left_behind() if is_guardian(pid) and PASSWORD.encode() in heap(pid)]
+        lambda: not [pid for pid in cluster._left_behind() if is_supervisor(pid) and PASSWORD.encode() in heap(pid)]
     )
 
 
@@ -242,9 +242,9 @@ def environ(pid: int) -> bytes:
     return content(Path(f"/proc/{pid}/environ"))
 
 
-def is_guardian(pid: int) -> bool:
+def is_supervisor(pid: int) -> bool:
     """Also true for worker processes, which are its forks. They keep their secrets for `keep_warm`."""
-    return b"guardian" in content(Path(f"/proc/{pid}/cmdline"))
+    return b"supervisor" in content(Path(f"/proc/{pid}/cmdline"))
 
 
 def heap(pid: int) -> bytes:

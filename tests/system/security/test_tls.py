@@ -60,7 +60,7 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
     cluster.kill(cluster.wait_leader())
     cluster.wait_leader()
     running = next(one.name for one in cluster.client().admin.executors() if one.running)
-    cluster.kill(running)  # its guardian reports it over TLS, too, so that the leader does not wait for the lease
+    cluster.kill(running)  # its supervisor reports it over TLS, too, so that the leader does not wait for the lease
 
     assert job.wait(timeout=60).state == "succeeded"
     eventually(lambda: "reported to the leader: expired" in cluster.log(running))

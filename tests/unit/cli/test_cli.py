@@ -89,7 +89,7 @@ assert gc.isenabled() and gc.get_freeze_count() > len(gc.get_objects())
 
 
 def test_an_executor_starts_without_grpc(tmp_path: Path):
-    """The guardian must be forked before gRPC starts threads."""
+    """The supervisor must be forked before gRPC starts threads."""
     code = """
 import sys, types
 from tiflow.cli.main import main

@@ -51,15 +51,15 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize("is_child", [False, True])
 def test_an_attempt_counts_as_alive_only_while_it_waits_for_the_masters(monkeypatch, tmp_path, is_child: bool):
     """A child process may be terminated while it waits, so its heartbeat must not last."""
-    box, reader, ages = SimpleNamespace(path=str(tmp_path), uid=None), ProgressReader(), []
+    sandbox, reader, ages = SimpleNamespace(path=str(tmp_path), uid=None), ProgressReader(), []
     spec = TaskSpec(Python("m:f"), heartbeat_ms=1)
     assignments = {AUTHOR.fence: Assignment(AUTHOR.fence, "job", 1, spec, 0, 1, 1)}
 
     def note_age(_: object = None, **_options: object) -> None:
-        (beat_at,) = reader.beats(box, assignments, now=0.0).values()
+        (beat_at,) = reader.beats(sandbox, assignments, now=0.0).values()
         ages.append(-beat_at)
 
-    monkeypatch.setenv(progress.FILE_VARIABLE, layout.progress_path(box.path))
+    monkeypatch.setenv(progress.FILE_VARIABLE, layout.progress_path(sandbox.path))
     monkeypatch.setattr(progress, "writer", progress.Writer())
     monkeypatch.setattr(running, "task_spec", spec)
     monkeypatch.setattr(running, "attempt_pid", os.getppid() if is_child else os.getpid())

@@ -256,8 +256,12 @@ class Tags(pydantic.BaseModel):
 
 
 def test_a_path_has_the_same_digest_in_a_worker_a_fork_server_and_a_fork():
-    box = f"{layout.boxes_dir('/data')}/1"
-    directories = f"{box}/w7", layout.server_work_dir(box), layout.server_work_dir(f"{layout.forks_dir(box)}/2")
+    sandbox = f"{layout.sandboxes_dir('/data')}/1"
+    directories = (
+        f"{sandbox}/w7",
+        layout.server_work_dir(sandbox),
+        layout.server_work_dir(f"{layout.forks_dir(sandbox)}/2"),
+    )
 
     assert len({Digest([f"{directory}/in.csv"]).number for directory in directories}) == 1
 

@@ -28,11 +28,11 @@ from tests.unit.exec.fake_leader import FakeLeader, eventually
 from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.reports.journal import ReportJournal
-from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.sandboxes.pool import SandboxPool
+from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.exec.worker.main import Settings
 from tiflow.rpc import tiflow_pb2 as pb
 
@@ -217,8 +217,8 @@ def wait_for(path):
 """
 
 
-def boxes_in(data_dir: Path, level: str = "off") -> Boxes:
-    return Boxes(str(data_dir), bytes(32), None, Policy(level), range(os.geteuid(), os.geteuid() + 1))
+def sandboxes_in(data_dir: Path, level: str = "off") -> SandboxPool:
+    return SandboxPool(str(data_dir), bytes(32), None, Policy(level), range(os.geteuid(), os.geteuid() + 1))
 
 
 def alive(pid: int) -> bool:
@@ -244,18 +244,18 @@ class Executor:
         return first_child(self.process.pid)
 
     @property
-    def guardian(self) -> int:
+    def supervisor(self) -> int:
         return first_child(self.reaper)
 
     def signal(self, signum: int) -> None:
         self.seen.update(descendants(self.process.pid))
         self.process.send_signal(signum)
 
-    def hang_guardian(self) -> None:
-        """Stop the guardian, and the reaper, which would resume it."""
+    def hang_supervisor(self) -> None:
+        """Stop the supervisor, and the reaper, which would resume it."""
         self.seen.update(descendants(self.process.pid))
-        reaper, guardian = self.reaper, self.guardian
-        for pid in (reaper, guardian):
+        reaper, supervisor = self.reaper, self.supervisor
+        for pid in (reaper, supervisor):
             os.kill(pid, signal.SIGSTOP)
 
     async def wait(self, timeout_s: float = 30.0) -> int:
@@ -267,7 +267,7 @@ class Executor:
         if self.process.poll() is None:
             self.seen.update(descendants(self.process.pid))
             self.process.kill()
-            for pid in filter(alive, self.seen):  # the guardian, too: it would try to report the death
+            for pid in filter(alive, self.seen):  # the supervisor, too: it would try to report the death
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         self.process.wait()
@@ -286,7 +286,7 @@ async def start_in_launcher(executor: Executor, leader: FakeLeader, model: pb.As
     spec = msgspec.msgpack.decode(model.spec)
     script, until_s = spec["work"]["argv"][2], time.monotonic() + 30 * SLOWDOWN
     while time.monotonic() < until_s:
-        pids = "|".join(map(str, [0, *descendants(executor.guardian)]))
+        pids = "|".join(map(str, [0, *descendants(executor.supervisor)]))
         spec["work"]["argv"][2] = f"case $$ in {pids}) echo >&2;; *) exit {_NOT_IN_LAUNCHER};; esac; {script}"
         copy = pb.Assignment()
         copy.CopyFrom(model)
@@ -394,15 +394,15 @@ async def leader(lead: Callable[..., Any]) -> FakeLeader:
 
 
 def context_in(data_dir: Path, **parts: Any) -> ExecutorContext:
-    """Return the context of an executor without a guardian or a network. `parts` replace its components."""
+    """Return the context of an executor without a supervisor or a network. `parts` replace its components."""
     defaults = {
         "config": ExecutorConfig(),
         "uid": "u1",
         "settings": Settings(str(data_dir), 1 << 20, 1 << 20),
         "credentials": None,
         "agent": Agent(1),
-        "guardian": Mock(),
-        "boxes": boxes_in(data_dir),
+        "supervisor": Mock(),
+        "sandboxes": sandboxes_in(data_dir),
         "journal": ReportJournal(str(data_dir / "journal")),
         "ended_attempts": Mock(),
         "task_logs": TaskLogs(str(data_dir), 1 << 20),

@@ -780,7 +780,7 @@ def test_a_blocked_task_lets_another_batch_run_and_gives_up_the_rest_of_its_own(
 
 @dataclass
 class World:
-    """A model of slots that run batches. It carries out the agent's actions, as the runner and the guardian do."""
+    """A model of slots that run batches. It carries out the agent's actions, as the runner and the supervisor do."""
 
     agent: Agent
     slots: int
@@ -851,7 +851,7 @@ class World:
                 case Terminate(slot):
                     if slot in self.running:
                         self.terminated.add(self.running[slot].number)
-        # the guardian enforces the same deadline
+        # the supervisor enforces the same deadline
         if self.now >= self.agent.lease_until and not self.all_dying:
             assert self.agent.busy_slots == 0
 

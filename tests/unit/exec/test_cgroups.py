@@ -13,9 +13,9 @@ from msgspec import msgpack
 from tests.unit.exec.conftest import alive
 from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.linux import capacity, cgroups
 from tiflow.exec.linux.cgroups import Unusable, set_up
+from tiflow.exec.supervisor.protocol import Exited
 from tiflow.exec.worker.surroundings.resources import apply_ulimits
 from tiflow.spec.model import Ulimits
 
@@ -229,18 +229,18 @@ async def test_a_process_in_another_session_without_environment_dies_with_its_at
 
 
 @pytest.mark.tier(2)
-@pytest.mark.parametrize("with_guardian", [False, True])
-async def test_no_cgroup_is_left_after_an_executor_was_killed(start, leader, cgroup, with_guardian):
+@pytest.mark.parametrize("with_supervisor", [False, True])
+async def test_no_cgroup_is_left_after_an_executor_was_killed(start, leader, cgroup, with_supervisor):
     executor = await start(leader, limits={"cgroup": str(cgroup)})
     leader.assign(command(1, "sleep", "60"))
     await leader.until(lambda: leader.started(1))
-    await eventually(lambda: inside(cgroup) == {"c1"})  # the guardian may still be forking workers
+    await eventually(lambda: inside(cgroup) == {"c1"})  # the supervisor may still be forking workers
 
-    if with_guardian:
-        os.kill(executor.guardian, signal.SIGKILL)
+    if with_supervisor:
+        os.kill(executor.supervisor, signal.SIGKILL)
     executor.signal(signal.SIGKILL)
 
-    await leader.until(lambda: with_guardian or leader.death_reports)
+    await leader.until(lambda: with_supervisor or leader.death_reports)
     await eventually(lambda: not list(cgroup.glob("tiflow-*")))
 
 

@@ -11,18 +11,18 @@ import pytest
 
 START = """
 import sys
-from tiflow.exec.boxes import pool
+from tiflow.exec.sandboxes import pool
 from tiflow.exec.linux import task_user
-from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.supervisor.isolation.policy import Policy
 
 uid = task_user.set_up("nobody", range(0), sys.argv[1], {}).uid
-print(pool.Boxes(sys.argv[1], b"key", None, Policy("user"), range(uid, uid + 1)).take("task").exists)
+print(pool.SandboxPool(sys.argv[1], b"key", None, Policy("user"), range(uid, uid + 1)).take("task").exists)
 print(open(sys.argv[1] + "/results/1/0.1").read(), open(sys.argv[1] + "/files/1/0.1").read())
 """
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_four_capabilities_are_enough_to_make_boxes_and_to_read_old_results():
+def test_four_capabilities_are_enough_to_make_sandboxes_and_to_read_old_results():
     with tempfile.TemporaryDirectory() as data_dir:  # tasks cannot enter the parents of `tmp_path`
         for part in ("work", "results", "files"):
             file = Path(data_dir, part, "1/0.1")

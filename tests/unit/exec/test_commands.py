@@ -196,7 +196,7 @@ async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job
     await leader.until(lambda: len(leader.ends()) == 2)
 
     assert (leader.ends()[1, 0].kind, leader.results(2)) == ("canceled", {0: "hi\n"})
-    await eventually(lambda: len(descendants(executor.guardian)) == 2)  # the clean worker processes
+    await eventually(lambda: len(descendants(executor.supervisor)) == 2)  # the clean worker processes
 
 
 async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
@@ -381,7 +381,7 @@ async def test_each_attempt_has_an_empty_working_directory_of_its_own(start, lea
     await eventually(
         lambda: not [at for at, *inside in os.walk(work) if work in Path(at).parents[1:] and any(inside)]
     )
-    await eventually(lambda: not glob.glob(f"{work}/*/c*"))  # Path.glob fails if a box is removed meanwhile
+    await eventually(lambda: not glob.glob(f"{work}/*/c*"))  # Path.glob fails if a sandbox is removed meanwhile
 
 
 async def test_tasks_have_only_the_environment_that_the_settings_name(start, leader, tasks, monkeypatch):

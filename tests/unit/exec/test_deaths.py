@@ -57,7 +57,7 @@ async def test_tasks_are_killed_at_the_ttl_when_the_lease_is_not_renewed(start, 
     assert not leader.ends(1)
 
 
-async def test_the_guardian_kills_tasks_at_the_ttl_when_the_agent_is_stopped(
+async def test_the_supervisor_kills_tasks_at_the_ttl_when_the_agent_is_stopped(
     start, lead, tasks, tmp_path, kill_within_s
 ):
     leader = await lead(ttl_ms=TTL_MS)
@@ -115,13 +115,13 @@ async def test_the_files_of_a_command_with_a_long_lease_are_collected_in_an_outa
     assert leader.ends()[2, 0].kind == "succeeded"
 
 
-async def test_a_long_lease_does_not_let_other_tasks_outlast_a_stopped_guardian(start, lead, tasks, tmp_path):
+async def test_a_long_lease_does_not_let_other_tasks_outlast_a_stopped_supervisor(start, lead, tasks, tmp_path):
     leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader, slots=2)
     await start_with_long_lease(leader, command(2, "sleep", "600"))
     pids = await start_sleeping_task(leader, tasks, tmp_path)
 
-    executor.hang_guardian()
+    executor.hang_supervisor()
     leader.granting = False
 
     await eventually(lambda: not any(map(alive, pids)))
@@ -205,9 +205,9 @@ async def test_finished_tasks_are_reported_before_the_death_of_the_agent(start, 
     assert leader.death_reports[0].incarnation == leader.incarnation
 
 
-def has_ends(guardian: int) -> bool:
+def has_ends(supervisor: int) -> bool:
     """Return whether the memory that a worker process shares with its agent has the outcome of a task."""
-    for fd in Path(f"/proc/{guardian}/fd").iterdir():
+    for fd in Path(f"/proc/{supervisor}/fd").iterdir():
         with suppress(FileNotFoundError):
             if "memfd:tiflow-worker" in os.readlink(fd):
                 with fd.open("rb") as memory:
@@ -225,7 +225,7 @@ async def test_results_that_the_agent_had_not_read_when_it_died_are_reported(sta
 
     executor.signal(signal.SIGSTOP)
     go.touch()
-    await eventually(lambda: has_ends(executor.guardian))
+    await eventually(lambda: has_ends(executor.supervisor))
     executor.signal(signal.SIGKILL)
     executor.process.wait()
     await leader.until(lambda: leader.late_events)
@@ -235,7 +235,9 @@ async def test_results_that_the_agent_had_not_read_when_it_died_are_reported(sta
     ]
 
 
-async def test_a_large_result_and_files_that_were_still_in_the_box_survive_the_agent(start, lead, tasks, tmp_path):
+async def test_a_large_result_and_files_that_were_still_in_the_sandbox_survive_the_agent(
+    start, lead, tasks, tmp_path
+):
     leader = await lead(ttl_ms=20_000)
     executor = await start(leader)
     go = tmp_path / "go"
@@ -244,11 +246,11 @@ async def test_a_large_result_and_files_that_were_still_in_the_box_survive_the_a
 
     executor.signal(signal.SIGSTOP)
     go.touch()
-    await eventually(lambda: has_ends(executor.guardian))
+    await eventually(lambda: has_ends(executor.supervisor))
     executor.signal(signal.SIGKILL)
     executor.process.wait()
     await leader.until(lambda: leader.late_events)
-    await start(leader, data_dir=executor.data_dir, wait=False)  # it removes all boxes
+    await start(leader, data_dir=executor.data_dir, wait=False)  # it removes all sandboxes
     await leader.until(lambda: len(leader.hellos) == 2)
 
     assert [(event.placement, event.kind) for event in leader.late_events] == [(1, "succeeded")]
@@ -278,7 +280,7 @@ async def test_a_command_that_ended_while_the_agent_hung_is_reported_after_the_a
     programs = shells()
     executor.signal(signal.SIGSTOP)
     go.touch()
-    await eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in programs))  # reaped by the guardian
+    await eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in programs))  # reaped by the supervisor
     executor.signal(signal.SIGKILL)
     executor.process.wait()
     await leader.until(lambda: len(leader.late_events) == 2)
@@ -294,7 +296,7 @@ async def test_finished_tasks_are_reported_by_the_next_agent_before_it_registers
     incarnation = leader.incarnation
 
     executor.process.send_signal(signal.SIGSTOP)  # so that neither process can report the death of the other
-    for pid in (executor.guardian, executor.process.pid):
+    for pid in (executor.supervisor, executor.process.pid):
         os.kill(pid, signal.SIGKILL)
     executor.process.wait()
     assert not leader.death_reports
@@ -332,7 +334,7 @@ async def test_tasks_that_are_assigned_to_a_draining_executor_are_released_at_on
     assert leader.ends()[1, 0].kind == "succeeded"
 
 
-async def test_an_executor_restarts_when_its_guardian_dies_and_releases_tasks_that_had_not_started(
+async def test_an_executor_restarts_when_its_supervisor_dies_and_releases_tasks_that_had_not_started(
     start, leader, tmp_path
 ):
     executor = await start(leader)
@@ -343,7 +345,7 @@ async def test_an_executor_restarts_when_its_guardian_dies_and_releases_tasks_th
     await eventually(mark.exists)
     executor.seen.update(descendants(executor.process.pid))
 
-    os.kill(executor.guardian, signal.SIGKILL)
+    os.kill(executor.supervisor, signal.SIGKILL)
 
     await leader.until(lambda: leader.late_events)
     assert not alive(int(mark.read_text()))
@@ -358,16 +360,16 @@ async def test_an_executor_restarts_when_its_guardian_dies_and_releases_tasks_th
     assert not any(variable.startswith("GRPC") for variable in variables)
 
 
-async def test_a_guardian_that_a_task_has_stopped_is_resumed(start, leader):
+async def test_a_supervisor_that_a_task_has_stopped_is_resumed(start, leader):
     executor = await start(leader)
 
     for placement in range(1, 4):
-        os.kill(executor.guardian, signal.SIGSTOP)
+        os.kill(executor.supervisor, signal.SIGSTOP)
         leader.assign(command(placement, "true"))
         await leader.until(lambda placement=placement: leader.ends(placement))
 
 
-async def test_tasks_die_with_agent_and_guardian_and_a_restarted_executor_waits_for_that(start, leader, tmp_path):
+async def test_tasks_die_with_agent_and_supervisor_and_a_restarted_executor_waits_for_that(start, leader, tmp_path):
     executor = await start(leader)
     mark = tmp_path / "mark"
     spawn = 'sleep 60 & echo $! >"$0.tmp"; setsid sleep 60 & echo $! >>"$0.tmp"; mv "$0.tmp" "$0"; wait'
@@ -375,11 +377,11 @@ async def test_tasks_die_with_agent_and_guardian_and_a_restarted_executor_waits_
     await eventually(mark.exists)
     pids = [int(pid) for pid in mark.read_text().split()]
     executor.seen.update(descendants(executor.process.pid))
-    reaper, guardian = executor.reaper, executor.guardian
+    reaper, supervisor = executor.reaper, executor.supervisor
 
     os.kill(reaper, signal.SIGSTOP)  # the reaper has not killed anything when the executor is started again
     executor.process.send_signal(signal.SIGSTOP)
-    for pid in (guardian, executor.process.pid):
+    for pid in (supervisor, executor.process.pid):
         os.kill(pid, signal.SIGKILL)
     executor.process.wait()
     await start(leader, data_dir=executor.data_dir, wait=False)
@@ -406,26 +408,26 @@ async def test_sigterm_lets_running_tasks_finish_releases_the_others_and_ends_th
     assert leader.goodbyes == 1
 
 
-async def test_a_stopped_guardian_is_killed_at_the_ttl_together_with_its_tasks(start, lead, tasks, tmp_path):
+async def test_a_stopped_supervisor_is_killed_at_the_ttl_together_with_its_tasks(start, lead, tasks, tmp_path):
     leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader)
     pids = await start_sleeping_task(leader, tasks, tmp_path)
 
-    executor.hang_guardian()
+    executor.hang_supervisor()
     leader.granting = False
 
     await eventually(lambda: not any(map(alive, pids)))
     await leader.until(lambda: leader.hellos[-1].incarnation == 0 and len(leader.hellos) > 1)
 
 
-async def test_a_stopped_guardian_does_not_block_the_agent_beyond_the_lease(start, lead, tmp_path, kill_within_s):
+async def test_a_stopped_supervisor_does_not_block_the_agent_beyond_the_lease(start, lead, tmp_path, kill_within_s):
     leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader, slots=20)
     mark = tmp_path / "mark"
     leader.assign(command(1, "sh", "-c", 'echo $$ >"$0.tmp"; mv "$0.tmp" "$0"; exec sleep 60', str(mark)))
     await eventually(mark.exists)
 
-    executor.hang_guardian()
+    executor.hang_supervisor()
     leader.assign(command(2, "true", stop=19, env={name: name * 100_000 for name in "abcde"}))  # fills the socket
     await eventually(lambda: not alive(int(mark.read_text())), kill_within_s)
     await leader.until(lambda: leader.hellos[-1].incarnation == 0 and len(leader.hellos) > 1)

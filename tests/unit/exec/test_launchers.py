@@ -20,17 +20,17 @@ from tests.support.cluster import SLOWDOWN, descendants
 from tests.support.cluster import eventually as eventually_blocking
 from tests.unit.exec.conftest import Executor, alive, start_in_launcher
 from tests.unit.exec.fake_leader import assignment, command, eventually, python
-from tiflow.exec.guardian import launchers
-from tiflow.exec.guardian.launchers import Launchers
-from tiflow.exec.guardian.protocol import StartCommand
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.recipes import Recipe, instruction
-from tiflow.exec.sandbox.entry import BoxSpec
+from tiflow.exec.supervisor import launchers
+from tiflow.exec.supervisor.isolation.entry import SandboxSpec
+from tiflow.exec.supervisor.launchers import Launchers
+from tiflow.exec.supervisor.protocol import StartCommand
 from tiflow.spec.model import NOT_STARTED, Command, Ulimits
 
-COMMAND = StartCommand("c1", BoxSpec("/d/work/1", 0), ["true"], {}, "")
+COMMAND = StartCommand("c1", SandboxSpec("/d/work/1", 0), ["true"], {}, "")
 
-# ---- this process as the guardian
+# ---- this process as the supervisor
 
 
 class Site:
@@ -170,7 +170,7 @@ def test_a_batch_of_launchers_does_not_delay_the_end_of_the_lease(site: Site, mo
 def spawned_by(executor: Executor) -> list[int]:
     """Return the spawner and the launchers that have no command. The spawner comes first."""
     pids = []
-    for pid in descendants(executor.guardian):
+    for pid in descendants(executor.supervisor):
         with suppress(OSError):
             if recipes.__file__ in Path(f"/proc/{pid}/cmdline").read_text():
                 pids.append(pid)
@@ -251,23 +251,23 @@ async def start_sleeping_command(executor: Executor, leader, mark: Path) -> list
 
 
 @pytest.mark.tier(2)
-async def test_a_command_in_a_launcher_keeps_its_daemon_and_its_files_to_itself_and_dies_with_the_guardian(
+async def test_a_command_in_a_launcher_keeps_its_daemon_and_its_files_to_itself_and_dies_with_the_supervisor(
     start, leader, tasks, tmp_path
 ):
     executor = await start(leader, slots=2)
     daemon, pid = await start_sleeping_command(executor, leader, tmp_path / "mark")
     assert daemon in descendants(pid)
 
-    of_guardian = {os.readlink(f"/proc/{pid}/fd/1"), *sockets_of(executor.guardian)}
+    of_supervisor = {os.readlink(f"/proc/{pid}/fd/1"), *sockets_of(executor.supervisor)}
     for placement in (2, 3, 4):  # the last worker process is forked after the command has started
         leader.assign(python(placement, "tasks:leave", path=[tasks]))
         await leader.until(lambda placement=placement: leader.ends(placement))
     leader.assign(python(5, "tasks:pid", path=[tasks], items=msgpack.encode([0])))
     await leader.until(lambda: leader.ends(5))
-    assert of_guardian.isdisjoint(map(os.readlink, Path(f"/proc/{leader.results(5)[0]}/fd").iterdir()))
+    assert of_supervisor.isdisjoint(map(os.readlink, Path(f"/proc/{leader.results(5)[0]}/fd").iterdir()))
 
     executor.seen.update(descendants(executor.process.pid))
-    own = (executor.guardian, executor.reaper, executor.process.pid)  # the kernel would continue a stopped orphan
+    own = (executor.supervisor, executor.reaper, executor.process.pid)  # the kernel would continue a stopped orphan
     for signum in (signal.SIGSTOP, signal.SIGKILL):
         for one in own:
             os.kill(one, signum)

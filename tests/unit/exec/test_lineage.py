@@ -74,12 +74,12 @@ def test_data_without_a_record_stays_in_use_but_a_damaged_record_is_an_error(tmp
 
 
 def test_an_attempt_that_a_restored_cluster_repeats_has_only_its_own_files(tmp_path: Path):
-    box = str(tmp_path / "work/1")
-    (work := Path(box, "c1")).mkdir(parents=True)
+    sandbox = str(tmp_path / "work/1")
+    (work := Path(sandbox, "c1")).mkdir(parents=True)
     for name in ("old", "new"):
         (work / name).touch()
-        outputs.collect(str(work), ["*"], layout.new_files(box, 0, 1))
-        persist.store_files(box, persist.AttemptKey(7, 0, 1))
+        outputs.collect(str(work), ["*"], layout.new_files(sandbox, 0, 1))
+        persist.store_files(sandbox, persist.AttemptKey(7, 0, 1))
 
     assert os.listdir(tmp_path / "files/7/0.1") == ["new"]
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from tests.unit.exec.conftest import boxes_in
+from tests.unit.exec.conftest import sandboxes_in
 from tiflow.client.client import Client
 from tiflow.errors import Unavailable
-from tiflow.exec.boxes.pool import Boxes
+from tiflow.exec.sandboxes.pool import SandboxPool
 from tiflow.rpc import api
 from tiflow.rpc.status import CallError, StatusCode
 from tiflow.security import tokens
@@ -18,26 +18,26 @@ OLD, NEW = ("127.0.0.1:1", "127.0.0.1:2"), ("127.0.0.1:3", "127.0.0.1:4")
 
 
 @pytest.fixture
-def boxes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Boxes]:
+def sandboxes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SandboxPool]:
     """Make this process a task that started before the move."""
-    boxes = boxes_in(tmp_path)
-    boxes.set_masters(OLD)
-    box = boxes.take("task")
-    for name, value in box.variables.items():
+    sandboxes = sandboxes_in(tmp_path)
+    sandboxes.set_masters(OLD)
+    sandbox = sandboxes.take("task")
+    for name, value in sandbox.variables.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("TIFLOW_MASTER_ADDRS", ",".join(OLD))
     monkeypatch.setenv("TIFLOW_TOKEN", tokens.new_token())
-    yield boxes
-    box.close()
+    yield sandboxes
+    sandbox.close()
 
 
-def tried_by(client: Client, boxes: Boxes) -> list[str]:
+def tried_by(client: Client, sandboxes: SandboxPool) -> list[str]:
     """Return the addresses that a call tries. No master answers, and the cluster moves during the first attempt."""
     tried = []
 
     def refuse(address: str) -> Any:
         tried.append(address)
-        boxes.set_masters(NEW)
+        sandboxes.set_masters(NEW)
         raise CallError(StatusCode.UNAVAILABLE, "connection refused")
 
     with pytest.MonkeyPatch.context() as patch:
@@ -47,14 +47,14 @@ def tried_by(client: Client, boxes: Boxes) -> list[str]:
     return tried
 
 
-def test_a_call_in_progress_and_all_later_clients_follow_a_move(boxes: Boxes):
+def test_a_call_in_progress_and_all_later_clients_follow_a_move(sandboxes: SandboxPool):
     with Client(_refused_s=0) as client:
-        assert tried_by(client, boxes) == [OLD[0], *NEW]
+        assert tried_by(client, sandboxes) == [OLD[0], *NEW]
     with Client(_refused_s=0) as client:
-        assert tried_by(client, boxes) == list(NEW)
+        assert tried_by(client, sandboxes) == list(NEW)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:9", OLD[0]])
-def test_a_client_of_another_cluster_or_of_one_master_keeps_its_address(boxes: Boxes, address: str):
+def test_a_client_of_another_cluster_or_of_one_master_keeps_its_address(sandboxes: SandboxPool, address: str):
     with Client(address, _refused_s=0) as client:
-        assert tried_by(client, boxes) == [address]
+        assert tried_by(client, sandboxes) == [address]

@@ -10,7 +10,7 @@ import pytest
 #: restricts /proc like systemd or a container runtime, and then enters a pid namespace
 PROGRAM = """
 import os
-from tiflow.exec.sandbox import namespaces
+from tiflow.exec.supervisor.isolation import namespaces
 
 namespaces.create(with_user=False)
 namespaces.mount("proc", "/proc", "proc", 0, "hidepid=2")
@@ -36,7 +36,7 @@ def test_the_new_proc_has_the_restrictions_of_the_old_one():
 REMOVAL = """
 import itertools, os, shutil, sys
 from pathlib import Path
-from tiflow.exec.sandbox import namespaces, private_paths
+from tiflow.exec.supervisor.isolation import namespaces, private_paths
 
 def hide_and_check(top, moment, ask, done):
     mount, count = namespaces.mount, itertools.count()
@@ -51,16 +51,16 @@ def hide_and_check(top, moment, ask, done):
     namespaces.mount = mount_after_removal
     hidden = [f"{top}/{name}" for name in ("gone/deep/m0", "gone/key", "stays/m0", "own")]
     if sys.argv[2] == "listed":
-        private_paths.cover(hidden, [f"{top}/own/box"])
+        private_paths.cover(hidden, [f"{top}/own/sandbox"])
     else:
-        namespaces.hide(hidden, [f"{top}/own/box"])
-    assert os.listdir(top / "own") == ["box"] and os.listdir(top / "own/box") == ["file"]
+        namespaces.hide(hidden, [f"{top}/own/sandbox"])
+    assert os.listdir(top / "own") == ["sandbox"] and os.listdir(top / "own/sandbox") == ["file"]
     assert os.listdir(top / "stays/m0") == []
     assert not os.access(top / "own", os.W_OK) and not os.access(top / "stays/m0", os.W_OK)
 
 for moment in itertools.count():
     top = Path(sys.argv[1], str(moment))
-    for name in ("gone/deep/m0/key", "gone/key", "stays/m0/key", "own/key", "own/box/file"):
+    for name in ("gone/deep/m0/key", "gone/key", "stays/m0/key", "own/key", "own/sandbox/file"):
         (top / name).parent.mkdir(parents=True, exist_ok=True)
         (top / name).touch()
     (asked, ask), (done, answer) = os.pipe(), os.pipe()

@@ -1,4 +1,4 @@
-"""Results and output files on their way from the box of a worker process to the data directory."""
+"""Results and output files on their way from the sandbox of a worker process to the data directory."""
 
 import asyncio
 import mmap
@@ -19,10 +19,10 @@ from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.data import layout, outputs, persist
 from tiflow.exec.data.results import ResultWriter
-from tiflow.exec.guardian import helpers
-from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.python import PythonDriver
+from tiflow.exec.supervisor import helpers
+from tiflow.exec.supervisor.protocol import Exited
 from tiflow.exec.worker import main
 from tiflow.spec.model import Python, TaskSpec
 
@@ -32,11 +32,11 @@ RUN = Run(0, 1, Assignment(5, "j", 7, TaskSpec(Python("a:b"), 5, outputs=("*",))
 FIRST = persist.task_of(RUN, 3)
 
 
-def finish(box: str, index: int) -> main.End:
-    """Leave a file and a large result in a box, as a worker process does."""
-    os.makedirs(files := layout.new_files(box, index, 1))
+def finish(sandbox: str, index: int) -> main.End:
+    """Leave a file and a large result in a sandbox, as a worker process does."""
+    os.makedirs(files := layout.new_files(sandbox, index, 1))
     Path(files, "out").write_text(str(index))
-    return main.End(ResultWriter(box, 1 << 20).write(7, index, 1, LARGE), 1)
+    return main.End(ResultWriter(sandbox, 1 << 20).write(7, index, 1, LARGE), 1)
 
 
 def write(memory_fd: int, ends: list[main.End], words: dict[int, int]) -> None:
@@ -53,7 +53,7 @@ def is_kept(data_dir: Path, index: int) -> bool:
 
 
 @pytest.fixture
-def box(tmp_path: Path) -> str:
+def sandbox(tmp_path: Path) -> str:
     (path := tmp_path / "work/1").mkdir(parents=True)
     Path(layout.batch_path(str(path))).write_bytes(salvage.record(RUN) + b"the rest of a longer record\n")
     return str(path)
@@ -67,13 +67,13 @@ def memory() -> Iterator[int]:
     os.close(fd)
 
 
-def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, memory: int):
-    ends = [finish(box, 3), finish(box, 4)]
+def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, sandbox: str, memory: int):
+    ends = [finish(sandbox, 3), finish(sandbox, 4)]
     write(memory, ends, {main.PLACEMENT: 5, main.START: 3})
-    persist.store_ends(box, FIRST, ends[:1], has_outputs=True)
-    persist.store_files(box, FIRST._replace(number=4))
+    persist.store_ends(sandbox, FIRST, ends[:1], has_outputs=True)
+    persist.store_files(sandbox, FIRST._replace(number=4))
 
-    reports = salvage.reports(memory, box)
+    reports = salvage.reports(memory, sandbox)
 
     assert [(one.placement, one.start, one.kind) for one in reports] == [(5, 3, "succeeded"), (5, 4, "succeeded")]
     assert is_kept(tmp_path, 3)
@@ -81,62 +81,67 @@ def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, me
 
 
 @pytest.mark.parametrize(("is_replayed", "size"), [(False, 16 << 10), (True, 4 << 10)])
-def test_a_medium_result_stays_in_the_log_unless_a_workflow_collects_it(box: str, is_replayed: bool, size: int):
-    writer = ResultWriter(box, 1 << 20).for_task(TaskSpec(Python("a:b"), is_replayed=is_replayed))
+def test_a_medium_result_stays_in_the_log_unless_a_workflow_collects_it(sandbox: str, is_replayed: bool, size: int):
+    writer = ResultWriter(sandbox, 1 << 20).for_task(TaskSpec(Python("a:b"), is_replayed=is_replayed))
 
     assert writer.write(7, 0, 1, bytes(size), is_durable=True) == bytes(size)
     assert writer.write(7, 0, 1, bytes(size + 1), is_durable=True).size_bytes == size + 1
 
 
 @pytest.mark.parametrize(("size", "kinds"), [(16_384, ["succeeded"]), (16_385, [])])
-def test_salvage_reports_a_single_task_only_if_its_result_is_durable(box: str, memory: int, size: int, kinds: list):
+def test_salvage_reports_a_single_task_only_if_its_result_is_durable(
+    sandbox: str, memory: int, size: int, kinds: list
+):
     run = Run(0, 1, Assignment(5, "j", 7, TaskSpec(Python("a:b")), 0, 1, 1), 0, 1, ())
-    Path(layout.batch_path(box)).write_bytes(salvage.record(run))
-    result = ResultWriter(box, 1 << 20).write(7, 0, 1, bytes(size), is_durable=True)
+    Path(layout.batch_path(sandbox)).write_bytes(salvage.record(run))
+    result = ResultWriter(sandbox, 1 << 20).write(7, 0, 1, bytes(size), is_durable=True)
     write(memory, [main.End(result, 1)], {main.PLACEMENT: 5, main.START: 0})
 
-    assert [report.kind for report in salvage.reports(memory, box)] == kinds
+    assert [report.kind for report in salvage.reports(memory, sandbox)] == kinds
 
 
-def test_salvage_gives_each_follower_its_own_outcome(box: str, memory: int):
+def test_salvage_gives_each_follower_its_own_outcome(sandbox: str, memory: int):
     spec = TaskSpec(Python("a:b"))
     first, *followers = (Run(0, n, Assignment(n, "j", n, spec, 0, 1, 1), 0, 1, ()) for n in (5, 6, 7))
-    Path(layout.batch_path(box)).write_bytes(salvage.record(replace(first, followers=tuple(followers))))
+    Path(layout.batch_path(sandbox)).write_bytes(salvage.record(replace(first, followers=tuple(followers))))
     write(memory, [main.End(b"a", 1), main.End(None, 1, "error")], {main.PLACEMENT: 5, main.START: 0})
 
-    assert [(one.placement, one.kind) for one in salvage.reports(memory, box)] == [(5, "succeeded"), (6, "failed")]
+    assert [(one.placement, one.kind) for one in salvage.reports(memory, sandbox)] == [
+        (5, "succeeded"),
+        (6, "failed"),
+    ]
 
 
 @pytest.mark.parametrize(("placement", "start", "count"), [(6, 3, 1), (5, 0, 1), (5, 3, 3)])
 def test_a_task_cannot_report_for_tasks_outside_of_its_batch(
-    tmp_path: Path, box: str, memory: int, placement: int, start: int, count: int
+    tmp_path: Path, sandbox: str, memory: int, placement: int, start: int, count: int
 ):
-    ends = [finish(box, index) for index in range(start, start + count)]
+    ends = [finish(sandbox, index) for index in range(start, start + count)]
     write(memory, ends, {main.PLACEMENT: placement, main.START: start})
 
-    assert salvage.reports(memory, box) == []
+    assert salvage.reports(memory, sandbox) == []
     assert os.listdir(tmp_path) == ["work"]
 
 
 @pytest.mark.parametrize("name", ["result.3.1", "files.3.1"])
-def test_a_task_whose_result_or_files_are_gone_has_failed(tmp_path: Path, box: str, name: str):
-    ends = [finish(box, 3), finish(box, 4)]
-    os.rename(f"{box}/{name}", f"{box}/elsewhere")
+def test_a_task_whose_result_or_files_are_gone_has_failed(tmp_path: Path, sandbox: str, name: str):
+    ends = [finish(sandbox, 3), finish(sandbox, 4)]
+    os.rename(f"{sandbox}/{name}", f"{sandbox}/elsewhere")
 
-    lost, other = persist.store_ends(box, FIRST, ends, has_outputs=True)
+    lost, other = persist.store_ends(sandbox, FIRST, ends, has_outputs=True)
 
     assert (lost.result, lost.final, other) == (None, False, ends[1])
     assert lost.error.startswith("the executor cannot")
     assert is_kept(tmp_path, 4)
 
 
-def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path, box: str):
-    end = finish(box, 4)
+def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path, sandbox: str):
+    end = finish(sandbox, 4)
     (tmp_path / "key").write_text("secret")
-    os.symlink(tmp_path / "key", layout.new_result(box, 3, 1))
-    os.symlink(tmp_path, layout.new_files(box, 3, 1))
+    os.symlink(tmp_path / "key", layout.new_result(sandbox, 3, 1))
+    os.symlink(tmp_path, layout.new_files(sandbox, 3, 1))
 
-    persist.store_ends(box, FIRST, [end], has_outputs=True)
+    persist.store_ends(sandbox, FIRST, [end], has_outputs=True)
 
     assert list(outputs.kept(str(tmp_path), 7)) == []
     for path, name in (("results/7", "3.1"), ("files/7/3.1", "key")):
@@ -147,15 +152,15 @@ def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path,
 async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     may_sync = threading.Event()
     monkeypatch.setattr(persist, "sync_directory", lambda path: may_sync.wait(30))
-    agent, guardian, memories = Mock(Agent, slots=0), Mock(), []
+    agent, supervisor, memories = Mock(Agent, slots=0), Mock(), []
     agent.succeeded.return_value = agent.worker_died.return_value = []
-    guardian.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
-    guardian.run_helper.side_effect = lambda box, call: asyncio.to_thread(helpers._call, call)
-    driver = PythonDriver(context_in(tmp_path, agent=agent, guardian=guardian), lambda actions: None)
+    supervisor.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
+    supervisor.run_helper.side_effect = lambda sandbox, call: asyncio.to_thread(helpers._call, call)
+    driver = PythonDriver(context_in(tmp_path, agent=agent, supervisor=supervisor), lambda actions: None)
     driver.start(RUN)
     process = driver.busy[0]
-    os.mkdir(process.box.work_dir)
-    end = finish(process.box.path, 3)
+    os.mkdir(process.sandbox.work_dir)
+    end = finish(process.sandbox.path, 3)
     write(memories[0], [end], {main.POSITION: RUN.number << 32 | 3})
     os.close(memories[0])
 
@@ -171,10 +176,10 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
 
 
 async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_take_the_retry(tmp_path: Path):
-    agent, guardian, memories = Mock(Agent, slots=0), Mock(), []
+    agent, supervisor, memories = Mock(Agent, slots=0), Mock(), []
     agent.failed.return_value = agent.batch_ended.return_value = []
-    guardian.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
-    driver = PythonDriver(context_in(tmp_path, agent=agent, guardian=guardian), lambda actions: None)
+    supervisor.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
+    driver = PythonDriver(context_in(tmp_path, agent=agent, supervisor=supervisor), lambda actions: None)
     spec = replace(RUN.assignment.spec, outputs=())
     driver.start(replace(RUN, assignment=replace(RUN.assignment, spec=spec), stop=4))
     ends = [main.End(None, 1, "boom")]

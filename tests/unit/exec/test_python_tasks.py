@@ -343,8 +343,8 @@ async def test_a_slow_import_does_not_count_toward_the_timeout_of_a_task(start, 
 
 async def test_a_slow_start_of_a_worker_process_does_not_count_toward_the_timeout_of_a_task(start, leader, tasks):
     executor = await start(leader)
-    await eventually(lambda: descendants(executor.guardian))
-    clean = descendants(executor.guardian)
+    await eventually(lambda: descendants(executor.supervisor))
+    clean = descendants(executor.supervisor)
     for pid in clean:
         os.kill(pid, signal.SIGSTOP)
 

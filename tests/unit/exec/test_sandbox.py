@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.exec.fake_leader import command, python
-from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide
+from tiflow.exec.supervisor.isolation.policy import Kernel, Policy, Requirements, decide
 
 DATA, KEYS_AT_HOME = "/var/lib/tiflow", "/home/u/.config/tiflow"
 BASIC = Requirements("basic", hidden=(DATA,), busy=("/tmp", "/etc", "/home/u"), needed=("/usr", "/tmp", "/home/u"))
@@ -73,7 +73,7 @@ def test_what_tasks_need_is_not_hidden():
 
 @pytest.mark.tier(2)
 @pytest.mark.parametrize("kind", ["command", "python"])
-async def test_without_a_sandbox_a_task_that_kills_the_guardian_fails_if_no_other_task_ran(
+async def test_without_a_sandbox_a_task_that_kills_the_supervisor_fails_if_no_other_task_ran(
     start, leader, tasks, kind
 ):
     await start(leader, sandbox={"level": "off"})
@@ -86,5 +86,5 @@ async def test_without_a_sandbox_a_task_that_kills_the_guardian_fails_if_no_othe
     await leader.until(lambda: leader.late_events)
 
     ends = {(event.start, event.kind): event.error for event in leader.late_events if event.kind != "started"}
-    failed = {(0, "failed"): "the guardian of its executor was killed while only this task ran"}
+    failed = {(0, "failed"): "the supervisor of its executor was killed while only this task ran"}
     assert ends == failed | ({(1, "released"): ""} if kind == "python" else {})

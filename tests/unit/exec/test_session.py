@@ -33,7 +33,7 @@ def idle_runner() -> Any:
         preparer=SimpleNamespace(activities=dict, blobs=Mock()),
         gpu_gate=SimpleNamespace(activities=dict),
         perform=lambda _: None,
-        boxes=list,
+        sandboxes=list,
         on_change=None,
         stuck="",
         shares=SimpleNamespace(full_projects=[]),

@@ -24,4 +24,4 @@ def test_exits_are_hurried_while_a_worker_without_grace_is_exiting(monkeypatch: 
 
     uvloop.run(hurry())
 
-    assert context.guardian.release_child.call_args_list == [call("unused"), call("in the way")]
+    assert context.supervisor.release_child.call_args_list == [call("unused"), call("in the way")]

@@ -26,7 +26,7 @@ class OutputPath(click.Path):
 def hide_from_tasks(*paths: str | Path) -> None:
     """Keep the tasks of this user on this machine from reading these credentials. Empty paths are ignored."""
     if sys.platform == "linux" and any(paths):
-        from tiflow.exec.sandbox import private_paths
+        from tiflow.exec.supervisor.isolation import private_paths
 
         with suppress(OSError):  # executors cannot write the list either in this case, and report that in a label
             private_paths.add(map(str, paths))

@@ -81,7 +81,7 @@ def executor(ctx: click.Context, /, config: str | None, dev: str | None, **overr
     from tiflow.config.executor import load_executor
 
     settings = load_executor(config, **overrides)
-    # imported late, because the guardian must be forked before gRPC is loaded
+    # imported late, because the supervisor must be forked before gRPC is loaded
     with importing():
         from tiflow.daemon import log  # noqa: F401  must be imported first
         from tiflow.exec.main import run

@@ -84,7 +84,7 @@ def master(config: str | None, *, restore_from_metadata: bool, **overrides: obje
     prepare_grpc()
     with importing():
         import_without("pysyncobj", "cryptography")  # it takes 4 MiB, for an encryption that is not used here
-        from tiflow.exec.boxes.confinement import hide_from_tasks
+        from tiflow.exec.sandboxes.confinement import hide_from_tasks
         from tiflow.master.main import run
 
     def hide(paths: list[str]) -> None:

@@ -107,8 +107,8 @@ class DiskMonitor:
     async def watch_for_hangs(self) -> None:
         """Block the event loop while the disk hangs under running tasks, until canceled.
 
-        The executor then stops renewing its lease, like any frozen executor. So the guardian kills the tasks, and the
-        leader places them elsewhere."""
+        The executor then stops renewing its lease, like any frozen executor. So the supervisor kills the tasks, and
+        the leader places them elsewhere."""
         writer = ThreadPoolExecutor(1, "disk-probe")  # the default threads may all be waiting for the disk
         while True:
             await next_round(PROBE_S)

@@ -8,16 +8,17 @@
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `lineage`
     histories.json                                       see `lineage`
     projects.msgpack                                     the project of each job; see `shares`
-    work/<box>/                                          the only directory that a task's process can use; see `boxes`
-    work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
-    work/<box>/progress                                  see `tiflow.python.progress`
-    work/<box>/stop                                      why its command is being stopped
-    work/<box>/<process>.unpacked, .tick                 see `unpacking`
-    work/<box>/result.…, files.…                         its result and output files, until they are moved; see
+    work/<sandbox>/                                          the only directory that a task's process can use; see
+                                                             `sandboxes`
+    work/<sandbox>/<process>/, tmp/, token                   its working directory, temporary files and token
+    work/<sandbox>/progress                                  see `tiflow.python.progress`
+    work/<sandbox>/stop                                      why its command is being stopped
+    work/<sandbox>/<process>.unpacked, .tick                 see `unpacking`
+    work/<sandbox>/result.…, files.…                         its result and output files, until they are moved; see
     `persist`
-    work/<box>/container/                                its changes to its image; see `sandbox.container`
-    work/<box>.batch                                     see `salvage`
-    work/<box>.forks/<box>/                              the boxes of the workers of a fork server
+    work/<sandbox>/container/                                its changes to its image; see `isolation.container`
+    work/<sandbox>.batch                                     see `salvage`
+    work/<sandbox>.forks/<sandbox>/                              the sandboxes of the workers of a fork server
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/masters                                       the addresses of the masters; see `base.task_variables`
     public/blobs/…                                       see `store.files`
@@ -48,7 +49,7 @@ FORKED_NAME = "w0"
 WORK_DIR_PATTERN = r"work/\d+(?:\.forks/\d+)?/\w+"  #: matches the working directory of any process
 
 
-def boxes_dir(data_dir: str) -> str:
+def sandboxes_dir(data_dir: str) -> str:
     return f"{data_dir}/work"
 
 
@@ -68,62 +69,62 @@ def images_dir(data_dir: str) -> str:
     return f"{data_dir}/images"
 
 
-def data_dir_of(box: str) -> str:
-    parent = box.rpartition("/")[0]
+def data_dir_of(sandbox: str) -> str:
+    parent = sandbox.rpartition("/")[0]
     if parent.endswith(FORKS_SUFFIX):
-        box = parent
-    return box.rsplit("/", 2)[0]
+        sandbox = parent
+    return sandbox.rsplit("/", 2)[0]
 
 
-def forks_dir(box: str) -> str:
-    return box + FORKS_SUFFIX
+def forks_dir(sandbox: str) -> str:
+    return sandbox + FORKS_SUFFIX
 
 
-def server_work_dir(box: str) -> str:
-    return f"{box}/{FORKED_NAME}"
+def server_work_dir(sandbox: str) -> str:
+    return f"{sandbox}/{FORKED_NAME}"
 
 
-def tmp_dir(box: str) -> str:
-    return f"{box}/tmp"
+def tmp_dir(sandbox: str) -> str:
+    return f"{sandbox}/tmp"
 
 
-def container_dir(box: str) -> str:
-    return f"{box}/container"
+def container_dir(sandbox: str) -> str:
+    return f"{sandbox}/container"
 
 
-def token_path(box: str) -> str:
-    return f"{box}/token"
+def token_path(sandbox: str) -> str:
+    return f"{sandbox}/token"
 
 
 def probe_path(data_dir: str) -> str:
     return f"{data_dir}/probe"
 
 
-def progress_path(box: str) -> str:
-    return f"{box}/progress"
+def progress_path(sandbox: str) -> str:
+    return f"{sandbox}/progress"
 
 
-def stop_path(box: str) -> str:
-    return f"{box}/stop"
+def stop_path(sandbox: str) -> str:
+    return f"{sandbox}/stop"
 
 
-def batch_path(box: str) -> str:
+def batch_path(sandbox: str) -> str:
     """The file is never in `forks_dir`, where a fork server may be able to write."""
-    parent, _, name = box.rpartition("/")
+    parent, _, name = sandbox.rpartition("/")
     if parent.endswith(FORKS_SUFFIX):
         return f"{parent}.{name}.batch"
-    return f"{box}.batch"
+    return f"{sandbox}.batch"
 
 
-def new_result(box: str, index: int, attempt: int, placement: int = 0) -> str:
-    """Return the path of a new result. `placement` is only for calls that share a box with other jobs' calls."""
+def new_result(sandbox: str, index: int, attempt: int, placement: int = 0) -> str:
+    """Return the path of a new result. `placement` is only for calls that share a sandbox with other jobs' calls."""
     if placement:
-        return f"{box}/result.{index}.{attempt}.{placement}"
-    return f"{box}/result.{index}.{attempt}"
+        return f"{sandbox}/result.{index}.{attempt}.{placement}"
+    return f"{sandbox}/result.{index}.{attempt}"
 
 
-def new_files(box: str, index: int, attempt: int) -> str:
-    return f"{box}/files.{index}.{attempt}"
+def new_files(sandbox: str, index: int, attempt: int) -> str:
+    return f"{sandbox}/files.{index}.{attempt}"
 
 
 def result_path(data_dir: str, job_uid: int, index: int, attempt: int, exception: str = "") -> str:

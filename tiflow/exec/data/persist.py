@@ -1,7 +1,7 @@
-"""Moves a task's results and output files from its box to permanent storage, where no task can reach them.
+"""Moves a task's results and output files from its sandbox to permanent storage, where no task can reach them.
 
-A worker process keeps running meanwhile, and can put anything in its box at any time. So files are moved first and
-checked afterwards. The functions block, are idempotent, and raise OSError.
+A worker process keeps running meanwhile, and can put anything in its sandbox at any time. So files are moved first
+and checked afterwards. The functions block, are idempotent, and raise OSError.
 """
 
 import errno
@@ -36,34 +36,36 @@ def task_of(run: Run, index: int) -> AttemptKey:
 
 
 def store_result(
-    box: str, task: AttemptKey, result: Result | None, *, is_exception: bool = False, placement: int = 0
+    sandbox: str, task: AttemptKey, result: Result | None, *, is_exception: bool = False, placement: int = 0
 ) -> None:
     """See `layout.new_result` for `placement`."""
     if not isinstance(result, KeptResult):
         return
-    data_dir = layout.data_dir_of(box)
+    data_dir = layout.data_dir_of(sandbox)
     try:
         if result.url:
             layout.mark_shared(data_dir, task.job_uid)
         else:
             path = layout.result_path(data_dir, *task, result.sha256 if is_exception else "")
-            _move(layout.new_result(box, task.number, task.attempt, placement), path, 0)
+            _move(layout.new_result(sandbox, task.number, task.attempt, placement), path, 0)
     except OSError as error:
         raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from error
 
 
-def store_files(box: str, task: AttemptKey) -> None:
+def store_files(sandbox: str, task: AttemptKey) -> None:
     """Move a task's output files and sync their directories: a loss could not be detected after a power cut."""
-    target = layout.files_path(layout.data_dir_of(box), *task)
+    target = layout.files_path(layout.data_dir_of(sandbox), *task)
     try:
-        _move(layout.new_files(box, task.number, task.attempt), target, ENTRIES_MAX)
+        _move(layout.new_files(sandbox, task.number, task.attempt), target, ENTRIES_MAX)
         for parent in PurePath(target).parents[:2]:  # the directories that may be new
             sync_directory(parent)
     except OSError as error:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
 
 
-def store_ends(box: str, first: AttemptKey, ends: list[End], *, has_outputs: bool, placement: int = 0) -> list[End]:
+def store_ends(
+    sandbox: str, first: AttemptKey, ends: list[End], *, has_outputs: bool, placement: int = 0
+) -> list[End]:
     """Store the results and files of a worker process's consecutive tasks, and return their Ends.
 
     A task whose result or files cannot be stored is returned as failed."""
@@ -74,8 +76,8 @@ def store_ends(box: str, first: AttemptKey, ends: list[End], *, has_outputs: boo
             task = first._replace(number=first.number + at)
             try:
                 if has_outputs:
-                    store_files(box, task)
-                store_result(box, task, outcome, is_exception=not end.result, placement=placement)
+                    store_files(sandbox, task)
+                store_result(sandbox, task, outcome, is_exception=not end.result, placement=placement)
             except OSError as error:
                 if end.result is not None:
                     kept[at] = replace(end, result=None, error=cut(str(error)), is_fault=True)

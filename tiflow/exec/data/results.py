@@ -69,9 +69,10 @@ class ResultTooLarge(Exception):
 
 
 class ResultWriter(Struct, frozen=True):
-    box: str
+    sandbox: str
     result_bytes_max: int
-    #: The URL of the shared store. Without it, large results are written to the box, from which the agent moves them.
+    #: The URL of the shared store. Without it, large results are written to the sandbox, from which the agent moves
+    #: them.
     results_url: str = ""
     durable_inline_bytes_max: int = DURABLE_INLINE_BYTES_MAX
 
@@ -79,7 +80,9 @@ class ResultWriter(Struct, frozen=True):
         """Return the writer for the result or the exception of a task. It bypasses the shared store if the data must
         become a blob: a workflow may record it (`TaskSpec.is_replayed`), or a job that waits for it may raise it."""
         if task.is_replayed or (is_exception and task.has_durable_result):
-            return ResultWriter(self.box, self.result_bytes_max, durable_inline_bytes_max=COLLECTED_INLINE_BYTES_MAX)
+            return ResultWriter(
+                self.sandbox, self.result_bytes_max, durable_inline_bytes_max=COLLECTED_INLINE_BYTES_MAX
+            )
         return self
 
     def write(
@@ -106,9 +109,9 @@ class ResultWriter(Struct, frozen=True):
         if len(data) <= (self.durable_inline_bytes_max if is_durable else RESULT_INLINE_BYTES_MAX):
             return data
         digest = hashlib.sha256(data).hexdigest()
-        path = layout.new_result(self.box, index, attempt, placement)
+        path = layout.new_result(self.sandbox, index, attempt, placement)
         if self.results_url:
-            directory = layout.store_dir(layout.data_dir_of(self.box))
+            directory = layout.store_dir(layout.data_dir_of(self.sandbox))
             place = directory, job_uid, index, attempt
             shared_store.put(shared_store.result_url(self.results_url, *place), data)
             return KeptResult(len(data), digest, shared_store.result_url(redact(self.results_url), *place))
@@ -117,7 +120,7 @@ class ResultWriter(Struct, frozen=True):
                 file.write(data)
         except OSError as error:
             raise OSError(
-                f"the executor cannot keep this result of {len(data)} bytes in {layout.data_dir_of(self.box)}: "
+                f"the executor cannot keep this result of {len(data)} bytes in {layout.data_dir_of(self.sandbox)}: "
                 f"{error.strerror}"
             ) from error
         return KeptResult(len(data), digest)

@@ -1,8 +1,8 @@
 """Copies the files of a job from its packs into the directory of a task.
 
-This runs in the box of the task and as its user, so a hostile pack can do no more than the task itself.
+This runs in the sandbox of the task and as its user, so a hostile pack can do no more than the task itself.
 
-Standard library only: the guardian imports this.
+Standard library only: the supervisor imports this.
 """
 
 import errno

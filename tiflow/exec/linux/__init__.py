@@ -1,7 +1,7 @@
 """Wrappers of Linux features, for every process of an executor. They know nothing about jobs or the leader.
 
     procs       signals, subreapers, resource limits, the process tree, and the clock of leases
-    cgroups     a cgroup for each child of the guardian, which limits and measures it
+    cgroups     a cgroup for each child of the supervisor, which limits and measures it
     usage       the CPU time and the memory of running processes and their descendants
     capacity    the processors, memory and threads that this machine or container offers
     task_user   runs tasks as another user, and lets the agent access their files

@@ -1,4 +1,4 @@
-"""A cgroup (version 2) for each child of the guardian, if the executor is allowed to create cgroups.
+"""A cgroup (version 2) for each child of the supervisor, if the executor is allowed to create cgroups.
 
 The resources of an attempt are then measured and limited as a whole, and none of its processes can escape.
 
@@ -6,7 +6,7 @@ The resources of an attempt are then measured and limited as a whole, and none o
     <parent>/tiflow-<uid>/<token>/  one child; l<number> for a launcher
     <parent>/tiflow-agent/          the executor itself, if it had to leave the parent: only leaves have processes
 
-Standard library only: the guardian imports this.
+Standard library only: the supervisor imports this.
 """
 
 import contextlib
@@ -128,7 +128,7 @@ def _check_access(cgroups: "Cgroups") -> None:
 
 
 class Cgroups:
-    """The cgroups of the guardian's children.
+    """The cgroups of the supervisor's children.
 
     `memory` says whether they can limit memory. `threads_max` limits the threads and processes in each cgroup, and 0
     means unlimited."""

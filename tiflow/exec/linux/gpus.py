@@ -1,6 +1,6 @@
 """Finds the GPUs that an executor offers, and makes them visible to its tasks.
 
-Only the agent process calls NVML. Worker processes are forks of the guardian, and could not use a driver that was
+Only the agent process calls NVML. Worker processes are forks of the supervisor, and could not use a driver that was
 initialized before the fork.
 """
 

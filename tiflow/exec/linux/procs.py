@@ -1,4 +1,4 @@
-"""Linux process control: limits, signals, subreapers. Standard library only: the guardian imports this."""
+"""Linux process control: limits, signals, subreapers. Standard library only: the supervisor imports this."""
 
 import _signal  # type: ignore[import-not-found]
 import contextlib
@@ -24,7 +24,7 @@ SO_PASSRIGHTS = 83
 F_ADD_SEALS = 1033
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 
-EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  #: blocked in the guardian, and not in its children
+EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  #: blocked in the supervisor, and not in its children
 GONE_S_MAX = 1.0  #: a process that still exists this long after SIGKILL hangs in the kernel
 _READ_BYTES = 1 << 16
 
@@ -88,7 +88,7 @@ def limits(*, memory_bytes: int, open_files: int, nice: int) -> Recipe:
 
 #: returns the nanoseconds since the machine started, including the time during which it was suspended
 boot_ns: Callable[[], int] = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
-#: returns the same time in seconds; this is the common clock of agent and guardian
+#: returns the same time in seconds; this is the common clock of agent and supervisor
 now: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 #: `signal.signal` and `signal.pthread_sigmask` without their conversions to enums, which are slow in a new process
 set_handler: Callable[[int, object], object] = _signal.signal

@@ -3,7 +3,7 @@
 A recipe is plain data, so the process that works it out need not be the process that follows it. That matters after a
 fork: the child must copy each page of memory that it touches, which makes Python code many times slower.
 
-This file is also the program of the spawner; see `tiflow.exec.guardian.launchers`. A fork takes time in proportion
+This file is also the program of the spawner; see `tiflow.exec.supervisor.launchers`. A fork takes time in proportion
 to the parent's memory, so the file imports nothing from tiflow, and as little as possible from the standard library.
 """
 
@@ -103,7 +103,7 @@ def close_stdin() -> None:
 
 def join_covered(namespace: int, listing: str, cover_mode: int, ignored: Collection[str]) -> None:
     """Enter a mount namespace. Raise OSError unless it hides the parent of the directory `listing`, and the targets
-    of all links in `listing` apart from the `ignored` ones. See `tiflow.exec.sandbox.private_paths`."""
+    of all links in `listing` apart from the `ignored` ones. See `tiflow.exec.supervisor.isolation.private_paths`."""
     links = os.open(listing, os.O_RDONLY | os.O_DIRECTORY)
     setns(namespace, 0)
     if _is_visible(os.path.dirname(listing), None, cover_mode):
@@ -175,7 +175,7 @@ def encode(recipe: Recipe) -> tuple[bytes, list[int]]:
 
 
 def _receive(sock: _socket.socket) -> tuple[bytes, list[int]]:
-    """Wait for a message and its descriptors. Exit if the guardian closes the socket instead."""
+    """Wait for a message and its descriptors. Exit if the supervisor closes the socket instead."""
     data, ancillary, _, _ = sock.recvmsg(MESSAGE_BYTES_MAX, _ANCILLARY_BYTES, _socket.MSG_CMSG_CLOEXEC)
     if not data:
         os._exit(0)
@@ -206,7 +206,7 @@ def _launch(data: bytes, fds: list[int], orders: int) -> None:
 
 
 def _spawn(sock: _socket.socket) -> None:
-    """Be the spawner: fork a launcher for each message. A launcher is a child of the guardian, not of this one."""
+    """Be the spawner: fork a launcher for each message. A launcher is a child of the supervisor, not of this one."""
     number = CLONE[os.uname().machine]
     gc.disable()
     for signum in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them, and programs would inherit that
@@ -218,7 +218,7 @@ def _spawn(sock: _socket.socket) -> None:
         try:
             if _clone(number, _CLONE_PARENT | _signal.SIGCHLD, None, None, None, None) == 0:
                 _launch(data, fds, sock.fileno())
-        except OSError:  # the guardian sees that the socket of the launcher is closed
+        except OSError:  # the supervisor sees that the socket of the launcher is closed
             pass
         for fd in fds:
             os.close(fd)

@@ -1,10 +1,10 @@
 """Runs tasks as a different user (`sandbox.user`), or with their own uids and the groups of that user.
 
-Each child of the guardian switches to its uid before it runs any task code, and owns only its box. When the agent
-follows paths that a running task controls, it uses the permissions of that task (`file_access`). Otherwise a symbolic
-link could trick the agent into reading or removing its own files.
+Each child of the supervisor switches to its uid before it runs any task code, and owns only its sandbox. When the
+agent follows paths that a running task controls, it uses the permissions of that task (`file_access`). Otherwise a
+symbolic link could trick the agent into reading or removing its own files.
 
-Standard library only: the guardian imports this.
+Standard library only: the supervisor imports this.
 """
 
 import contextlib
@@ -195,7 +195,7 @@ def take(top: str, entries_max: float = math.inf) -> None:
 
 
 def _divide(data_dir: str) -> None:
-    """Make each part of the data directory private. Tasks can only pass through it, to their boxes."""
+    """Make each part of the data directory private. Tasks can only pass through it, to their sandboxes."""
     os.makedirs(data_dir, 0o700, exist_ok=True)
     if os.path.realpath(data_dir) in ("/", "/tmp", "/var/tmp"):
         raise UnusableUser(f"data-dir = {data_dir} is shared with other programs; use a directory below it")

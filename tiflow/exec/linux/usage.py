@@ -1,7 +1,7 @@
 """Measures running processes together with all of their descendants.
 
 This reads /proc, not cgroups: most worker processes have no cgroup, and the memory of a cgroup includes the page
-cache. The children of the guardian are subreapers, so even daemons remain their descendants.
+cache. The children of the supervisor are subreapers, so even daemons remain their descendants.
 """
 
 import os

@@ -72,7 +72,7 @@ class Enrollment:
                 time.sleep(CHECK_S / 4)
             except (Unauthenticated, PermissionDenied, InvalidArgument) as error:
                 if self._has_expired():
-                    # the clock may be corrected soon, and a supervisor does not restart a process that was refused
+                    # the clock may be corrected soon, and a service manager does not restart a refused process
                     reason = f"its certificate has expired, or the clock of this machine is ahead: {error}"
                     log.warning("join_waits", throttle="join", reason=reason)
                 elif has_asked:

@@ -19,10 +19,10 @@ from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, redact
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
-from tiflow.exec.guardian import protocol
 from tiflow.exec.run.driver import RunningTasks
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.supervisor import protocol
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
@@ -45,7 +45,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     def __init__(self, context: ExecutorContext, runner: AgentRunner, tls: Tls | None) -> None:
         self._tls = tls
-        self._boxes = context.boxes
+        self._sandboxes = context.sandboxes
         self._uid = context.uid
         self._config = context.config
         self._data_dir = context.data_dir
@@ -53,7 +53,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._stored_logs = context.task_logs.stored
         self._agent = context.agent
         self._attempts = context.ended_attempts
-        self._guardian = context.guardian
+        self._supervisor = context.supervisor
         self._runner = runner
         self._item_readers = asyncio.Semaphore(ITEM_READERS_MAX)
         self._lister = ThreadPoolExecutor(4, thread_name_prefix="tiflow-files")
@@ -90,16 +90,16 @@ class Server(ExecutorServicer):  # type: ignore[misc]
     async def _read_items(self, pattern: str, file: str) -> list[str]:
         """Read the items of a scheduled job. Raises InvalidArgument, OSError."""
         path = pattern or file
-        box = self._boxes.take("items")
+        sandbox = self._sandboxes.take("items")
         may_run = True
         try:
-            if box.has_own_tmp and path.startswith("/tmp/"):  # otherwise the run would be empty
+            if sandbox.has_own_tmp and path.startswith("/tmp/"):  # otherwise the run would be empty
                 raise InvalidArgument(f"{path}: in this sandbox, each task has its own /tmp; use another directory")
-            items = await self._guardian.run_helper(box, protocol.ReadItems(pattern, file))
+            items = await self._supervisor.run_helper(sandbox, protocol.ReadItems(pattern, file))
             may_run = False
             return items
         finally:
-            self._boxes.release(box, may_run=may_run)
+            self._sandboxes.release(sandbox, may_run=may_run)
 
     async def FetchResult(self, request: pb.FetchRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
         task = (self._data_dir, request.job_uid, request.index, request.attempt)
@@ -131,7 +131,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     async def Inspect(self, request: pb.InspectRequest, context: _Context) -> pb.Chunk:
         host = host_info(self._tls)
-        if not self._boxes.has_current_ca():  # a rotation must wait for the clients in tasks
+        if not self._sandboxes.has_current_ca():  # a rotation must wait for the clients in tasks
             host = replace(host, authority="")
         if request.in_full:
             host = replace(host, settings=masked_settings(self._config), log=recent_lines().decode(errors="replace"))
@@ -150,7 +150,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             return
         if not self._stored_logs.url:
             raise FailedPrecondition("this executor has no results.store")
-        with tempfile.TemporaryDirectory(dir=layout.boxes_dir(self._data_dir), prefix="log-") as copy_dir:
+        with tempfile.TemporaryDirectory(dir=layout.sandboxes_dir(self._data_dir), prefix="log-") as copy_dir:
             task = request.job_uid, request.index, request.attempt
             try:
                 await asyncio.wrap_future(self._store_reader.submit(self._stored_logs.download, *task, copy_dir))

@@ -344,14 +344,14 @@ class LeaderSession:
         self._received_at = now()
         self._context.cluster.id = welcome.cluster_id
         self._context.cluster.masters = tuple(welcome.masters or self._masters)
-        self._context.boxes.set_masters(self._context.cluster.masters)
+        self._context.sandboxes.set_masters(self._context.cluster.masters)
         self._context.masters.follow(address, self._masters)
         self._context.progress.resend_all()
         self._context.usage.resend()
         self._step_calls.resend_all()
         if is_new:
             self._journal.begin(self._last_hello())
-        self._context.guardian.set_final_report(
+        self._context.supervisor.set_final_report(
             reporter.encode_report(
                 [address, *self._masters], self._last_hello(), self._journal.path, self._credentials
             )
@@ -403,7 +403,7 @@ class LeaderSession:
                 )
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
-                self._context.progress.read_all(self._runner.boxes())
+                self._context.progress.read_all(self._runner.sandboxes())
                 for worker in self._runner.workers.busy.values():
                     worker.pass_on_told()
             self._send_progress(stream)

@@ -54,7 +54,7 @@ class Preparer:
         self._task_files = TaskFiles(context, in_use)
         self._environments = Environments(context, in_use)
         self._images = Images(context, in_use)
-        self._project_groups = ProjectGroups(context.data_dir, context.boxes.uids)
+        self._project_groups = ProjectGroups(context.data_dir, context.sandboxes.uids)
         self._gangs = Gangs(context, secure)
         self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
         #: job uid and current activities; see `doing`

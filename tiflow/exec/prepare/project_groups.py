@@ -18,7 +18,7 @@ from tiflow.exec.data import layout
 
 
 class ProjectGroups:
-    """`prepare` runs after the steps that create directories. See `Boxes` for `uids`."""
+    """`prepare` runs after the steps that create directories. See `SandboxPool` for `uids`."""
 
     def __init__(self, data_dir: str, uids: range) -> None:
         self._public, self._range = layout.public_dir(data_dir), uids

@@ -3,13 +3,13 @@
 Normally the session sends the reports in the agent's report queue, and the leader acknowledges them once they are
 committed. The agent process also writes each report to a journal before sending it.
 
-If the agent dies, the guardian kills all tasks and then becomes the reporter process. The reporter sends the
+If the agent dies, the supervisor kills all tasks and then becomes the reporter process. The reporter sends the
 journal, and the outcomes that the agent had not read yet, and says goodbye, so that the leader need not wait
 for the lease. If that fails, too, the next agent on the same data directory sends the journal before it registers.
 
     journal        the uncommitted reports, on disk
     reporter       the process that sends the final report
-    salvage        in the reporter: recovers outcomes from the guardian and from the memory of worker processes
+    salvage        in the reporter: recovers outcomes from the supervisor and from the memory of worker processes
     convert        converts assignments and reports from and to protobuf
     progress       collects the progress and resource usage of running tasks; unlike outcomes, both may be lost
     secret_files   reads the secrets of an assignment that are files on this machine

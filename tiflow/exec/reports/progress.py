@@ -8,9 +8,9 @@ from itertools import islice
 
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.shared import Beats
-from tiflow.exec.boxes.pool import Box
 from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
+from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.python import progress
 from tiflow.rpc import tiflow_pb2 as pb
 
@@ -24,18 +24,18 @@ class ProgressReader:
         self._read_ns: dict[tuple[int, int], int] = {}  #: time of the newest known report, by placement and index
         self.unsent: dict[tuple[int, int], pb.TaskProgress] = {}
 
-    def read_all(self, running: Iterable[tuple[Box, Assignment]]) -> None:
-        """Read the files of all running tasks. Several tasks may share a box."""
-        by_box: dict[Box, dict[int, Assignment]] = {}
-        for box, assignment in running:
-            by_box.setdefault(box, {})[assignment.placement] = assignment
-        found = [task for box, assignments in by_box.items() for task in self.read(box, assignments)]
+    def read_all(self, running: Iterable[tuple[Sandbox, Assignment]]) -> None:
+        """Read the files of all running tasks. Several tasks may share a sandbox."""
+        by_sandbox: dict[Sandbox, dict[int, Assignment]] = {}
+        for sandbox, assignment in running:
+            by_sandbox.setdefault(sandbox, {})[assignment.placement] = assignment
+        found = [task for sandbox, assignments in by_sandbox.items() for task in self.read(sandbox, assignments)]
         self._read_ns = {task: self._read_ns[task] for task in found}
 
-    def read(self, box: Box, assignments: dict[int, Assignment]) -> list[tuple[int, int]]:
+    def read(self, sandbox: Sandbox, assignments: dict[int, Assignment]) -> list[tuple[int, int]]:
         """Read one file, and return the tasks in it. A process can only report for its own `assignments`."""
         found = []
-        for report in progress.parse(_read_file(box)):
+        for report in progress.parse(_read_file(sandbox)):
             assignment = assignments.get(report.placement)
             if assignment is None or not assignment.start <= report.task_index < assignment.stop:
                 continue
@@ -52,9 +52,9 @@ class ProgressReader:
                 )
         return found
 
-    def beats(self, box: Box, assignments: dict[int, Assignment], now: float) -> Beats:
-        """Return when each task of a box has last reported, on the clock that shows `now`."""
-        self.read(box, assignments)
+    def beats(self, sandbox: Sandbox, assignments: dict[int, Assignment], now: float) -> Beats:
+        """Return when each task of a sandbox has last reported, on the clock that shows `now`."""
+        self.read(sandbox, assignments)
         now_ns = time.monotonic_ns()
         # Earlier readings count too, because a task that reports in a tight loop may be rewriting its record.
         return {task: now - max(0, now_ns - at_ns) / 1e9 for task, at_ns in self._read_ns.items()}
@@ -88,13 +88,13 @@ class UsageReport:
         return unsent
 
 
-def _read_file(box: Box) -> bytes:
-    """Read a box's progress file. The task may have made it a link or a pipe, and most tasks never create it."""
-    path = layout.progress_path(box.path)
+def _read_file(sandbox: Sandbox) -> bytes:
+    """Read a sandbox's progress file. The task may have made it a link or a pipe, and most tasks never create it."""
+    path = layout.progress_path(sandbox.path)
     if not os.path.lexists(path):
         return b""
     try:
-        with task_user.file_access(box.uid):
+        with task_user.file_access(sandbox.uid):
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
             return os.pread(fd, min(os.fstat(fd).st_size, progress.FILE_BYTES_MAX), 0)

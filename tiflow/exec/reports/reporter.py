@@ -1,10 +1,11 @@
 """Sends the final report of an executor whose agent has died.
 
-The guardian becomes this process when all children are dead. The reporter sends the outcomes of tasks that the leader
-may not know, from the journal and the memory of worker processes. Then it ends the incarnation, so that the leader
-can place the remaining tasks immediately instead of waiting for the lease to expire. That is safe, because no process
-of a task is left. Late or repeated reports are harmless: the leader ignores reports of incarnations that have ended.
-If no leader can be reached, the lease expires, and the next agent on the same data directory sends the journal.
+The supervisor becomes this process when all children are dead. The reporter sends the outcomes of tasks that the
+leader may not know, from the journal and the memory of worker processes. Then it ends the incarnation, so that the
+leader can place the remaining tasks immediately instead of waiting for the lease to expire. That is safe, because no
+process of a task is left. Late or repeated reports are harmless: the leader ignores reports of incarnations that have
+ended. If no leader can be reached, the lease expires, and the next agent on the same data directory sends the
+journal.
 """
 
 import os
@@ -32,7 +33,7 @@ LIFETIME_S_MAX = 30  #: releases the data directory even if gRPC or a traceback 
 
 
 class FinalReport(Struct, frozen=True):
-    """The final report, which the agent gives to its guardian in advance."""
+    """The final report, which the agent gives to its supervisor in advance."""
 
     masters: tuple[str, ...]  #: addresses; the last known leader comes first
     hello: bytes  #: pb.Hello, encoded
@@ -41,7 +42,7 @@ class FinalReport(Struct, frozen=True):
 
 
 def encode_report(masters: Sequence[str], hello: pb.Hello, journal: str, credentials: Credentials) -> str:
-    """Return a `FinalReport` as JSON, which the guardian passes on. `journal`: path of the journal; "": none."""
+    """Return a `FinalReport` as JSON, which the supervisor passes on. `journal`: path of the journal; "": none."""
     return json.encode(FinalReport(tuple(masters), hello.SerializeToString(), journal, credentials)).decode()
 
 
@@ -90,11 +91,12 @@ def main() -> None:
     """Run the reporter.
 
     The command-line arguments are the report as JSON, and descriptors for `salvage`: one for the ended commands, and
-    one FD:BOX for the memory of each worker process. Another inherited descriptor keeps the data directory locked."""
+    one FD:SANDBOX for the memory of each worker process. Another inherited descriptor keeps the data directory
+    locked."""
     signal.alarm(LIFETIME_S_MAX)
     found = [report for fd in sys.argv[2:3] for report in salvage.commands(int(fd))]
-    for fd, box in (argument.split(":", 1) for argument in sys.argv[3:]):
-        found += salvage.reports(int(fd), box)
+    for fd, sandbox in (argument.split(":", 1) for argument in sys.argv[3:]):
+        found += salvage.reports(int(fd), sandbox)
     outcome = deliver(json.decode(sys.argv[1], type=FinalReport), time.monotonic() + REPORT_S_MAX, found)
     stderr.write_or_drop(
         f"tiflow executor: its agent died; its tasks were killed; reported to the leader: {escape(outcome)}\n"

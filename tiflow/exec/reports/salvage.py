@@ -1,6 +1,6 @@
 """Recovers outcomes of tasks that a dead agent had not read.
 
-The outcomes of Python tasks are in the shared memory of worker processes. The guardian keeps outcomes of commands.
+The outcomes of Python tasks are in the shared memory of worker processes. The supervisor keeps outcomes of commands.
 """
 
 import mmap
@@ -13,13 +13,13 @@ from tiflow.exec.agent.actions import Run, is_only_here
 from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.results import End
-from tiflow.exec.guardian.protocol import EndedCommand
+from tiflow.exec.supervisor.protocol import EndedCommand
 from tiflow.exec.worker import main
 from tiflow.spec.model import ERROR_CHARS_MAX
 
 
 def commands(fd: int) -> list[PendingReport]:
-    """Return the reports of ended commands, from the file of `guardian.server.salvage_file`."""
+    """Return the reports of ended commands, from the file of `supervisor.server.salvage_file`."""
     found = []
     for command in msgspec.json.decode(os.pread(fd, os.fstat(fd).st_size, 0), type=list[EndedCommand]):
         exited = command.exited
@@ -58,14 +58,14 @@ def record(run: Run) -> bytes:
     return msgspec.json.encode(batch) + b"\n"
 
 
-def reports(memory_fd: int, box: str) -> list[PendingReport]:
+def reports(memory_fd: int, sandbox: str) -> list[PendingReport]:
     """Return the reports of a worker process's last batch, one per task, because some may have been sent already."""
     with mmap.mmap(memory_fd, main.SHARED_BYTES, prot=mmap.PROT_READ) as memory:
         words = memoryview(memory)[: main.ENDS_AT].cast("Q")
         placement, start, filled = words[main.PLACEMENT], words[main.START], words[main.FILLED]
         words.release()
         try:
-            with open(layout.batch_path(box), "rb") as file:
+            with open(layout.batch_path(sandbox), "rb") as file:
                 batch = msgspec.json.decode(file.readline(), type=_SalvagedBatch)
             count = sum(part.stop - part.start for part in batch.parts)
             ends = main.ends(memory, 0, filled, count, is_durable=batch.has_durable_result)
@@ -77,15 +77,17 @@ def reports(memory_fd: int, box: str) -> list[PendingReport]:
     found = []
     for part in batch.parts:
         count = part.stop - part.start
-        found += _reports_of(box, batch, part, ends[:count])
+        found += _reports_of(sandbox, batch, part, ends[:count])
         ends = ends[count:]
     return found
 
 
-def _reports_of(box: str, batch: _SalvagedBatch, part: _Tasks, ends: list[End]) -> list[PendingReport]:
+def _reports_of(sandbox: str, batch: _SalvagedBatch, part: _Tasks, ends: list[End]) -> list[PendingReport]:
     first = persist.AttemptKey(part.job_uid, part.start, part.attempt)
     found = []
-    for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=part.start):
+    for at, end in enumerate(
+        persist.store_ends(sandbox, first, ends, has_outputs=batch.has_outputs), start=part.start
+    ):
         if batch.has_durable_result and is_only_here(end.result or end.exception):
             continue  # the task does not count as ended until its outcome is on two machines
         if end.result is not None:

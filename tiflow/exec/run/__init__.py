@@ -1,7 +1,7 @@
-"""Runs tasks. This code runs in the agent process, between the state machine and the guardian.
+"""Runs tasks. This code runs in the agent process, between the state machine and the supervisor.
 
 `AgentRunner` performs the actions of the state machine. It gives each batch to the `Driver` for its kind of work, and
-routes the guardian's events to the driver that owns the child. Drivers tell the state machine how tasks have ended.
+routes the supervisor's events to the driver that owns the child. Drivers tell the state machine how tasks have ended.
 
     runner              performs actions, routes events, and keeps the timer
     driver              the interface of all kinds of work
@@ -13,7 +13,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     fork_servers        starts and ends the processes that import a program once for all its workers
     worker_process      the agent's end of one worker process: its socket, shared memory and output
     gpus                frees the devices of a batch before it starts, and reports tasks that find no device
-    process_leases      tells the guardian which processes have long leases
+    process_leases      tells the supervisor which processes have long leases
     warm_ups            starts the fork server of an app's new version before its first call
     pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader

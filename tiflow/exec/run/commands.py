@@ -17,23 +17,23 @@ from msgspec import msgpack
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.agent.report_queue import Used
-from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.data.task_logs import AttemptOutput
-from tiflow.exec.guardian.protocol import (
+from tiflow.exec.linux import task_user
+from tiflow.exec.linux.procs import now
+from tiflow.exec.run.driver import Driver, Position, batch_variables, identity_variables
+from tiflow.exec.run.input_jobs import JobResults
+from tiflow.exec.run.pipes import OutputPipes
+from tiflow.exec.sandboxes.pool import clear
+from tiflow.exec.supervisor.protocol import (
     ChildEnded,
     Exited,
     StartCommand,
     StartFailed,
     Unpack,
 )
-from tiflow.exec.linux import task_user
-from tiflow.exec.linux.procs import now
-from tiflow.exec.run.driver import Driver, Position, batch_variables, identity_variables
-from tiflow.exec.run.input_jobs import JobResults
-from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.worker.surroundings import streams, task_paths
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import item_text
@@ -93,7 +93,7 @@ class StdoutResult:
         access = task_user.file_access if result_writer.results_url else contextlib.nullcontext
         with access():
             result = result_writer.write(*task, self._file.read(), is_durable=is_durable)
-        persist.store_result(result_writer.box, task, result)
+        persist.store_result(result_writer.sandbox, task, result)
         return result
 
     def close(self) -> None:
@@ -107,22 +107,24 @@ class CommandProcess:
         self.token = token
         self.run = run
         self.started = now()
-        self.box = context.boxes.take(token, run.assignment.gid)
-        self.box.write_token(run)
-        self.work_dir = self.box.work_dir
-        self._boxes = context.boxes
+        self.sandbox = context.sandboxes.take(token, run.assignment.gid)
+        self.sandbox.write_token(run)
+        self.work_dir = self.sandbox.work_dir
+        self._sandboxes = context.sandboxes
         self.last_line = ""  #: of its stderr, without notes; set by `read_remaining`
         self._masks = [run.assignment.mask() for _ in streams.NAMES]
         self._output = AttemptOutput(context.task_logs, run.assignment, run.start)
         self._pipes = OutputPipes(self._copy)
-        self.child_fds = [*self._pipes.write_ends]  #: for the guardian
+        self.child_fds = [*self._pipes.write_ends]  #: for the supervisor
         self.has_room = False  #: whether the directory exists; if not, the program fails to start with a message
-        with task_user.file_access(self.box.uid), contextlib.suppress(OSError):
+        with task_user.file_access(self.sandbox.uid), contextlib.suppress(OSError):
             os.mkdir(self.work_dir)
             self.has_room = True
         self._stdout_result: StdoutResult | None = None
         if has_result:
-            self._stdout_result = StdoutResult(context.settings.result_bytes_max, layout.boxes_dir(context.data_dir))
+            self._stdout_result = StdoutResult(
+                context.settings.result_bytes_max, layout.sandboxes_dir(context.data_dir)
+            )
 
     @property
     def start_dir(self) -> str:
@@ -155,7 +157,7 @@ class CommandProcess:
     def close(self, *, may_run: bool = False) -> None:
         self.read_remaining()
         self._output.close()
-        self._boxes.release(self.box, may_run=may_run)
+        self._sandboxes.release(self.sandbox, may_run=may_run)
         if self._stdout_result is not None:
             self._stdout_result.close()
 
@@ -250,11 +252,11 @@ class CommandDriver(Driver[CommandProcess]):
         if work.stdin:
             command.child_fds.append(_file_with(work.stdin))
         argv, cwd = list(work.argv), work.cwd
-        env = variables | command.box.variables
+        env = variables | command.sandbox.variables
         if own_env:
             env |= own_env | self._gpu_variables(run) | identity_variables(run)
         env |= task_paths.completed(spec, command.work_dir, env, assignment.variables)
-        env[STOP_FILE_VARIABLE] = layout.stop_path(command.box.path)
+        env[STOP_FILE_VARIABLE] = layout.stop_path(command.sandbox.path)
         if cwd:
             cwd = os.path.join(spec.directory or command.start_dir, cwd)  # an item may be a relative path
             if assignment.start_in_copy is not None and argv[0].startswith("./"):
@@ -274,14 +276,14 @@ class CommandDriver(Driver[CommandProcess]):
         cwd: str,
         task: tuple[int, int] | None,
     ) -> None:
-        """Occupy the slot and have the guardian start the program, in `cwd` or else in the job's directory."""
+        """Occupy the slot and have the supervisor start the program, in `cwd` or else in the job's directory."""
         run, spec = process.run, process.run.assignment.spec
         self._outputs.reset(run.slot)
         self.busy[run.slot] = process
         self._running[process.token] = process
         command = StartCommand(
             process.token,
-            process.box.spec,
+            process.sandbox.spec,
             argv,
             env,
             cwd=cwd or process.start_dir,
@@ -294,7 +296,7 @@ class CommandDriver(Driver[CommandProcess]):
             container=run.assignment.container,
             has_stdin=len(process.child_fds) > len(streams.NAMES),
         )
-        self._context.guardian.start_command(command, process.child_fds, run.assignment.secrets)
+        self._context.supervisor.start_command(command, process.child_fds, run.assignment.secrets)
         for fd in process.child_fds:
             os.close(fd)
 
@@ -302,7 +304,7 @@ class CommandDriver(Driver[CommandProcess]):
 
     def terminate(self, slot: int, reason: str) -> None:
         if slot in self.busy:
-            self.busy[slot].box.write_stop_reason(stop_reason_for_task(reason))
+            self.busy[slot].sandbox.write_stop_reason(stop_reason_for_task(reason))
         super().terminate(slot, reason)
 
     async def _finish(self, command: CommandProcess, end: ChildEnded, kill_reason: str) -> None:
@@ -324,7 +326,7 @@ class CommandDriver(Driver[CommandProcess]):
         if not self._is_current(command):
             return
         self._close(command)
-        self._context.guardian.release_child(command.token)
+        self._context.supervisor.release_child(command.token)
         if outcome.error:
             self._log_failure(command.run, outcome.error)
         _explain(command, outcome)
@@ -335,9 +337,9 @@ class CommandDriver(Driver[CommandProcess]):
         run = command.run
         try:
             if run.assignment.spec.outputs or command.has_left_files():
-                await self._outputs.collect(run, run.start, command.box, command.note)
+                await self._outputs.collect(run, run.start, command.sandbox, command.note)
             if not outcome.error and self._is_current(command):
-                writer = self._context.settings.result_writer(command.box.path).for_task(run.assignment.spec)
+                writer = self._context.settings.result_writer(command.sandbox.path).for_task(run.assignment.spec)
                 outcome.result = await self._store_result(command, lambda: command.store(writer))
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             error = self._describe_problem(run, problem)
@@ -348,7 +350,7 @@ class CommandDriver(Driver[CommandProcess]):
             outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
 
     def _outcome(self, end: ChildEnded, kill_reason: str) -> CommandOutcome:
-        """Return the outcome of a program as far as the guardian knows it."""
+        """Return the outcome of a program as far as the supervisor knows it."""
         if isinstance(end, StartFailed):
             return CommandOutcome(end.error[:ERROR_CHARS_MAX], NOT_STARTED, Used(cpu_us=0, memory_bytes=0), end.final)
         error = kill_reason
@@ -405,9 +407,9 @@ def _explain(command: CommandProcess, outcome: CommandOutcome) -> None:
     directory = command.run.assignment.spec.directory
     last_line = command.last_line if outcome.exit_code not in (0, EXECUTOR_FAULT) else ""
     if last_line:
-        outcome.last_line = command.box.explain(last_line, directory)
+        outcome.last_line = command.sandbox.explain(last_line, directory)
     elif outcome.error:
-        outcome.error = cut(command.box.explain(outcome.error, directory))
+        outcome.error = cut(command.sandbox.explain(outcome.error, directory))
 
 
 class InvalidCommand(Exception):

@@ -8,16 +8,16 @@ from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 import structlog
 
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage
-from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
 from tiflow.exec.data.results import ResultTooLarge
-from tiflow.exec.guardian.protocol import (
+from tiflow.exec.run.output_files import OutputCollector
+from tiflow.exec.sandboxes.pool import Sandbox
+from tiflow.exec.supervisor.protocol import (
     ChildEnded,
     Exited,
     StartFailed,
 )
-from tiflow.exec.run.output_files import OutputCollector
 from tiflow.spec import names
 from tiflow.spec.failures import cut
 from tiflow.spec.follow_ups import event_variables
@@ -31,10 +31,10 @@ log = structlog.get_logger()
 
 
 class Process(Protocol):
-    """The agent's end of a child of the guardian."""
+    """The agent's end of a child of the supervisor."""
 
-    token: str  #: identifies the child in messages to and from the guardian
-    box: Box
+    token: str  #: identifies the child in messages to and from the supervisor
+    sandbox: Sandbox
 
     @property
     def run(self) -> Run | None:
@@ -55,9 +55,9 @@ P = TypeVar("P", bound=Process)
 class Driver(ABC, Generic[P]):
     """Runs the batches of one kind of work, as a task driver does in Nomad.
 
-    The runner calls a driver to start and stop batches, and passes on the guardian's events about its processes. The
-    driver tells the agent how tasks have ended. Methods return the agent's resulting actions or, if a task ends in
-    the background, pass these actions to `perform`.
+    The runner calls a driver to start and stop batches, and passes on the supervisor's events about its processes.
+    The driver tells the agent how tasks have ended. Methods return the agent's resulting actions or, if a task ends
+    in the background, pass these actions to `perform`.
     """
 
     def __init__(self, context: ExecutorContext, perform: Perform) -> None:
@@ -65,7 +65,7 @@ class Driver(ABC, Generic[P]):
         self._context = context
         self._agent = context.agent
         self._perform = perform
-        self._outputs = OutputCollector(context.guardian)
+        self._outputs = OutputCollector(context.supervisor)
 
     # ---- actions of the agent
 
@@ -85,7 +85,7 @@ class Driver(ABC, Generic[P]):
         self._outputs.hurry(slot)
         process = self.busy.get(slot)
         if process is not None:
-            self._context.guardian.signal(process.token, signum)
+            self._context.supervisor.signal(process.token, signum)
 
     # ---- progress of batches
 
@@ -116,10 +116,10 @@ class Driver(ABC, Generic[P]):
                 found.append(RunningTasks(run, [index], process))
         return found
 
-    # ---- events from the guardian
+    # ---- events from the supervisor
 
     def warm_up(self) -> None:
-        """Prepare for the first batch. Called when the guardian can start processes, because a lease has begun."""
+        """Prepare for the first batch. Called when the supervisor can start processes, because a lease has begun."""
 
     @abstractmethod
     def owns(self, token: str) -> bool:
@@ -131,11 +131,11 @@ class Driver(ABC, Generic[P]):
 
     @abstractmethod
     def fail_running(self, error: str) -> None:
-        """Report the running tasks as failed after the guardian and all its children have died."""
+        """Report the running tasks as failed after the supervisor and all its children have died."""
 
     @abstractmethod
     def forget_all(self) -> None:
-        """Drop all processes without reporting their tasks, after the guardian has killed them."""
+        """Drop all processes without reporting their tasks, after the supervisor has killed them."""
 
     # ---- for subclasses
 

@@ -1,7 +1,7 @@
 """The agent's end of the fork servers (`tiflow.exec.worker.fork_server`), which import a program only once.
 
 A fork server is only a cache. No call runs in it, and a worker that gets no fork imports the program itself. A server
-is asked to exit only after its last worker, because its exit functions may remove what the workers need. Its box
+is asked to exit only after its last worker, because its exit functions may remove what the workers need. Its sandbox
 stays that long even if it dies, because the workers' modules were imported from there.
 """
 
@@ -23,12 +23,12 @@ from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.shared import LOAD_S_MAX
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
-from tiflow.exec.guardian.protocol import StartForkServer
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import batch_variables, identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
+from tiflow.exec.supervisor.protocol import StartForkServer
 from tiflow.exec.worker.main import EXIT_S_MAX
 from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
 from tiflow.exec.worker.surroundings import streams
@@ -58,7 +58,7 @@ class ServerProcess:
         self.token = token
         self.assignment = replace(run.assignment, items=())
         self.key: object = _key(run.assignment)  #: None once it must fork no further workers
-        self.box = context.boxes.take_for_server()
+        self.sandbox = context.sandboxes.take_for_server()
         #: With the time since which each could have started; oldest first. Some may wait for the imports.
         self.workers: dict[WorkerProcess, float] = {}
         self.started_s = now()
@@ -82,14 +82,14 @@ class ServerProcess:
     def _start(self, run: Run, sockets: list[int]) -> None:
         assignment = replace(self.assignment, spec=replace(self.assignment.spec, cause=None))
         run = replace(run, assignment=assignment, items=())  # all workers inherit what the server knows
-        variables = batch_variables(self._context, run, assignment.spec.env) | self.box.variables
+        variables = batch_variables(self._context, run, assignment.spec.env) | self.sandbox.variables
         batch = tasks_of(run, identity_variables(run)).batch(template_of(assignment, variables))
-        self.box.write_token(run)
+        self.sandbox.write_token(run)
         with open(memory_file("tiflow-batch"), "wb") as file:
             file.write(msgpack.encode(batch))
             file.flush()
             fds = [*sockets, file.fileno(), *self._pipes.write_ends]
-            self._context.guardian.start_worker(StartForkServer(self.token, self.box.spec), fds)
+            self._context.supervisor.start_worker(StartForkServer(self.token, self.sandbox.spec), fds)
         for fd in self._pipes.write_ends:
             os.close(fd)
 
@@ -263,11 +263,11 @@ class ForkServers:
         for server in list(self.by_token.values()):
             if server.has_exited:
                 for worker in server.late_workers(START_S_MAX):
-                    self._context.guardian.signal(worker.token, signal.SIGKILL)  # see `has_failed_to_fork`
-                if not server.box.fork_count:  # the output files of a dead worker may still be collected
+                    self._context.supervisor.signal(worker.token, signal.SIGKILL)  # see `has_failed_to_fork`
+                if not server.sandbox.fork_count:  # the output files of a dead worker may still be collected
                     self._remove(server)
             elif server.kill_at_s <= now():
-                self._context.guardian.release_child(server.token)
+                self._context.supervisor.release_child(server.token)
             elif server.hangs:
                 self._give_up(server, "the fork server did not respond in time", LOAD_S_MAX)
                 server.kill_at_s = now()
@@ -288,7 +288,7 @@ class ForkServers:
 
     def _remove(self, server: ServerProcess) -> None:
         del self.by_token[server.token]
-        self._context.boxes.release(server.box)
+        self._context.sandboxes.release(server.sandbox)
 
     def forget(self) -> None:
         """Drop all servers, after they were killed."""

@@ -8,12 +8,12 @@ from contextlib import suppress
 import structlog
 
 from tiflow.base import shared_store
-from tiflow.exec.boxes.pool import REMOVER
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
 from tiflow.exec.data.lineage import LineageStore
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.worker_pool import WorkerPool
+from tiflow.exec.sandboxes.pool import REMOVER
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.store.local import Store
 

@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Run
-from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.boxes.pool import Box
 from tiflow.exec.data import layout, persist
-from tiflow.exec.guardian.protocol import CollectOutputs
+from tiflow.exec.sandboxes.pool import Sandbox
+from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
+from tiflow.exec.supervisor.protocol import CollectOutputs
 
 COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stopped
 
@@ -17,8 +17,8 @@ class OutputCollector:
     """Collecting is part of a task and occupies its slot. So it has no time limit until the task is stopped, and must
     end within COLLECT_S_MAX after that."""
 
-    def __init__(self, guardian: GuardianClient) -> None:
-        self._guardian = guardian
+    def __init__(self, supervisor: SupervisorClient) -> None:
+        self._supervisor = supervisor
         self._stopped: set[int] = set()  #: slots whose batches were signaled
         self._unlimited: dict[int, asyncio.Timeout] = {}  #: the collections that have no deadline yet, by slot
 
@@ -34,17 +34,17 @@ class OutputCollector:
         if limit is not None:
             limit.reschedule(asyncio.get_running_loop().time() + COLLECT_S_MAX)
 
-    async def collect(self, run: Run, index: int, box: Box, note: Callable[[str], None]) -> None:
+    async def collect(self, run: Run, index: int, sandbox: Sandbox, note: Callable[[str], None]) -> None:
         """Store the output files of task `index`. `note` adds a line to the task's log. Raises OSError."""
         task = run.assignment
-        target = layout.new_files(box.path, index, task.attempt)
-        call = CollectOutputs(box.work_dir, task.spec.outputs, target, task.start_in_copy)
+        target = layout.new_files(sandbox.path, index, task.attempt)
+        call = CollectOutputs(sandbox.work_dir, task.spec.outputs, target, task.start_in_copy)
         limit = asyncio.timeout(COLLECT_S_MAX if run.slot in self._stopped else None)
         try:
             async with limit:
                 if limit.when() is None:
                     self._unlimited[run.slot] = limit
-                lines = await self._guardian.run_helper(box, call)
+                lines = await self._supervisor.run_helper(sandbox, call)
         except (OSError, InvalidArgument) as error:
             if not task.spec.outputs:
                 return  # only a line of the log is missing
@@ -56,4 +56,4 @@ class OutputCollector:
         for line in lines:
             note(line)
         if task.spec.outputs:
-            await asyncio.to_thread(persist.store_files, box.path, persist.task_of(run, index))
+            await asyncio.to_thread(persist.store_files, sandbox.path, persist.task_of(run, index))

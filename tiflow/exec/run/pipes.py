@@ -15,7 +15,7 @@ class OutputPipes:
     When a stream has data, `copy` is called with its number. `copy` must call `read` and return the byte count."""
 
     def __init__(self, copy: Callable[[int], int]) -> None:
-        self.write_ends: list[int] = []  #: for the guardian; the caller closes them
+        self.write_ends: list[int] = []  #: for the supervisor; the caller closes them
         self._copy = copy
         self._read_ends: list[int] = []
         self._poll = select.poll()

@@ -1,7 +1,7 @@
-"""Tells the guardian which processes may outlive the executor's lease, because their attempts have long leases.
+"""Tells the supervisor which processes may outlive the executor's lease, because their attempts have long leases.
 
-Only the guardian decides that the lease of a process has ended. The agent learns of the decision through
-`LeaseExpired`, and merely checks that the guardian is still able to make it.
+Only the supervisor decides that the lease of a process has ended. The agent learns of the decision through
+`LeaseExpired`, and merely checks that the supervisor is still able to make it.
 """
 
 import asyncio
@@ -24,12 +24,12 @@ class ProcessLeases:
         self._context = context
         self._agent = context.agent
         self._drivers = drivers
-        self._ends: dict[str, float] = {}  #: by token, as last told to the guardian, like the next field
+        self._ends: dict[str, float] = {}  #: by token, as last told to the supervisor, like the next field
         self._last_end = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     def update(self) -> None:
-        """Tell the guardian about any change.
+        """Tell the supervisor about any change.
 
         When an attempt has ended, this method must be called before its process receives another call, and before
         the leader receives the report. Otherwise an agent that froze would leave other calls under that lease.
@@ -44,11 +44,11 @@ class ProcessLeases:
         if (ends, leases.until) == (self._ends, self._last_end):
             return
         self._ends, self._last_end = ends, leases.until
-        self._context.guardian.set_long_leases(ends, leases.until)
-        self._watch_guardian()
+        self._context.supervisor.set_long_leases(ends, leases.until)
+        self._watch_supervisor()
 
     def take_expiry(self, tokens: Sequence[str]) -> list[Action]:
-        """Tell the agent that the guardian is killing these processes, or all processes if there are no tokens."""
+        """Tell the agent that the supervisor is killing these processes, or all processes if there are no tokens."""
         agent = self._agent
         if not agent.busy_slots:
             return []
@@ -64,15 +64,15 @@ class ProcessLeases:
             for slot, process in driver.busy.items():
                 yield slot, process.token
 
-    def _watch_guardian(self) -> None:
-        """Check the guardian whenever the lease of a running process has ended."""
+    def _watch_supervisor(self) -> None:
+        """Check the supervisor whenever the lease of a running process has ended."""
         if self._timer is not None:
             self._timer.cancel()
         if not self._agent.long_leases.ttls_s:
             return  # the agent itself kills everything when the executor's lease ends
         now_s, lease_until = now(), self._agent.lease_until
         if any(max(lease_until, self._ends.get(token, lease_until)) <= now_s for _, token in self._busy()):
-            self._context.tasks.spawn(self._context.guardian.kill_if_hung())
+            self._context.tasks.spawn(self._context.supervisor.kill_if_hung())
         later = [end for end in (lease_until, *self._ends.values()) if end > now_s]
         if later:
-            self._timer = asyncio.get_running_loop().call_later(min(later) - now_s, self._watch_guardian)
+            self._timer = asyncio.get_running_loop().call_later(min(later) - now_s, self._watch_supervisor)

@@ -8,17 +8,17 @@ import structlog
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage
 from tiflow.exec.agent.local_steps import TimedStep
 from tiflow.exec.agent.report_queue import Used
-from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.results import End
-from tiflow.exec.guardian.protocol import (
-    ChildEnded,
-    Exited,
-)
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.sandboxes.pool import clear
+from tiflow.exec.supervisor.protocol import (
+    ChildEnded,
+    Exited,
+)
 from tiflow.exec.worker.image_entry import UNUSABLE_EXIT_CODE
 from tiflow.exec.worker.main import DamagedMemory
 from tiflow.spec.failures import cut
@@ -159,7 +159,7 @@ class PythonDriver(Driver[WorkerProcess]):
         used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
         if end.leaves:  # the last report of a workflow is shown while it waits
             self.busy[run.slot].ends_job = False
-            self._context.progress.read(self.busy[run.slot].box, {run.assignment.placement: run.assignment})
+            self._context.progress.read(self.busy[run.slot].sandbox, {run.assignment.placement: run.assignment})
         if end.stopped:
             return self._agent.stopped(
                 run.slot, run.number, end.run_us, now(), leaves=end.leaves, cleanup=(end.error, end.exception), **used
@@ -221,7 +221,7 @@ class PythonDriver(Driver[WorkerProcess]):
         is_unusable = isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.has_started
         error = kill_reason or self._describe_death(end)
         if kill_reason:
-            await asyncio.to_thread(clear, worker.box.work_dir)  # its files are not kept
+            await asyncio.to_thread(clear, worker.sandbox.work_dir)  # its files are not kept
         write_log = log.debug if worker.stopping else log.warning
         write_log("worker_died", slot=run.slot, error=error, job=run.assignment.job_id, task=running)
         # after a signal, the last line is the end of the traceback that faulthandler writes
@@ -253,7 +253,7 @@ class PythonDriver(Driver[WorkerProcess]):
         if not index == worker.next_index < run.stop:
             return  # the task has ended, and its stored files must not be replaced
         try:
-            await self._outputs.collect(run, index, worker.box, worker.note)
+            await self._outputs.collect(run, index, worker.sandbox, worker.note)
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             worker.note(f"tiflow: {self._describe_problem(run, problem)}")
 

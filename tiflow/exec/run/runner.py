@@ -1,4 +1,4 @@
-"""Performs the agent's actions through the drivers, and passes the guardian's events and the time back to them."""
+"""Performs the agent's actions through the drivers, and passes the supervisor's events and the time back to them."""
 
 import asyncio
 import signal
@@ -22,17 +22,8 @@ from tiflow.exec.agent.actions import (
     Terminate,
 )
 from tiflow.exec.agent.shared import Beats
-from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.shares import DiskShares
-from tiflow.exec.guardian.protocol import (
-    ChildEnded,
-    Event,
-    Exited,
-    LeaseExpired,
-    StartFailed,
-    Stuck,
-)
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
@@ -43,6 +34,15 @@ from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.result_copies import ResultCopies
 from tiflow.exec.run.shared import SharedDriver
 from tiflow.exec.run.warm_ups import WarmUps
+from tiflow.exec.sandboxes.pool import Sandbox
+from tiflow.exec.supervisor.protocol import (
+    ChildEnded,
+    Event,
+    Exited,
+    LeaseExpired,
+    StartFailed,
+    Stuck,
+)
 from tiflow.spec.model import Command
 
 STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all
@@ -57,7 +57,7 @@ class AgentRunner:
         self.on_change: Callable[[], None] = lambda: None
         self._context = context
         self._agent = context.agent
-        self._guardian = context.guardian
+        self._supervisor = context.supervisor
 
         self._command_driver = CommandDriver(context, self.perform)
         self._python_driver = PythonDriver(context, self.perform)
@@ -86,7 +86,7 @@ class AgentRunner:
         self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed
         self._kill_reasons: dict[str, str] = {}  #: token → why the attempt was killed for exceeding a limit
         self._stuck: dict[str, str] = {}  #: token → killed processes that hang in the kernel
-        self._lease_until = float("-inf")  #: as last told to the guardian
+        self._lease_until = float("-inf")  #: as last told to the supervisor
         self._with_background_work: set[int] = set()  #: placements for which a preparation or a copy has begun
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
@@ -111,7 +111,7 @@ class AgentRunner:
         agent, context = self._agent, self._context
         if self._lease_until != agent.lease_until:  # before any task starts
             self._lease_until = agent.lease_until
-            self._guardian.renew(agent.lease_until)
+            self._supervisor.renew(agent.lease_until)
         if agent.long_leases.ttls_s:  # before a process is reused
             self._process_leases.update()
         if not self._is_warm and now() < agent.lease_until:
@@ -188,8 +188,10 @@ class AgentRunner:
         process = self._slot_drivers.get(slot, self._shared_driver).busy.get(slot)
         if process is None:
             return {}
-        assignments = {assignment.placement: assignment for box, assignment in self.boxes() if box is process.box}
-        return self._context.progress.beats(process.box, assignments, now())
+        assignments = {
+            assignment.placement: assignment for sandbox, assignment in self.sandboxes() if sandbox is process.sandbox
+        }
+        return self._context.progress.beats(process.sandbox, assignments, now())
 
     def _started_slots(self) -> set[int]:
         return {slot for driver in self._drivers for slot in driver.busy}
@@ -204,7 +206,7 @@ class AgentRunner:
         """Kill an attempt that exceeds a limit. The task fails with `reason`."""
         log.warning("attempt_killed", reason=reason)
         self._kill_reasons[token] = f"killed: {reason}"
-        self._guardian.signal(token, signal.SIGKILL)
+        self._supervisor.signal(token, signal.SIGKILL)
 
     async def all_killed(self) -> None:
         """Wait until a KillAll in progress is complete."""
@@ -225,12 +227,12 @@ class AgentRunner:
 
     async def _kill_children(self) -> None:
         self.warm_ups.cancel(lambda _: True)
-        await self._guardian.kill_all()
+        await self._supervisor.kill_all()
         self._is_warm = False
         for driver in self._drivers:
             driver.forget_all()
 
-    # ---- events from the guardian
+    # ---- events from the supervisor
 
     def handle_event(self, event: Event) -> None:
         match event:
@@ -259,15 +261,15 @@ class AgentRunner:
         log.error("process_stuck", process=processes, slot=slots.get(token), remedy=remedy)
         self.on_change()
 
-    def record_guardian_crash(self, error: str) -> None:
-        """Write the outcomes of tasks to the journal after the guardian and all its children have died.
+    def record_supervisor_crash(self, error: str) -> None:
+        """Write the outcomes of tasks to the journal after the supervisor and all its children have died.
 
         Tasks that had not started are released. If a single task was running and `error` is not empty, that task
         fails. If there were several, any of them may be the cause; the leader retries them."""
         for driver in self._drivers:
             driver.poll(blocks=True)
         self._agent.drain(now())
-        may_be_retried = not any(assignment.spec.at_most_once for _, assignment in self.boxes())
+        may_be_retried = not any(assignment.spec.at_most_once for _, assignment in self.sandboxes())
         if error and self._agent.busy_slots == 1 and may_be_retried:
             for driver in self._drivers:
                 driver.fail_running(error)
@@ -318,10 +320,10 @@ class AgentRunner:
     def running_tasks(self) -> list[RunningTasks]:
         return [batch for driver in self._drivers for batch in driver.running_tasks()]
 
-    def boxes(self) -> list[tuple[Box, Assignment]]:
-        """Return the assignments that have running tasks, each with the box of its process."""
+    def sandboxes(self) -> list[tuple[Sandbox, Assignment]]:
+        """Return the assignments that have running tasks, each with the sandbox of its process."""
         runs = [(process, process.run) for process in self.processes() if process.run is not None]
-        return [(process.box, run.assignment) for process, run in (*runs, *self._shared_driver.runs())]
+        return [(process.sandbox, run.assignment) for process, run in (*runs, *self._shared_driver.runs())]
 
     @property
     def stuck(self) -> str:

@@ -33,7 +33,7 @@ class Sampler:
     measured. Shorter attempts count only toward the usage of the whole executor."""
 
     def __init__(self, context: ExecutorContext, runner: AgentRunner) -> None:
-        self._guardian = context.guardian
+        self._supervisor = context.supervisor
         self._agent = context.agent
         self._gpus = context.gpus
         self._runner = runner
@@ -69,8 +69,8 @@ class Sampler:
         running: dict[str, list[RunningTasks]] = {}
         for batch in self._runner.running_tasks():
             running.setdefault(batch.process.token, []).append(batch)
-        pids = await self._guardian.pids()
-        root = self._guardian.pid
+        pids = await self._supervisor.pids()
+        root = self._supervisor.pid
         readings, of_cards, cost_s = await asyncio.to_thread(_timed_read, root, self._gpus.cards)
         if root in readings and root in self._readings:
             attempts = islice(self._attempts(running, pids, readings), ATTEMPTS_MAX)

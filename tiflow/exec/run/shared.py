@@ -18,12 +18,12 @@ from tiflow.exec.agent.shared import Death
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import persist
 from tiflow.exec.data.task_logs import AttemptOutput
-from tiflow.exec.guardian.protocol import ChildEnded
 from tiflow.exec.linux.procs import boot_ns, now
 from tiflow.exec.run.driver import Driver, Position, RunningTasks, batch_variables, identity_variables
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
+from tiflow.exec.supervisor.protocol import ChildEnded
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.protocol import shared_calls as protocol
 from tiflow.exec.worker.surroundings.streams import NAMES
@@ -80,7 +80,7 @@ class SharedDriver(Driver[WorkerProcess]):
     def signal(self, slot: int, signum: int) -> None:
         if slot in self.busy:
             self.busy[slot].stopping = True
-            self._context.guardian.signal(self.busy[slot].token, signum)
+            self._context.supervisor.signal(self.busy[slot].token, signum)
 
     def runs(self) -> list[tuple[WorkerProcess, Run]]:
         """Return the batches that have unfinished calls, each with its process."""
@@ -176,21 +176,21 @@ class _Channel:
         self._failures: list[CallEnd] = []
         self._is_damaged = False
         self._newest = 0  #: number of the newest batch
-        self._token_call = 0  #: the call whose token is in the box, for threads that have no call
+        self._token_call = 0  #: the call whose token is in the sandbox, for threads that have no call
         self._pause: asyncio.TimerHandle | None = None
         self._loop.add_reader(process.sock, self._on_readable)
         process.share(self._on_output)
 
     def begin(self, run: Run, common: dict[str, str], own: dict[str, str]) -> None:
         """Send a batch. `common` holds the process's environment variables, and `own` the batch's variables."""
-        box = self.process.box
+        sandbox = self.process.sandbox
         self.process.note_job(run.assignment)
         self._newest = run.number
         for index in range(run.start, run.stop):
             self.calls[call_id(run.number, index)] = _RunningCall(run, index)
         self._renew_token()
-        own = own | {CALL_TOKEN: box.token_of(run)}
-        template = template_of(run.assignment, common | box.variables)
+        own = own | {CALL_TOKEN: sandbox.token_of(run)}
+        template = template_of(run.assignment, common | sandbox.variables)
         self.send(protocol.Begin(tasks_of(run, {}).batch(template, is_shared=True), own, boot_ns()))
 
     def runs(self) -> list[Run]:
@@ -199,7 +199,7 @@ class _Channel:
     def _renew_token(self) -> None:
         if self.calls and self._token_call not in self.calls:
             self._token_call = next(reversed(self.calls))
-            self.process.box.write_token(self.calls[self._token_call].run)
+            self.process.sandbox.write_token(self.calls[self._token_call].run)
 
     def send(self, message: protocol.ToWorker) -> None:
         is_sending = bool(self._unsent)
@@ -212,7 +212,7 @@ class _Channel:
             del self._unsent[: self.process.sock.send(self._unsent)]
         except BlockingIOError:
             return
-        except ConnectionError:  # the process has exited; the guardian reports that
+        except ConnectionError:  # the process has exited; the supervisor reports that
             self._unsent.clear()
         if not self._unsent:
             self._loop.remove_writer(self.process.sock)
@@ -280,21 +280,21 @@ class _Channel:
         )
 
     def _end_of(self, call: _RunningCall, ended: protocol.Ended | protocol.Failed) -> CallEnd:
-        """Move the result of a call out of the box."""
+        """Move the result of a call out of the sandbox."""
         if call.failure is not None:  # its exception has been moved already
             return replace(call.failure, cpu_us=ended.end.cpu_us, memory_bytes=ended.end.memory_bytes)
-        spec, box, result = call.run.assignment.spec, self.process.box, ended.end.result
+        spec, sandbox, result = call.run.assignment.spec, self.process.sandbox, ended.end.result
         if isinstance(result, bytes) and len(result) > RESULT_INLINE_BYTES_MAX and not spec.has_durable_result:
             raise ValueError(f"a result has {len(result)} bytes")
         task, placement = persist.task_of(call.run, call.index), call.run.assignment.placement
-        (end,) = persist.store_ends(box.path, task, [ended.end], has_outputs=False, placement=placement)
+        (end,) = persist.store_ends(sandbox.path, task, [ended.end], has_outputs=False, placement=placement)
         if end.trace:
             self._log(call, "stderr", end.trace.encode(), is_last=True, is_traceback=True)
         return CallEnd(
             ended.call,
             end.result,
             end.run_us,
-            error=end.error and cut(box.explain(end.error, spec.directory)),
+            error=end.error and cut(sandbox.explain(end.error, spec.directory)),
             final=end.final,
             retry_after_ms=end.retry_after_ms,
             exception=end.exception,

@@ -1,6 +1,6 @@
 """Kills attempts that use too many processes or too much disk space, before they harm other attempts.
 
-Only the files in the attempt's box count. Memory and open files are limited by the kernel.
+Only the files in the attempt's sandbox count. Memory and open files are limited by the kernel.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ class LimitEnforcer:
     def __init__(self, context: ExecutorContext, runner: AgentRunner) -> None:
         config = context.config
         self._data_dir = context.data_dir
-        self._guardian = context.guardian
+        self._supervisor = context.supervisor
         self._runner = runner
         self._threads_max = capacity.attempt_threads_max(config.limits.threads)
         self._disk_bytes = config.limits.disk.bytes if config.limits.disk else 0
@@ -42,7 +42,7 @@ class LimitEnforcer:
         most = self._threads_max
         if capacity.threads() <= most:  # no attempt can have more threads than the whole machine
             return
-        pids = await self._guardian.pids()
+        pids = await self._supervisor.pids()
         for attempt in attempts:
             if attempt.token in pids and await asyncio.to_thread(procs.threads, pids[attempt.token], most) > most:
                 reason = f"it had more than {most} processes and threads (limits.threads)"
@@ -53,7 +53,7 @@ class LimitEnforcer:
         if not (short_bytes or self._disk_bytes):
             return
         sizes = {
-            attempt.token: await asyncio.to_thread(disk.used_bytes, attempt.box.path, attempt.box.uid)
+            attempt.token: await asyncio.to_thread(disk.used_bytes, attempt.sandbox.path, attempt.sandbox.uid)
             for attempt in attempts
         }
         for token, used in sizes.items():

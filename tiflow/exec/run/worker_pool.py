@@ -26,12 +26,12 @@ from msgspec.structs import replace
 from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
 from tiflow.exec.agent.devices import Share, Warm
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.guardian.protocol import StartFork, StartWorker
 from tiflow.exec.linux import capacity
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.fork_servers import ForkServers, ServerProcess, import_settings
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.supervisor.protocol import StartFork, StartWorker
 from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.model import Python
 
@@ -60,7 +60,7 @@ class WorkerPool:
         self.processes: dict[str, WorkerProcess] = {}  #: the processes in all states, by token
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
         self._context = context
-        self._guardian = context.guardian
+        self._supervisor = context.supervisor
         self._slots = context.agent.slots
         self._on_ends = on_ends
         self._perform = perform
@@ -70,7 +70,7 @@ class WorkerPool:
         self._kill_timers: dict[str, _KillTimer] = {}  #: for the processes not yet killed, oldest first
         self.forked = 0
         self._refilling: asyncio.TimerHandle | None = None
-        self._guardian.set_up_workers(context.settings)
+        self._supervisor.set_up_workers(context.settings)
 
     def take(self, run: Run) -> WorkerProcess:
         """Return a process for a batch. The caller owns it until `put_back` or `remove`."""
@@ -110,7 +110,7 @@ class WorkerPool:
     def can_run(self, process: WorkerProcess, assignment: Assignment) -> bool:
         """Whether a process that is running calls can also accept the calls of another assignment."""
         is_current = not (process.has_old_secret or process.stopping)
-        return is_current and process.key == _key(assignment) and assignment.gid in (0, process.box.gid)
+        return is_current and process.key == _key(assignment) and assignment.gid in (0, process.sandbox.gid)
 
     def _idle_for(self, assignment: Assignment, key: object) -> list[WorkerProcess]:
         """Return the idle processes that can run the tasks of an assignment, the most recently used one first."""
@@ -123,7 +123,7 @@ class WorkerPool:
             if assignment.losses and process.has_left_threads:
                 continue  # the task must run alone, so that another crash has a known culprit
             is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
-            if not (is_available and process.key == key and assignment.gid in (0, process.box.gid)):
+            if not (is_available and process.key == key and assignment.gid in (0, process.sandbox.gid)):
                 continue
             if not process.parked_job:
                 found.append(process)
@@ -169,7 +169,7 @@ class WorkerPool:
         return self._fork(server=server)
 
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
-        while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
+        while self._clean and not self._clean[0].sandbox.exists:  # it was forked while the disk was full
             self._end(self._clean.pop(0))
         # clean processes have given up the rights to join a group and to enter a container
         if assignment.gid or assignment.container is not None or not self._clean:
@@ -188,20 +188,20 @@ class WorkerPool:
 
     def _fork(self, assignment: Assignment | None = None, server: ServerProcess | None = None) -> WorkerProcess:
         self.forked += 1
-        token, boxes = f"w{self.forked}", self._context.boxes
-        box = boxes.take(token) if server is None else boxes.take_for_fork(server.box)
-        process = WorkerProcess(self._context, token, self._on_ends, self.step_calls, self._perform, box)
+        token, sandboxes = f"w{self.forked}", self._context.sandboxes
+        sandbox = sandboxes.take(token) if server is None else sandboxes.take_for_fork(server.sandbox)
+        process = WorkerProcess(self._context, token, self._on_ends, self.step_calls, self._perform, sandbox)
         self.processes[token] = process
-        start, fds = self._guardian.start_worker, process.child_fds
+        start, fds = self._supervisor.start_worker, process.child_fds
         if server is not None:
             process.server = server.token
             server.workers[process] = now()
-            start(StartFork(token, box.spec, server.token, server.box.path), [*fds, server.orders.fileno()])
+            start(StartFork(token, sandbox.spec, server.token, server.sandbox.path), [*fds, server.orders.fileno()])
         elif assignment is None:
-            start(StartWorker(token, box.spec), fds)
+            start(StartWorker(token, sandbox.spec), fds)
         else:
-            box.gid = assignment.gid
-            start(StartWorker(token, box.spec, assignment.container, assignment.spec.ulimits), fds)
+            sandbox.gid = assignment.gid
+            start(StartWorker(token, sandbox.spec, assignment.container, assignment.spec.ulimits), fds)
         for fd in process.child_fds:
             os.close(fd)
         return process
@@ -329,7 +329,7 @@ class WorkerPool:
         timer = self._kill_timers.pop(token, None)
         if timer is not None:
             timer.handle.cancel()
-            self._guardian.release_child(token)
+            self._supervisor.release_child(token)
 
     def assignments(self) -> list[Assignment]:
         """Return an assignment of each fork server, and of each process that has run tasks."""
@@ -347,7 +347,7 @@ class WorkerPool:
             del self._ending[token]
             process.close()
             return
-        self._guardian.release_child(token)
+        self._supervisor.release_child(token)
         if process.run is not None:
             del self.busy[process.run.slot]
             return

@@ -20,7 +20,6 @@ from tiflow.errors import FailedPrecondition
 from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
 from tiflow.exec.agent.devices import Share
 from tiflow.exec.agent.mask import Mask
-from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, persist
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, is_out_of_room
@@ -30,6 +29,7 @@ from tiflow.exec.reports import salvage
 from tiflow.exec.run.driver import identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.step_calls import StepCalls
+from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.worker import breakpoints
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.loading import functions
@@ -86,7 +86,7 @@ class WorkerProcess:
         on_ends: Callable[["WorkerProcess"], None],
         step_calls: StepCalls,
         perform: Perform,
-        box: Box,
+        sandbox: Sandbox,
     ) -> None:
         self._step_calls = step_calls
         self._perform = perform
@@ -95,7 +95,7 @@ class WorkerProcess:
         self._received = bytearray()  #: the beginning of a request of a workflow
         self._call_id = 0  #: id of the workflow's last request
         self._context = context
-        self.box = box
+        self.sandbox = sandbox
         self.server = ""  #: the token of its fork server, if it has one
         self._batch_fd = -1  #: see `salvage.record`
         self._persisting: deque[Future[list[End]]] = deque()  #: Ends whose output files are being moved
@@ -148,7 +148,7 @@ class WorkerProcess:
         self.allow_memory(context.memory_bytes)
         self._pipes = OutputPipes(self._copy)
         self._taken = [0] * len(streams.NAMES)  #: bytes read; a task may overwrite the copies in the shared memory
-        self.child_fds = [process_end.detach(), memory_fd, *self._pipes.write_ends]  #: for the guardian
+        self.child_fds = [process_end.detach(), memory_fd, *self._pipes.write_ends]  #: for the supervisor
         asyncio.get_running_loop().add_reader(self.sock, self._on_notification)
 
     def start(self, run: Run, variables: dict[str, str] | None) -> None:
@@ -159,10 +159,10 @@ class WorkerProcess:
         assignment = run.assignment
         template = None
         if variables is not None:
-            template = template_of(assignment, variables | self.box.variables)
+            template = template_of(assignment, variables | self.sandbox.variables)
             self.template, self._is_durable = replace(assignment, items=()), assignment.spec.has_durable_result
         self.note_job(assignment)
-        self.box.write_token(run)
+        self.sandbox.write_token(run)
         self._words[worker.FILLED] = 0
         self._words[worker.PLACEMENT] = assignment.placement
         self._words[worker.START] = run.start
@@ -176,13 +176,13 @@ class WorkerProcess:
             self._words[worker.POSITION] = run.number << 32 | run.start
         try:
             if self._batch_fd < 0:
-                self._batch_fd = os.open(layout.batch_path(self.box.path), os.O_WRONLY | os.O_CREAT, 0o600)
+                self._batch_fd = os.open(layout.batch_path(self.sandbox.path), os.O_WRONLY | os.O_CREAT, 0o600)
             os.pwrite(self._batch_fd, salvage.record(run), 0)
         except OSError:  # a full disk
             pass
         parts = [tasks_of(run, identity_variables(run))]
         if run.followers:
-            parts += [tasks_of(one, identity_variables(one), self.box.token_of(one)) for one in run.followers]
+            parts += [tasks_of(one, identity_variables(one), self.sandbox.token_of(one)) for one in run.followers]
         self._send(_encode((template, parts)))
 
     def move_on(self) -> bool:
@@ -245,7 +245,7 @@ class WorkerProcess:
         except BlockingIOError:
             sent = 0
         except ConnectionError:
-            return  # the process has exited; the guardian reports that
+            return  # the process has exited; the supervisor reports that
         if sent < len(data):
             self._sending.spawn(self._send_rest(data[sent:]))
 
@@ -264,7 +264,7 @@ class WorkerProcess:
         """Make the process write its stacks to stderr, and return a copy of them. Raises FailedPrecondition."""
         key, stack = object(), b""
         output = self._stack_readers[key] = bytearray()
-        self._context.guardian.signal(self.token, worker.STACK_SIGNAL)
+        self._context.supervisor.signal(self.token, worker.STACK_SIGNAL)
         try:
             for _ in range(round(STACK_S_MAX / STACK_QUIET_S)):
                 await asyncio.sleep(STACK_QUIET_S)
@@ -397,7 +397,7 @@ class WorkerProcess:
         self._read = filled
 
     def ends(self, *, blocks: bool = False) -> list[End]:
-        """Return the next Ends of the current batch whose results and files have been moved out of the box.
+        """Return the next Ends of the current batch whose results and files have been moved out of the sandbox.
 
         With `blocks`, wait for these moves."""
         run = self.run
@@ -423,18 +423,18 @@ class WorkerProcess:
                 output.write("stderr", end.trace.encode(), is_traceback=True)
                 output.close()
             if end.error:
-                ends[at] = replace(end, error=cut(self.box.explain(end.error, run.assignment.spec.directory)))
+                ends[at] = replace(end, error=cut(self.sandbox.explain(end.error, run.assignment.spec.directory)))
         if run.assignment.spec.outputs:
             return self._persist(persist.task_of(run, first), ends, blocks=blocks)
         if has_stored:
-            return persist.store_ends(self.box.path, persist.task_of(run, first), ends, has_outputs=False)
+            return persist.store_ends(self.sandbox.path, persist.task_of(run, first), ends, has_outputs=False)
         return ends
 
     def _persist(self, first: persist.AttemptKey, ends: list[End], *, blocks: bool) -> list[End]:
         """Store the output files of tasks in a thread. Return the Ends of the tasks for which that is complete."""
         if ends:
             self._persisting.append(
-                PERSIST_THREADS.submit(persist.store_ends, self.box.path, first, ends, has_outputs=True)
+                PERSIST_THREADS.submit(persist.store_ends, self.sandbox.path, first, ends, has_outputs=True)
             )
             asyncio.wrap_future(self._persisting[-1]).add_done_callback(lambda _: self._on_ends(self))
         kept: list[End] = []
@@ -459,11 +459,11 @@ class WorkerProcess:
             self._step_calls.tell(run.assignment.placement, run.start, request)
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
-        """Try to move a durable result out of the box. If the disk is full, call `on_ends` again later."""
+        """Try to move a durable result out of the sandbox. If the disk is full, call `on_ends` again later."""
         has_waited = self._next_try is not None
         self._cancel_next_try()
         try:
-            persist.store_result(self.box.path, persist.task_of(run, run.start), end.result)
+            persist.store_result(self.sandbox.path, persist.task_of(run, run.start), end.result)
         except OSError as error:  # `ends` will hit any other error again, and fail the task
             if is_out_of_room(error):
                 self._next_try = asyncio.get_running_loop().call_later(NO_ROOM_PAUSE_S, self._on_ends, self)
@@ -588,7 +588,7 @@ class WorkerProcess:
         self.sock.close()
         if self._batch_fd >= 0:
             os.close(self._batch_fd)
-        self._context.boxes.release(self.box, may_run=may_run)
+        self._context.sandboxes.release(self.sandbox, may_run=may_run)
         self._words.release()
         self._memory.close()
 
@@ -599,7 +599,7 @@ class WorkerProcess:
             return
         except ConnectionError:
             data = b""
-        if not data:  # the guardian reports the reason
+        if not data:  # the supervisor reports the reason
             asyncio.get_running_loop().remove_reader(self.sock)
         elif not (self._received or worker.ASK in data) or self._take_request(data):
             self._on_ends(self)
@@ -628,7 +628,7 @@ class WorkerProcess:
     def _ask(self, run: Run, index: int, request: bytes) -> None:
         placement, may_yield = run.assignment.placement, self._words[worker.YIELDS]
         if not may_yield:  # the request may suspend the workflow, whose last report is shown while it waits
-            self._context.progress.read(self.box, {placement: run.assignment})
+            self._context.progress.read(self.sandbox, {placement: run.assignment})
         log_ends = self._log_steps(run, request)
         self._call_id = self._step_calls.ask(placement, index, request, self._on_reply, self._call_id, log_ends)
         if may_yield and (actions := self._context.agent.yield_slot(run.slot, run.number, procs.now())):

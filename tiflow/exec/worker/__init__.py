@@ -1,7 +1,8 @@
-"""The code of the processes that run the Python code of users. Both kinds are children of the guardian.
+"""The code of the processes that run the Python code of users. Both kinds are children of the supervisor.
 
-A worker process is a fork of the guardian, and runs batches of Python tasks of one program. It receives batches over
-a socket, and writes their outcomes to memory that it shares with the agent (see `tiflow.exec.run.worker_process`).
+A worker process is a fork of the supervisor, and runs batches of Python tasks of one program. It receives batches
+over a socket, and writes their outcomes to memory that it shares with the agent (see
+`tiflow.exec.run.worker_process`).
 
     main                       the loop of a worker process, its settings, and the layout of the shared memory
     shared, shared_protocol    the loop and the messages of a process whose async calls run side by side

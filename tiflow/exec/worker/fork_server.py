@@ -2,10 +2,11 @@
 
 The server receives a batch from the agent, loads its code, and reports whether it can be forked. It never runs a
 call. Then it forks once for each order. An order is a socket to the stand-in of a new worker, which gives the fork
-its own sandbox and descriptors; see `tiflow.exec.guardian.forks`. The agent's end is `tiflow.exec.run.fork_servers`.
+its own sandbox and descriptors; see `tiflow.exec.supervisor.forks`. The agent's end is
+`tiflow.exec.run.fork_servers`.
 
-The imported modules hold paths into the server's box. With mount namespaces, each fork sees its own box at that path.
-Otherwise the server's files are read-only for the forks, whose calls start in their own copies.
+The imported modules hold paths into the server's sandbox. With mount namespaces, each fork sees its own sandbox at
+that path. Otherwise the server's files are read-only for the forks, whose calls start in their own copies.
 """
 
 import atexit
@@ -77,7 +78,7 @@ class ForkServer:
         if report.obstacle or report.error:
             self._orders.close()
             exiting.exit_process(join_threads=False)
-        recipes.prctl(procs.PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)  # orphans become children of the guardian
+        recipes.prctl(procs.PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)  # orphans become children of the supervisor
         events = select.poll()
         events.register(self._agent, select.POLLIN)
         events.register(self._orders, select.POLLIN)
@@ -141,7 +142,7 @@ class ForkServer:
         if self._sent is not None and self._sent.is_spent:
             return "a file that is mapped for writing"
         settings = self._settings
-        return settings.forks.shared_path(settings.box, settings.work_dir, self._sent) or self._check.obstacle()
+        return settings.forks.shared_path(settings.sandbox, settings.work_dir, self._sent) or self._check.obstacle()
 
     def _take_order(self) -> None:
         """If no process can be started, the stand-in finds its socket closed, and imports the program itself."""
@@ -172,13 +173,13 @@ class ForkServer:
                 os._exit(70)
 
     def _become_worker(self, order: socket.socket) -> Fork:
-        origin = os.open(self._settings.box, os.O_PATH)  # the worker's mounts cover this path
-        open_paths = _open_paths(self._settings.box, has_own_tmp="TIFLOW_OWN_TMP" in self._batch.variables)
+        origin = os.open(self._settings.sandbox, os.O_PATH)  # the worker's mounts cover this path
+        open_paths = _open_paths(self._settings.sandbox, has_own_tmp="TIFLOW_OWN_TMP" in self._batch.variables)
         handover, fds = _await_adoption(order)
         fd, memory_fd, *lent = fds
         settings = replace(self._settings, cgroup=handover.cgroup, lent=tuple(lent))
         if not self._has_mounts:
-            settings = replace(settings, box=handover.box, work_dir=layout.server_work_dir(handover.box))
+            settings = replace(settings, sandbox=handover.sandbox, work_dir=layout.server_work_dir(handover.sandbox))
         self._copy_files(f"/proc/self/fd/{origin}", settings)
         os.close(origin)
         if self._has_mounts:
@@ -191,12 +192,12 @@ class ForkServer:
         return Fork(fd, memory_fd, settings, main.Loaded(self._functions, self._sent, self._files.of_tasks()))
 
     def _copy_files(self, origin: str, settings: main.Settings) -> None:
-        """Copy the files of the server's box, including those that the imports have created."""
+        """Copy the files of the server's sandbox, including those that the imports have created."""
         directories = [settings.work_dir]
         if self._has_mounts:
-            directories.append(layout.tmp_dir(settings.box))
+            directories.append(layout.tmp_dir(settings.sandbox))
         shared_files = unpacking.read([pack.path for pack in self._batch.packs])
-        with unpacking.room_for(shared_files, settings.box, self._batch.reserve_bytes):
+        with unpacking.room_for(shared_files, settings.sandbox, self._batch.reserve_bytes):
             for directory in directories:
                 source = f"{origin}/{os.path.basename(directory)}"
                 if os.path.isdir(source):
@@ -208,7 +209,7 @@ class ForkServer:
 
 
 def _await_adoption(order: socket.socket) -> tuple[Handover, list[int]]:
-    """Continue in a child of the guardian, in the sandbox of a worker. Also return the kept descriptors."""
+    """Continue in a child of the supervisor, in the sandbox of a worker. Also return the kept descriptors."""
     parent = os.getpid()
     if procs.fork_for_exec():  # Python's handlers are already running
         os._exit(0)
@@ -249,9 +250,9 @@ def _leave_cleanup_to_server() -> None:
         atexit.unregister(remove)
 
 
-def _open_paths(box: str, *, has_own_tmp: bool) -> dict[int, str]:
-    """Return the paths of the open files in a box, by descriptor."""
-    inside = [f"{os.path.realpath(box)}/"]
+def _open_paths(sandbox: str, *, has_own_tmp: bool) -> dict[int, str]:
+    """Return the paths of the open files in a sandbox, by descriptor."""
+    inside = [f"{os.path.realpath(sandbox)}/"]
     if has_own_tmp:
         inside.append("/tmp/")
     found = {}

@@ -1,6 +1,6 @@
 """Starts a worker process with the Python of an image.
 
-Other worker processes are forks of the guardian. This one executes the interpreter of the image, because the native
+Other worker processes are forks of the supervisor. This one executes the interpreter of the image, because the native
 modules of the image need its libraries. The executor's tiflow is mounted in the container, and is kept apart from the
 packages of the image in the same way as in an environment (`env_imports`).
 """

@@ -1,4 +1,4 @@
-"""A worker process: a fork of the guardian or of a fork server that runs batches of `python` tasks of one program.
+"""A worker process: a fork of the supervisor or of a fork server that runs batches of `python` tasks of one program.
 
 Batches arrive over a socket, and their template only when it changes. One message may bring several batches of one
 call each, for different jobs (`Run.followers`). The outcomes of tasks are written to memory that is shared with the
@@ -33,7 +33,7 @@ from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultToo
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import breakpoints, env_entry
-from tiflow.exec.worker.forking.safety import ForkCheck, ForkSandbox
+from tiflow.exec.worker.forking.safety import ForkCheck, ForkSupport
 from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.loading.functions import Batch, BatchTasks, Functions, Template
@@ -71,7 +71,7 @@ END_BYTES_MAX = 4 * (ERROR_CHARS_MAX + TRACEBACK_CHARS_MAX + KEPT_TEXT_CHARS_MAX
 #: exceptions are stored like the results of a batch, so that a million failures do not fill the masters' memory.
 LOGGED_EXCEPTIONS_BYTES = 8 << 20
 UNWIND_S_MAX = 2.0  #: time for the `finally` blocks of a workflow that must wait
-FOREIGN_SIGTERM_S = 1.0  #: time for the guardian to kill this process, if it has received the same SIGTERM
+FOREIGN_SIGTERM_S = 1.0  #: time for the supervisor to kill this process, if it has received the same SIGTERM
 LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another step before its process exits
 #: Makes `faulthandler` write the stacks of all threads to stderr. A process without a handler ignores this signal, so
 #: it cannot kill a worker that is still starting, or the programs that a task runs.
@@ -128,16 +128,16 @@ class Settings(Struct, frozen=True):
     result_bytes_max: int
     env: dict[str, str] = {}
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
-    forks: ForkSandbox = ForkSandbox()
-    # set by the guardian
-    box: str = ""
+    forks: ForkSupport = ForkSupport()
+    # set by the supervisor
+    sandbox: str = ""
     work_dir: str = ""  #: own directory of the process, which is empty when a task starts
     cgroup: str = ""  #: cgroup that the process may create to limit its memory
     lent: tuple[int, ...] = ()  #: instead of `cgroup`: see `Cgroups.lend`
-    is_limited: bool = False  #: whether the guardian has applied the ulimits, before it started code of an image
+    is_limited: bool = False  #: whether the supervisor has applied the ulimits, before it started code of an image
 
-    def result_writer(self, box: str) -> ResultWriter:
-        return ResultWriter(box, self.result_bytes_max, self.results_url)
+    def result_writer(self, sandbox: str) -> ResultWriter:
+        return ResultWriter(sandbox, self.result_bytes_max, self.results_url)
 
 
 class Loaded(Struct, frozen=True):
@@ -300,7 +300,7 @@ class Worker:
         self._memory = memory
         self.words = memoryview(memory)[:ENDS_AT].cast("Q")
         self.clock_step = StepClock(memory, self.words).set  #: see `running.WorkflowHost`
-        self._result_writer = settings.result_writer(settings.box)
+        self._result_writer = settings.result_writer(settings.sandbox)
         self.functions = Functions()
         self._streams = Streams(self.words)
         self._files = unfinished.OpenFiles()
@@ -763,7 +763,7 @@ class Worker:
         in_sandbox = settings.forks.obstacle_for(spec)
         if in_sandbox:
             return in_sandbox
-        left = settings.forks.shared_path(settings.box, settings.work_dir, self._sent) or check.obstacle()
+        left = settings.forks.shared_path(settings.sandbox, settings.work_dir, self._sent) or check.obstacle()
         if left:
             return f"the imports or `setup` have left {left}; create it on first use instead"
         return ""
@@ -777,11 +777,11 @@ class Worker:
         self._encoded_variables = {name.encode(): value.encode() for name, value in self._variables.items()}
         environment.set_lasting(self._variables)
         if not before:
-            time.tzset()  # the C library has read TZ when the guardian started
+            time.tzset()  # the C library has read TZ when the supervisor started
 
     def _collect_files(self, batch: Batch, index: int, end: End) -> End:
         """Store the output files of a task."""
-        kept = layout.new_files(self._settings.box, index, batch.attempt)
+        kept = layout.new_files(self._settings.sandbox, index, batch.attempt)
         start, spared = (self._sent.start, self._sent.spared) if self._sent else (None, set())
         is_attached = batch.spec.is_attached
         try:

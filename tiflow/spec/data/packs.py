@@ -5,7 +5,7 @@
 A pack stores neither times nor owners, so the same files always produce the same blob. It is not compressed, because
 each task process copies its files out of it. Large files are separate blobs, to which the entries refer.
 
-Standard library only: the guardian imports this.
+Standard library only: the supervisor imports this.
 """
 
 import io

@@ -1,4 +1,4 @@
-"""Builds an environment with uv. Each program runs in a box, like a command: packages can run code when they are
+"""Builds an environment with uv. Each program runs in a sandbox, like a command: packages can run code when they are
 built, and when Python starts."""
 
 import asyncio
@@ -16,12 +16,12 @@ from msgspec import MsgspecError, msgpack
 
 from tiflow.daemon.tasks import first
 from tiflow.errors import NoSpace, redact
-from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.boxes.pool import Box
 from tiflow.exec.linux import task_user
 from tiflow.exec.prepare.envs import backend
 from tiflow.exec.prepare.envs.index import Opened, PackageIndex
 from tiflow.exec.prepare.envs.index_proxy import IndexProxy
+from tiflow.exec.sandboxes.pool import Sandbox
+from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.python.pickling.versions import LABEL
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Packages
@@ -53,13 +53,18 @@ _DEFAULT_INDEX = re.compile(rb"^[ \t]{0,80}(?:-i|--index-url)[ =]*(\S{1,2000})",
 
 
 class Build:
-    """One build in a box. `variables` are the environment variables of tasks."""
+    """One build in a sandbox. `variables` are the environment variables of tasks."""
 
-    def __init__(self, guardian: GuardianClient, box: Box, index: PackageIndex, variables: Mapping[str, str]) -> None:
-        self._guardian, self._box, self._index = guardian, box, index
-        self.directory = f"{box.path}/env"
+    def __init__(
+        self, supervisor: SupervisorClient, sandbox: Sandbox, index: PackageIndex, variables: Mapping[str, str]
+    ) -> None:
+        self._supervisor, self._sandbox, self._index = supervisor, sandbox, index
+        self.directory = f"{sandbox.path}/env"
         self._variables = {name: one for name, one in variables.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
-        self._variables |= box.variables | {"UV_CACHE_DIR": f"{box.path}/cache", "UV_PYTHON_DOWNLOADS": "never"}
+        self._variables |= sandbox.variables | {
+            "UV_CACHE_DIR": f"{sandbox.path}/cache",
+            "UV_PYTHON_DOWNLOADS": "never",
+        }
         self._variables["UV_NO_WRAP"] = "1"  # `_reason` chooses whole lines
         self._name = ""
         self._relays: Mapping[str, IndexProxy] = {}
@@ -87,7 +92,7 @@ class Build:
         await self._run(python, "-IS", "-m", "compileall", "-qq", "-j", compilers, "-x", skipped, "../env/lib")
 
     async def _install(self, files: dict[str, bytes], python: str, opened: Opened) -> None:
-        top = self._box.work_dir
+        top = self._sandbox.work_dir
         options = ["--quiet", "--python", python, "--config-file", f"{top}/{SETTINGS}"]
         lock = next((name for name in files if name.endswith(f"/{LOCK}")), None)
         if lock:
@@ -107,14 +112,14 @@ class Build:
         await self._uv("pip", "install", *options, secrets=opened.variables)
 
     def _write_files(self, files: dict[str, bytes]) -> None:
-        """Write the build's input files. Nothing has run in the box yet, so it contains no links."""
+        """Write the build's input files. Nothing has run in the sandbox yet, so it contains no links."""
         code = Path(backend.__file__).read_bytes()
         backends = {f"{os.path.dirname(name)}/{BACKEND}.py": code for name in files if name.endswith(f"/{PROJECT}")}
         excluded = {_EXCLUDED: b"tiflow\ntiflow-client"}  # tasks get the tiflow of their executor
         try:
-            with task_user.file_access(self._box.uid):
+            with task_user.file_access(self._sandbox.uid):
                 for name, data in ({SETTINGS: b""} | files | backends | excluded).items():
-                    path = Path(self._box.work_dir, name)
+                    path = Path(self._sandbox.work_dir, name)
                     path.parent.mkdir(parents=True, exist_ok=True)
                     path.write_bytes(self._relayed(data) if name.endswith((".toml", ".txt")) else data)
         except OSError as error:
@@ -138,7 +143,7 @@ class Build:
         reason = _reason(redact(output)) or f"it exited with code {exit_code}"
         for relay in self._relays.values():
             reason = re.sub(rf"http://(\*+@)?{re.escape(relay.address)}", relay.origin, reason)
-        reason = re.sub(rf"(file://)?{re.escape(self._box.work_dir)}/({TREE})?", ".", reason)
+        reason = re.sub(rf"(file://)?{re.escape(self._sandbox.work_dir)}/({TREE})?", ".", reason)
         is_temporary = exit_code < 0 or _TEMPORARY.search(output)
         message = f"{self._name} cannot be built: uv: {reason}"
         if _FULL.search(output):
@@ -149,7 +154,7 @@ class Build:
 
     async def _run(self, *argv: str, secrets: Mapping[str, str] | None = None) -> tuple[int, str]:
         """Return the exit code of a program, and the beginning and the end of its output."""
-        await self._guardian.wait_for_lease()
+        await self._supervisor.wait_for_lease()
         output = bytearray()
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(read_end, False)
@@ -165,13 +170,13 @@ class Build:
                 read()
 
         try:
-            running = self._guardian.run_program(self._box, argv, self._variables, secrets or {}, write_end)
+            running = self._supervisor.run_program(self._sandbox, argv, self._variables, secrets or {}, write_end)
             exit_code = await first(running, keep_reading())
             read()
         finally:
             os.close(read_end)
             os.close(write_end)
-        await self._guardian.wait_for_lease()  # if lease expiry killed the program, the tasks are lost, not failed
+        await self._supervisor.wait_for_lease()  # if lease expiry killed the program, the tasks are lost, not failed
         return exit_code, output.decode(errors="replace")
 
 

@@ -25,15 +25,15 @@ from tiflow.base.values import show_bytes
 from tiflow.daemon.tasks import first
 from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment
-from tiflow.exec.boxes.pool import REMOVER, Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk, layout
-from tiflow.exec.guardian.protocol import CheckEnvironment
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
 from tiflow.exec.prepare.envs.index import PackageIndex
 from tiflow.exec.prepare.step import SharedWork, doing
+from tiflow.exec.sandboxes.pool import REMOVER, Sandbox
+from tiflow.exec.supervisor.protocol import CheckEnvironment
 from tiflow.exec.worker import env_entry
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command, Packages
@@ -61,8 +61,8 @@ class Environments:
         self._in_use = in_use
         self._config = context.config
         self._variables = context.settings.env
-        self._guardian = context.guardian
-        self._boxes = context.boxes
+        self._supervisor = context.supervisor
+        self._sandboxes = context.sandboxes
         self._data_dir = context.data_dir
         self._directory = f"{layout.public_dir(context.data_dir)}/envs"
         self._index = PackageIndex(context.config.packages, os.environ)
@@ -111,18 +111,18 @@ class Environments:
         for_python = not isinstance(assignment.spec.work, Command)
         checked = (f"{for_python}{directory}", assignment.job_uid, 0)
         if checked not in self._outcomes:
-            await self._guardian.wait_for_lease()
-            box, may_run = self._boxes.take("check"), True
+            await self._supervisor.wait_for_lease()
+            sandbox, may_run = self._sandboxes.take("check"), True
             try:
                 async with asyncio.timeout(PREBUILT_CHECK_S_MAX):
-                    await self._guardian.run_helper(box, CheckEnvironment(directory, for_python))
+                    await self._supervisor.run_helper(sandbox, CheckEnvironment(directory, for_python))
                 may_run = False
             except InvalidArgument as error:
-                raise CannotRun(box.explain(str(error), "")) from None
+                raise CannotRun(sandbox.explain(str(error), "")) from None
             except TimeoutError:
                 raise OSError(f"packages = {directory}: its file system does not respond") from None
             finally:
-                self._boxes.release(box, may_run=may_run)
+                self._sandboxes.release(sandbox, may_run=may_run)
             self._remember(checked, None)
         return directory
 
@@ -168,11 +168,11 @@ class Environments:
     async def _build(self, key: str, packages: Packages, assignment: Assignment) -> None:
         name, files = f"packages = {describe(packages)}", files_of(assignment.spec)
         async with self._turn(assignment.project):
-            started_s, box = time.monotonic(), self._boxes.take("build")
-            build = Build(self._guardian, box, self._index, self._variables)
+            started_s, sandbox = time.monotonic(), self._sandboxes.take("build")
+            build = Build(self._supervisor, sandbox, self._index, self._variables)
             blob = f"{assignment.blob_dir}/{files and files.sha256}"
             try:
-                await first(build.run(packages, blob), self._enforce_limits(box, name))
+                await first(build.run(packages, blob), self._enforce_limits(sandbox, name))
                 built = await _in_thread(self._publish, key, build.directory, name)
                 if self._built.setdefault(key, built) is not built:  # a canceled build has finished meanwhile
                     REMOVER.submit(self._remove, built.path)
@@ -180,12 +180,12 @@ class Environments:
                 log.info("environment_failed", job=assignment.job_id, error=str(error))
                 raise
             finally:
-                self._boxes.release(box, may_run=True)
+                self._sandboxes.release(sandbox, may_run=True)
         took_s = round(time.monotonic() - started_s, 1)
         log.info("environment_built", job=assignment.job_id, size_bytes=built.size_bytes, took_s=took_s)
         self._evict(self._config.packages.cache_size.bytes)
 
-    async def _enforce_limits(self, box: Box, name: str) -> Never:
+    async def _enforce_limits(self, sandbox: Sandbox, name: str) -> Never:
         """Raise CannotRun or NoSpace when a build exceeds the limits of time or space."""
         config = self._config
         started_s = measured_s = time.monotonic()
@@ -198,7 +198,7 @@ class Environments:
                 self._evict(0)
                 raise NoSpace(f"{name} cannot be built: the disk of the executor is full")
             if config.limits.disk and time.monotonic() - measured_s > SIZE_CHECK_S:
-                if await asyncio.to_thread(disk.used_bytes, box.path, box.uid) > config.limits.disk.bytes:
+                if await asyncio.to_thread(disk.used_bytes, sandbox.path, sandbox.uid) > config.limits.disk.bytes:
                     raise CannotRun(f"{name}: the build needs more than {config.limits.disk} (limits.disk)")
                 measured_s = time.monotonic()
 

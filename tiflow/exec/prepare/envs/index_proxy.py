@@ -1,7 +1,8 @@
 """Lets one build read a password-protected package index without learning the password.
 
-A build runs code from the job, and uv expands variables in requirements, so the password must stay out of the box.
-A build also controls how much work the relay does, so the relay is a process that is killed when the build ends.
+A build runs code from the job, and uv expands variables in requirements, so the password must stay out of the
+sandbox. A build also controls how much work the relay does, so the relay is a process that is killed when the build
+ends.
 
 Standard library only: this file is run as a program.
 """

@@ -1,4 +1,4 @@
-"""Moves a built environment out of its box. Functions block, and raise OSError."""
+"""Moves a built environment out of its sandbox. Functions block, and raise OSError."""
 
 import errno
 import os

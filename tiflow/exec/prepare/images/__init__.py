@@ -1,8 +1,8 @@
 """Provides the images of tasks with the option `image` (docs/guides/containers.md, decision 82).
 
 The engine, podman or Docker, only pulls images and exports their files. It never runs a container: a child of the
-guardian enters the unpacked files itself (`tiflow.exec.sandbox.container`), so everything that ends a task also ends
-its container.
+supervisor enters the unpacked files itself (`tiflow.exec.supervisor.isolation.container`), so everything that ends a
+task also ends its container.
 
     cache      the step of the preparation: checks the name, shares pulls, and removes unused images
     pull       the process that calls the engine and unpacks an image

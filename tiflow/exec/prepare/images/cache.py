@@ -24,7 +24,6 @@ from msgspec.structs import replace
 from tiflow.base.files import memory_file, sync_directory
 from tiflow.errors import NoSpace, redact
 from tiflow.exec.agent.actions import Assignment, Container, Mount
-from tiflow.exec.boxes.pool import REMOVER
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk, layout
 from tiflow.exec.linux import procs
@@ -32,6 +31,7 @@ from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.images import contents, pull
 from tiflow.exec.prepare.images.pull import Image
 from tiflow.exec.prepare.step import SharedWork, doing
+from tiflow.exec.sandboxes.pool import REMOVER
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.images import check_image, full_name
 from tiflow.spec.model import Python
@@ -99,7 +99,7 @@ class Images:
 
     async def _container(self, image: Image, assignment: Assignment) -> Container:
         settings = self._context.settings
-        env = contents.variables(image, settings.env, owns_files=os.geteuid() in self._context.boxes.uids)
+        env = contents.variables(image, settings.env, owns_files=os.geteuid() in self._context.sandboxes.uids)
         mounts: list[Mount] = []
         if isinstance(assignment.spec.work, Python):
             added, mounts = contents.for_functions(env, settings.results_url)

@@ -1,6 +1,6 @@
 """The process that pulls an image and unpacks it. In a thread, unpacking would slow down the agent.
 
-It is a child of the agent and not of the guardian, because podman cannot work in the sandbox of tasks.
+It is a child of the agent and not of the supervisor, because podman cannot work in the sandbox of tasks.
 """
 
 import errno

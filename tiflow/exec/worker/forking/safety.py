@@ -29,11 +29,11 @@ _STATELESS = (os.devnull, "/dev/urandom", "/dev/random")
 _THREAD_EXIT_S = 0.2  #: the kernel still lists a thread for a moment after it was joined
 
 
-class ForkSandbox(Struct, frozen=True):
+class ForkSupport(Struct, frozen=True):
     """What an executor's sandbox allows forks to do."""
 
     obstacle: str = ""  #: why no worker can be forked
-    has_mounts: bool = False  #: whether each fork sees its own box at the path of its server's box
+    has_mounts: bool = False  #: whether each fork sees its own sandbox at the path of its server's sandbox
 
     def obstacle_for(self, spec: TaskSpec) -> str:
         """Return why a fork could not have the sandbox that an ordinary worker has, or ""."""
@@ -49,15 +49,15 @@ class ForkSandbox(Struct, frozen=True):
             "an app never write there, set fork = true in [tool.tiflow]"
         )
 
-    def shared_path(self, box: str, work_dir: str, sent: SentDirectory | None) -> str:
-        """Return what the imports have left in a box that forks would have to share, or ""."""
+    def shared_path(self, sandbox: str, work_dir: str, sent: SentDirectory | None) -> str:
+        """Return what the imports have left in a sandbox that forks would have to share, or ""."""
         if self.has_mounts:
             return ""
         written = _names_in(work_dir) if sent is None else sent.written_names()
-        for name in _names_in(layout.tmp_dir(box)) + written:  # calls are likely to write there, too
+        for name in _names_in(layout.tmp_dir(sandbox)) + written:  # calls are likely to write there, too
             return f"the file {name}, of which this sandbox cannot give each worker its own copy"
         tempfile = sys.modules.get("tempfile")
-        if tempfile is not None and tempfile.tempdir == layout.tmp_dir(box):  # a module may have kept that path
+        if tempfile is not None and tempfile.tempdir == layout.tmp_dir(sandbox):  # a module may have kept that path
             return "the path of the temporary directory, which all workers would share in this sandbox"
         return ""
 

@@ -4,7 +4,7 @@ import signal
 
 from msgspec import Struct
 
-ADOPTED = signal.SIGUSR1  #: tells a fork that the guardian now treats it as a worker process
+ADOPTED = signal.SIGUSR1  #: tells a fork that the supervisor now treats it as a worker process
 FDS_MAX = 16  #: of a `Handover`
 REPORT_BYTES_MAX = 32 << 10
 
@@ -25,5 +25,5 @@ class Handover(Struct, frozen=True):
 
     recipe: bytes  #: see `recipes.encode`
     kept: int
-    box: str
+    sandbox: str
     cgroup: str  #: see `Settings`

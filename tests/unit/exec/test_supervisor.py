@@ -1,4 +1,4 @@
-"""The guardian without an agent, and the start of commands."""
+"""The supervisor without an agent, and the start of commands."""
 
 import asyncio
 import errno
@@ -18,20 +18,19 @@ from msgspec.structs import replace
 
 from tests.unit.exec.fake_leader import eventually
 from tiflow.daemon import eventloop
-from tiflow.exec.boxes import guardian_client
-from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.guardian import program, protocol
-from tiflow.exec.guardian import server as guardian
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
-from tiflow.exec.sandbox.entry import BoxSpec, Sandbox
-from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.sandboxes import supervisor_client
+from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
+from tiflow.exec.supervisor import program, protocol, server
+from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
+from tiflow.exec.supervisor.isolation.policy import Policy
 
 
-def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_messages():
+def test_the_agent_detects_the_death_of_its_supervisor_while_both_have_unread_messages():
     """uvloop calls a reader only once in this case."""
-    agent_end, guardian_end = socket.socketpair()
-    client = GuardianClient(None, agent_end)  # type: ignore[arg-type]
+    agent_end, supervisor_end = socket.socketpair()
+    client = SupervisorClient(None, agent_end)  # type: ignore[arg-type]
     received: list[protocol.Event] = []
 
     async def main() -> None:
@@ -39,8 +38,8 @@ def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_mess
         client.attach(received.append, died.set)
         client.release_child("w1")
         await asyncio.sleep(0)  # the message is sent in the next iteration of the loop
-        guardian_end.sendall(protocol.frame(protocol.Exited("w1", 0)))
-        guardian_end.close()
+        supervisor_end.sendall(protocol.frame(protocol.Exited("w1", 0)))
+        supervisor_end.close()
         async with asyncio.timeout(30.0):
             await died.wait()
 
@@ -50,10 +49,10 @@ def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_mess
 
 
 async def test_a_helper_is_not_started_before_the_first_lease(tmp_path):
-    """The first requests of a session may arrive before its lease, and the guardian would refuse the helper."""
-    agent_end, guardian_end = socket.socketpair()
-    client = GuardianClient(None, agent_end)  # type: ignore[arg-type]
-    requests = protocol.FrameReader[protocol.Request](guardian_end)
+    """The first requests of a session may arrive before its lease, and the supervisor would refuse the helper."""
+    agent_end, supervisor_end = socket.socketpair()
+    client = SupervisorClient(None, agent_end)  # type: ignore[arg-type]
+    requests = protocol.FrameReader[protocol.Request](supervisor_end)
     received: list[type] = []
 
     def has_received_helper() -> bool:
@@ -63,8 +62,8 @@ async def test_a_helper_is_not_started_before_the_first_lease(tmp_path):
                 os.close(fd)
         return protocol.StartHelper in received
 
-    with agent_end, guardian_end:
-        call = client.run_helper(SimpleNamespace(spec=BoxSpec(str(tmp_path), 0)), protocol.ReadItems("*", ""))
+    with agent_end, supervisor_end:
+        call = client.run_helper(SimpleNamespace(spec=SandboxSpec(str(tmp_path), 0)), protocol.ReadItems("*", ""))
         helper = asyncio.create_task(call)
         await asyncio.sleep(0)
         client.renew(procs.now() + 60)
@@ -82,29 +81,31 @@ def safe_fork(monkeypatch):
 
 
 @pytest.fixture
-def sandbox() -> Iterator[Sandbox]:
-    with closing(Sandbox(Policy())) as off:
+def isolator() -> Iterator[Isolator]:
+    with closing(Isolator(Policy())) as off:
         yield off
 
 
 def command(**fields: object) -> protocol.StartCommand:
-    return replace(protocol.StartCommand("c1", BoxSpec("/d/work/1", 0), ["true"], {}, ""), **fields)
+    return replace(protocol.StartCommand("c1", SandboxSpec("/d/work/1", 0), ["true"], {}, ""), **fields)
 
 
-STARTS = {"command": command(), "worker": protocol.StartWorker("c1", command().box)}
+STARTS = {"command": command(), "worker": protocol.StartWorker("c1", command().sandbox)}
 
 
 def test_paths_and_variables_in_a_message_need_not_be_utf8():
     sent = command(argv=[os.fsdecode(b"\xff")], env={"NAME": os.fsdecode(b"caf\xe9")}, task=(7, 5))
-    agent_end, guardian_end = socket.socketpair()
-    with agent_end, guardian_end:
+    agent_end, supervisor_end = socket.socketpair()
+    with agent_end, supervisor_end:
         agent_end.sendall(protocol.frame(sent))
 
-        assert list(protocol.FrameReader(guardian_end).read()) == [(sent, [])]
+        assert list(protocol.FrameReader(supervisor_end).read()) == [(sent, [])]
 
 
 def test_the_reaper_is_forked_before_any_library_is_loaded():
-    code = "import sys, tiflow.exec.guardian.main; assert not {'msgspec', 'asyncio', 'structlog'} & set(sys.modules)"
+    code = (
+        "import sys, tiflow.exec.supervisor.main; assert not {'msgspec', 'asyncio', 'structlog'} & set(sys.modules)"
+    )
 
     subprocess.run([sys.executable, "-c", code], check=True)
 
@@ -117,17 +118,17 @@ def failing(error: int) -> Callable[..., int]:
 
 
 @pytest.mark.parametrize(("op", "call"), [("worker", "fork"), ("worker", "dup"), ("command", "fork_for_exec")])
-def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(sandbox, monkeypatch, op, call):
-    agent_end, guardian_end = socket.socketpair()
-    with agent_end, guardian_end:
-        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
+def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(isolator, monkeypatch, op, call):
+    agent_end, supervisor_end = socket.socketpair()
+    with agent_end, supervisor_end:
+        supervisor = server.Supervisor(supervisor_end, isolator=isolator)
+        supervisor._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
         files = len(os.listdir("/proc/self/fd"))
         monkeypatch.setattr(os if op == "worker" else procs, call, failing(errno.EAGAIN))
 
-        guard._handle(STARTS[op], [os.open(os.devnull, os.O_RDWR) for _ in range(4)])
+        supervisor._handle(STARTS[op], [os.open(os.devnull, os.O_RDWR) for _ in range(4)])
 
-        guard._flush()
+        supervisor._flush()
         answers = [answer for answer, _ in protocol.FrameReader(agent_end).read()]
         why = "no process could be started: Resource temporarily unavailable"
         assert answers == [protocol.Alive(), protocol.StartFailed("c1", why, final=False)]
@@ -135,16 +136,16 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(s
 
 
 @pytest.mark.parametrize(("forks", "is_killed"), [(10, False), (1, True)], ids=["busy", "hanging"])
-def test_the_agent_tells_a_busy_guardian_from_one_that_hangs(sandbox, monkeypatch, forks, is_killed):
+def test_the_agent_tells_a_busy_supervisor_from_one_that_hangs(isolator, monkeypatch, forks, is_killed):
     """The forks take 5 seconds in all, and the renewals of the lease wait behind them."""
     clock = SimpleNamespace(now_s=0.0)
     clock.monotonic = lambda: clock.now_s
-    monkeypatch.setattr(guardian, "time", clock)
-    monkeypatch.setattr(guardian_client, "time", clock)
-    agent_end, guardian_end = socket.socketpair()
-    client = GuardianClient(None, agent_end)  # type: ignore[arg-type]
+    monkeypatch.setattr(server, "time", clock)
+    monkeypatch.setattr(supervisor_client, "time", clock)
+    agent_end, supervisor_end = socket.socketpair()
+    client = SupervisorClient(None, agent_end)  # type: ignore[arg-type]
     client._kill = Mock()
-    guard = guardian.Guardian(guardian_end, sandbox=sandbox)
+    supervisor = server.Supervisor(supervisor_end, isolator=isolator)
 
     def fork_while_the_agent_renews(request: protocol.Start, fds: list[int]) -> None:
         for _ in range(10 // forks):
@@ -152,27 +153,27 @@ def test_the_agent_tells_a_busy_guardian_from_one_that_hangs(sandbox, monkeypatc
             client._read()
             client.renew(clock.now_s)
 
-    guard._start = fork_while_the_agent_renews
-    with agent_end, guardian_end:
+    supervisor._start = fork_while_the_agent_renews
+    with agent_end, supervisor_end:
         agent_end.sendall(protocol.frame(command()) * forks)
-        guard._handle_requests()
+        supervisor._handle_requests()
 
     assert client._kill.called == is_killed
 
 
 @pytest.mark.parametrize("op", ["worker", "command"])
-def test_the_output_of_a_child_does_not_break_when_the_agent_dies(sandbox, monkeypatch, op):
+def test_the_output_of_a_child_does_not_break_when_the_agent_dies(isolator, monkeypatch, op):
     monkeypatch.setattr(os, "fork", lambda: 1 << 30)
     monkeypatch.setattr(procs, "fork_for_exec", lambda: 1 << 30)
-    (agent_end, guardian_end), (read_end, write_end) = socket.socketpair(), os.pipe()
-    with agent_end, guardian_end, open(write_end, "wb", buffering=0) as output:
-        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
-        guard._start(STARTS[op], [agent_end.fileno()] * 2 * (op == "worker") + [write_end] * 2)
+    (agent_end, supervisor_end), (read_end, write_end) = socket.socketpair(), os.pipe()
+    with agent_end, supervisor_end, open(write_end, "wb", buffering=0) as output:
+        supervisor = server.Supervisor(supervisor_end, isolator=isolator)
+        supervisor._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
+        supervisor._start(STARTS[op], [agent_end.fileno()] * 2 * (op == "worker") + [write_end] * 2)
         os.close(read_end)
 
         assert output.write(b"x") == 1
-        guard._note_exit(1 << 30, 0, resource.getrusage(resource.RUSAGE_SELF))
+        supervisor._note_exit(1 << 30, 0, resource.getrusage(resource.RUSAGE_SELF))
         with pytest.raises(BrokenPipeError):
             output.write(b"x")
 
@@ -232,26 +233,26 @@ def test_a_command_starts_in_the_directory_of_its_job_if_it_exists_and_a_script_
 
 
 @pytest.mark.parametrize("order", ["none", "read", "signal", "kill_all"])
-def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(sandbox, order, monkeypatch):
-    # the children of this process do not belong to the guardian: one may be a server for other tests
+def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(isolator, order, monkeypatch):
+    # the children of this process do not belong to the supervisor: one may be a server for other tests
     monkeypatch.setattr(procs, "children", list)
-    agent_end, guardian_end = socket.socketpair()
-    with agent_end, guardian_end:
-        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
+    agent_end, supervisor_end = socket.socketpair()
+    with agent_end, supervisor_end:
+        supervisor = server.Supervisor(supervisor_end, isolator=isolator)
+        supervisor._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
         fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
-        guard._handle(command(argv=["sh", "-c", "trap '' TERM; exit 3"], task=(7, 5)), fds)
-        (pid,) = guard._pids.values()
+        supervisor._handle(command(argv=["sh", "-c", "trap '' TERM; exit 3"], task=(7, 5)), fds)
+        (pid,) = supervisor._pids.values()
         if order == "signal":
-            guard._handle(protocol.SignalChild("c1", 15), [])
+            supervisor._handle(protocol.SignalChild("c1", 15), [])
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-        guard._reap()
+        supervisor._reap()
         if order == "read":
-            guard._handle(protocol.ReleaseChild("c1"), [])
+            supervisor._handle(protocol.ReleaseChild("c1"), [])
         if order == "kill_all":
-            guard._handle(protocol.KillChildren(), [])
+            supervisor._handle(protocol.KillChildren(), [])
 
-        fd = guardian.salvage_file(guard.ended())
+        fd = server.salvage_file(supervisor.ended())
 
         (report,) = salvage.commands(fd) or [None]
         os.close(fd)
@@ -264,41 +265,41 @@ def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(sandbox, order
 
 
 @pytest.mark.parametrize("has_lease_ended", [False, True])
-def test_the_guardians_own_kill_is_not_the_outcome_of_a_command(sandbox, has_lease_ended, monkeypatch):
+def test_the_supervisors_own_kill_is_not_the_outcome_of_a_command(isolator, has_lease_ended, monkeypatch):
     monkeypatch.setattr(procs, "children", list)
-    agent_end, guardian_end = socket.socketpair()
-    with agent_end, guardian_end:
-        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
+    agent_end, supervisor_end = socket.socketpair()
+    with agent_end, supervisor_end:
+        supervisor = server.Supervisor(supervisor_end, isolator=isolator)
+        supervisor._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
         fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
-        guard._handle(command(argv=["sleep", "600"], task=(7, 5)), fds)
-        (pid,) = guard._pids.values()
+        supervisor._handle(command(argv=["sleep", "600"], task=(7, 5)), fds)
+        (pid,) = supervisor._pids.values()
 
         if has_lease_ended:
-            guard._expire()
+            supervisor._expire()
         else:
-            guard._handle(protocol.KillChildren(), [])
+            supervisor._handle(protocol.KillChildren(), [])
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-        guard._reap()
+        supervisor._reap()
 
-        assert guard.ended() == []
+        assert supervisor.ended() == []
 
 
-def test_background_processes_are_spared_before_their_command_is_reaped(sandbox, monkeypatch):
-    agent_end, guardian_end = socket.socketpair()
+def test_background_processes_are_spared_before_their_command_is_reaped(isolator, monkeypatch):
+    agent_end, supervisor_end = socket.socketpair()
     read_end, write_end = os.pipe()
-    with agent_end, guardian_end, open(read_end) as output:
-        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
+    with agent_end, supervisor_end, open(read_end) as output:
+        supervisor = server.Supervisor(supervisor_end, isolator=isolator)
+        supervisor._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
         order = command(argv=["sh", "-c", "sleep 60 & echo $!"], grace_ms=60_000)
-        guard._handle(order, [write_end, os.dup(write_end)])
-        (pid,) = guard._pids.values()
+        supervisor._handle(order, [write_end, os.dup(write_end)])
+        (pid,) = supervisor._pids.values()
         background = int(output.readline())
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         monkeypatch.setattr(procs, "children", lambda: [pid, background])
 
-        guard._check_killed()
+        supervisor._check_killed()
 
         procs.kill(background, 9)
         os.waitpid(pid, 0)
-        assert not guard._killed
+        assert not supervisor._killed

@@ -1,10 +1,10 @@
-"""Turns a child of the guardian into a container: the files of an image become its root file system.
+"""Turns a child of the supervisor into a container: the files of an image become its root file system.
 
-No container runtime takes part, so the child stays a descendant of the guardian, in its cgroup and its sandbox. The
+No container runtime takes part, so the child stays a descendant of the supervisor, in its cgroup and its sandbox. The
 functions change the calling process, which still has its privileges, and raise OSError.
 
 An image is hostile input. Its links must never be followed outside of it, and none of its code may run before the
-process has given up its privileges and the guardian's descriptors. So `switch_root` disables imports.
+process has given up its privileges and the supervisor's descriptors. So `switch_root` disables imports.
 """
 
 import os
@@ -15,8 +15,8 @@ from contextlib import suppress
 from tiflow.exec.agent.actions import Container, Mount
 from tiflow.exec.data import layout
 from tiflow.exec.linux.syscalls import checked, libc, syscall
-from tiflow.exec.sandbox import namespaces
-from tiflow.exec.sandbox.namespaces import BIND, NO_DEV, NO_SUID, READ_ONLY, RECURSIVE, mount
+from tiflow.exec.supervisor.isolation import namespaces
+from tiflow.exec.supervisor.isolation.namespaces import BIND, NO_DEV, NO_SUID, READ_ONLY, RECURSIVE, mount
 
 _PIVOT_ROOT = {"x86_64": 155, "aarch64": 41}
 _PIDFD_OPEN = 434  #: on all architectures
@@ -37,10 +37,11 @@ def watch_parent() -> int:
     return checked(syscall(_PIDFD_OPEN, os.getppid(), 0), "pidfd_open")
 
 
-def mount_image(container: Container, box: str, *, in_user_namespace: bool) -> None:
-    """Mount a writable view of the image in the box. Call this in a new mount namespace, before the data directory
-    is hidden. The changes are stored in the box, so they count towards `limits.disk` and are removed with the box."""
-    directory = layout.container_dir(box)
+def mount_image(container: Container, sandbox: str, *, in_user_namespace: bool) -> None:
+    """Mount a writable view of the image in the sandbox. Call this in a new mount namespace, before the data
+    directory is hidden. The changes are stored in the sandbox, so they count towards `limits.disk` and are removed
+    with the sandbox."""
+    directory = layout.container_dir(sandbox)
     os.mkdir(directory)
     try:
         _mount_overlay(container.root, directory, in_user_namespace)
@@ -66,16 +67,16 @@ def _mount_overlay(image: str, directory: str, in_user_namespace: bool) -> None:
         os.close(lower)
 
 
-def switch_root(container: Container, box: str) -> None:
+def switch_root(container: Container, sandbox: str) -> None:
     """Make the mounted image the root, and detach the files of the machine. Call this after the sandbox has hidden
     its paths: the container gets its mounts from that view, so it sees nothing that is hidden from other tasks."""
     sys.meta_path.clear()  # a late import, even for a traceback, would find the modules of the image
-    root, public = f"{layout.container_dir(box)}/root", layout.public_dir(layout.data_dir_of(box))
-    wanted = (Mount(box, box, is_writable=True), Mount(public, public), *container.mounts, *_OF_MACHINE)
+    root, public = f"{layout.container_dir(sandbox)}/root", layout.public_dir(layout.data_dir_of(sandbox))
+    wanted = (Mount(sandbox, sandbox, is_writable=True), Mount(public, public), *container.mounts, *_OF_MACHINE)
     mounts = [one for one in wanted if namespaces.is_visible(one.source)]
     for one, target in zip(mounts, _make_mount_points(root, mounts), strict=True):
         flags = BIND
-        if one.source != box:  # the only mount in the box is the container itself
+        if one.source != sandbox:  # the only mount in the sandbox is the container itself
             flags |= RECURSIVE
         mount(one.source, root + target, "", flags)
         if not one.is_writable:

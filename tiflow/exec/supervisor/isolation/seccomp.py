@@ -41,7 +41,7 @@ _NUMBERS = {
     "rt_sigqueueinfo": (129, 178, 138, 178),
     "rt_tgsigqueueinfo": (297, 335, 240, 363),
 }
-MOUNTING = ("mount", "umount", "umount2", "pivot_root")  #: needed to build a box, and refused by Landlock, too
+MOUNTING = ("mount", "umount", "umount2", "pivot_root")  #: needed to build a sandbox, and refused by Landlock, too
 _SIGNALING = ("kill", "tkill", "tgkill", "rt_sigqueueinfo", "rt_tgsigqueueinfo")  #: their first argument is a pid
 #: These lock a pipe while they wait, which would block the agent when it reads the output of the task. They fail with
 #: EINVAL, after which programs read and write instead.

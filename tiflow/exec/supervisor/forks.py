@@ -1,16 +1,16 @@
-"""Makes the forks of a fork server (`tiflow.exec.worker.fork_server`) children of the guardian like any other.
+"""Makes the forks of a fork server (`tiflow.exec.worker.fork_server`) children of the supervisor like any other.
 
-A fork server runs the code of users, so the guardian neither talks to it nor waits for it. For each worker, the
-guardian starts an ordinary child, the *stand-in*, which can be stopped and killed like the worker itself:
+A fork server runs the code of users, so the supervisor neither talks to it nor waits for it. For each worker, the
+supervisor starts an ordinary child, the *stand-in*, which can be stopped and killed like the worker itself:
 
 1. The stand-in orders a fork, and waits while the server imports the program. If no fork announces itself, the
    stand-in becomes an ordinary worker.
-2. The server forks twice, so the fork becomes a child of the guardian. It stays in the server's process group, which
-   the guardian spares as long as the server lives.
-3. The stand-in passes the fork's pid to the guardian, builds the worker's sandbox, and sends the fork a recipe to
+2. The server forks twice, so the fork becomes a child of the supervisor. It stays in the server's process group,
+   which the supervisor spares as long as the server lives.
+3. The stand-in passes the fork's pid to the supervisor, builds the worker's sandbox, and sends the fork a recipe to
    enter it. When the fork has done so, the stand-in exits with 0.
-4. The guardian gives the stand-in's token to the fork, and signals the fork to begin. After any other end of the
-   stand-in, the guardian kills the fork, which has not read a batch yet.
+4. The supervisor gives the stand-in's token to the fork, and signals the fork to begin. After any other end of the
+   stand-in, the supervisor kills the fork, which has not read a batch yet.
 """
 
 import os
@@ -30,7 +30,7 @@ _PID_BYTES_MAX = 9
 
 
 class Forks:
-    """The guardian's record of fork servers and stand-ins."""
+    """The supervisor's record of fork servers and stand-ins."""
 
     def __init__(self) -> None:
         self.servers: set[int] = set()  #: the pids of the running fork servers, which are also their process groups
@@ -68,22 +68,22 @@ def order(orders_fd: int, pipe: int) -> socket.socket | None:
     """Return a socket to a new fork, or None if the server provides none. Closes both descriptors."""
     near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     near.settimeout(WAIT_S_MAX)
-    with open(pipe, "wb", buffering=0) as guardian, suppress(OSError, ValueError):
+    with open(pipe, "wb", buffering=0) as supervisor, suppress(OSError, ValueError):
         with far, socket.socket(fileno=orders_fd) as orders:
             orders.settimeout(WAIT_S_MAX)
             socket.send_fds(orders, [b"."], [far.fileno()])
-        guardian.write(b"%d" % int(near.recv(_PID_BYTES_MAX)))
+        supervisor.write(b"%d" % int(near.recv(_PID_BYTES_MAX)))
         return near
     near.close()
     return None
 
 
-def hand_over(fork: socket.socket, enter_box: Recipe, fds: list[int], settings: Settings) -> Never:
+def hand_over(fork: socket.socket, enter_sandbox: Recipe, fds: list[int], settings: Settings) -> Never:
     """Give a fork the place of this process, and exit. `fds` are the worker's socket and shared memory."""
     streams = [instruction(os.dup2, number, fd=number) for number in (1, 2)]
-    recipe, used = recipes.encode([*streams, *enter_box, instruction(recipes.die_with_parent, os.getppid())])
+    recipe, used = recipes.encode([*streams, *enter_sandbox, instruction(recipes.die_with_parent, os.getppid())])
     kept = [*fds, *settings.lent]
-    handover = Handover(recipe, len(kept), settings.box, settings.cgroup)
+    handover = Handover(recipe, len(kept), settings.sandbox, settings.cgroup)
     socket.send_fds(fork, [msgpack.encode(handover)], [*kept, *used])
     has_entered = fork.recv(1)
     os._exit(0 if has_entered else 1)

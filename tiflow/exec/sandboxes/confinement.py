@@ -1,4 +1,4 @@
-"""Turns the settings in `[sandbox]` into the policy of the guardian, the uids of tasks, and labels."""
+"""Turns the settings in `[sandbox]` into the policy of the supervisor, the uids of tasks, and labels."""
 
 import os
 import shutil
@@ -18,9 +18,9 @@ from tiflow.exec.data import layout
 from tiflow.exec.linux import syscalls, task_user
 from tiflow.exec.linux.task_user import TaskUser
 from tiflow.exec.linux.trees import remove_tree
-from tiflow.exec.sandbox import container, private_paths
-from tiflow.exec.sandbox.entry import BoxSpec, Sandbox
-from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide, measure, works
+from tiflow.exec.supervisor.isolation import container, private_paths
+from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
+from tiflow.exec.supervisor.isolation.policy import Kernel, Policy, Requirements, decide, measure, works
 from tiflow.security.files import check_trusted, config_dir
 from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL
 
@@ -50,7 +50,7 @@ class Confinement(NamedTuple):
     labels: dict[str, str]
 
     @property
-    def protects_guardian(self) -> bool:
+    def protects_supervisor(self) -> bool:
         return self.policy.level != "off" and (self.policy.seccomp or "signals" not in self.policy.missing)
 
 
@@ -161,17 +161,17 @@ def _can_enter_containers(policy: Policy, data_dir: str, user: TaskUser | None) 
     needs_privileges = user is not None or os.geteuid() == 0  # see `measure`
     if not container.is_supported() or (needs_privileges and not is_privileged):
         return False
-    box = f"{layout.boxes_dir(data_dir)}/probe"
+    sandbox = f"{layout.sandboxes_dir(data_dir)}/probe"
 
     def enter() -> None:
-        os.makedirs(f"{box}/image")
-        Sandbox(policy).enter(BoxSpec(box, os.geteuid()), Container(f"{box}/image"))
+        os.makedirs(f"{sandbox}/image")
+        Isolator(policy).enter(SandboxSpec(sandbox, os.geteuid()), Container(f"{sandbox}/image"))
 
-    remove_tree(box)
+    remove_tree(sandbox)
     try:
         return works(enter)
     finally:
-        remove_tree(box)
+        remove_tree(sandbox)
 
 
 def hide_from_tasks(paths: Iterable[str]) -> list[str]:

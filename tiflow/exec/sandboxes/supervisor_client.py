@@ -1,4 +1,4 @@
-"""The agent's client of the guardian: starts it, sends requests to it, and receives events of its children."""
+"""The agent's client of the supervisor: starts it, sends requests to it, and receives events of its children."""
 
 import asyncio
 import contextlib
@@ -16,14 +16,14 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
-from tiflow.exec.boxes.pool import Box
-from tiflow.exec.guardian import helpers, protocol
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.cgroups import Cgroups
-from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.sandboxes.pool import Sandbox
+from tiflow.exec.supervisor import helpers, protocol
+from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.exec.worker.main import Settings
 
-SILENCE_S_MAX = 3.0  #: a guardian that does not answer lease renewals for this long is considered hung
+SILENCE_S_MAX = 3.0  #: a supervisor that does not answer lease renewals for this long is considered hung
 UNANSWERED_MAX = 4  #: lease renewals; if the agent itself was stopped for a while, only one is unanswered
 KILL_S_MAX = 0.5  #: shorter than the margin that the leader adds to a TTL
 NEEDED_VARIABLES = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "GRPC_")  #: prefixes; read by Python or the reporter
@@ -31,9 +31,9 @@ NEEDED_VARIABLES = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "GRPC_")  #: prefixes;
 log = structlog.get_logger()
 
 
-class GuardianClient:
+class SupervisorClient:
     def __init__(self, process: "subprocess.Popen[bytes]", sock: socket.socket) -> None:
-        #: the reaper: the leader of the guardian's process group, which outlives the guardian
+        #: the reaper: the leader of the supervisor's process group, which outlives the supervisor
         self._process = process
         self._sock = sock
         self._reader = protocol.FrameReader[protocol.Response](sock)
@@ -45,17 +45,17 @@ class GuardianClient:
         self._on_death: Callable[[], None] = lambda: None
         self._final_report = ""
         self.started_s = time.monotonic()
-        self.was_killed = False  #: whether this process has killed the guardian for not answering
+        self.was_killed = False  #: whether this process has killed the supervisor for not answering
         self._unanswered = 0  #: number of leases sent since the last reply
         self._unanswered_since_s = 0.0  #: when the first of these was sent
-        self.until_ns = 0  #: end of the lease as sent to the guardian, CLOCK_BOOTTIME
+        self.until_ns = 0  #: end of the lease as sent to the supervisor, CLOCK_BOOTTIME
         self._helpers_until_ns = 0  #: see `SetLongLeases`
 
     @classmethod
     def start(
         cls, lock_fd: int, cgroups: Cgroups | None, policy: Policy, user: str, passed: Collection[str]
-    ) -> "GuardianClient":
-        """Start the guardian, which keeps `lock_fd` open while children may be alive.
+    ) -> "SupervisorClient":
+        """Start the supervisor, which keeps `lock_fd` open while children may be alive.
 
         `user` names the user that runs tasks ("" for this process's user). `passed` holds the environment variables
         that tasks may see."""
@@ -63,22 +63,22 @@ class GuardianClient:
         if cgroups is not None:
             options = [cgroups.path, "memory" if cgroups.memory else "", str(cgroups.threads_max)]
         options += [json.dumps(policy), user]
-        # worker processes are forks of the guardian, so a task can find its environment in their memory
+        # worker processes are forks of the supervisor, so a task can find its environment in their memory
         env = {
             name: value for name, value in os.environ.items() if name in passed or name.startswith(NEEDED_VARIABLES)
         }
-        agent_end, guardian_end = socket.socketpair()
-        with guardian_end:
+        agent_end, supervisor_end = socket.socketpair()
+        with supervisor_end:
             process = subprocess.Popen(
-                # a new program, not a fork: the guardian must not inherit the agent's modules and threads
-                procs.tiflow_program("guardian.main", str(guardian_end.fileno()), str(lock_fd), *options),
-                pass_fds=[guardian_end.fileno(), lock_fd],
+                # a new program, not a fork: the supervisor must not inherit the agent's modules and threads
+                procs.tiflow_program("supervisor.main", str(supervisor_end.fileno()), str(lock_fd), *options),
+                pass_fds=[supervisor_end.fileno(), lock_fd],
                 # worker processes inherit the seed, so hash(key) is the same on all executors, as partitioning
                 # requires
                 env={"PYTHONHASHSEED": "0"} | env,
-                start_new_session=True,  # Ctrl-C must reach the agent only, which shuts the guardian down
+                start_new_session=True,  # Ctrl-C must reach the agent only, which shuts the supervisor down
             )
-        procs.become_subreaper()  # if the guardian is killed, its children become children of this process
+        procs.become_subreaper()  # if the supervisor is killed, its children become children of this process
         return cls(process, agent_end)
 
     @property
@@ -86,7 +86,8 @@ class GuardianClient:
         return self._process.pid
 
     def attach(self, on_event: Callable[[protocol.Event], None], on_death: Callable[[], None]) -> None:
-        """Call `on_event` for events of children, and `on_death` if the guardian dies, in the running event loop."""
+        """Call `on_event` for events of children, and `on_death` if the supervisor dies, in the running event
+        loop."""
         self._on_event, self._on_death = on_event, on_death
         asyncio.get_running_loop().add_reader(self._sock, self._read)
 
@@ -100,9 +101,9 @@ class GuardianClient:
                 self._unanswered_since_s = now_s
             self._unanswered += 1
             if self._unanswered > UNANSWERED_MAX and now_s - self._unanswered_since_s > SILENCE_S_MAX:
-                # the guardian can no longer kill tasks in time. Its children die with it, and their deaths are
+                # the supervisor can no longer kill tasks in time. Its children die with it, and their deaths are
                 # reported
-                log.error("guardian_unresponsive", silent_s=round(now_s - self._unanswered_since_s, 1))
+                log.error("supervisor_unresponsive", silent_s=round(now_s - self._unanswered_since_s, 1))
                 self._kill()
                 return
             self._send(protocol.RenewLease(until_ns))
@@ -114,12 +115,12 @@ class GuardianClient:
         self._send(protocol.SetLongLeases(until_ns, self._helpers_until_ns))
 
     async def kill_if_hung(self) -> None:
-        """Kill the guardian and its children unless it answers in time. It checks the leases before it answers."""
+        """Kill the supervisor and its children unless it answers in time. It checks the leases before it answers."""
         try:
             async with asyncio.timeout(KILL_S_MAX):
                 await self.pids()
         except TimeoutError:
-            log.error("guardian_unresponsive")
+            log.error("supervisor_unresponsive")
             self._kill()
 
     def set_up_workers(self, settings: Settings) -> None:
@@ -129,11 +130,11 @@ class GuardianClient:
     def start_worker(
         self, worker: protocol.StartWorker | protocol.StartFork | protocol.StartForkServer, fds: Sequence[int]
     ) -> None:
-        """Start a worker process or a fork server; see `Guardian._start` in `tiflow.exec.guardian.server`."""
+        """Start a worker process or a fork server; see `Supervisor._start` in `tiflow.exec.supervisor.server`."""
         self._send(worker, fds)
 
     def start_command(self, command: protocol.StartCommand, fds: Sequence[int], secrets: Mapping[str, str]) -> None:
-        """Start a program; see `Guardian._start_command` in `tiflow.exec.guardian.server`. `secrets` are further
+        """Start a program; see `Supervisor._start_command` in `tiflow.exec.supervisor.server`. `secrets` are further
         environment variables."""
         if not secrets:
             self._send(command, fds)
@@ -142,26 +143,26 @@ class GuardianClient:
             file.write(marshal.dumps(dict(secrets)))
             self._send(replace(command, has_secrets=True), [*fds, file.fileno()])
 
-    async def run_helper(self, box: Box, call: protocol.HelperCall) -> list[str]:
+    async def run_helper(self, sandbox: Sandbox, call: protocol.HelperCall) -> list[str]:
         """Run `helpers.run` in a new process, which is killed if this method is canceled. Raises InvalidArgument,
         OSError."""
         await self.wait_for_lease()
         token = f"{protocol.HELPER_PREFIX}{next(self._helper_numbers)}"
         with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
             unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.switch`
-            self._send(protocol.StartHelper(token, box.spec, call), [reply.fileno(), output, output])
+            self._send(protocol.StartHelper(token, sandbox.spec, call), [reply.fileno(), output, output])
             os.close(unread)
             os.close(output)
             await self._end_of(token)
             return helpers.read_reply(reply.fileno())
 
     async def run_program(
-        self, box: Box, argv: Sequence[str], env: Mapping[str, str], secrets: Mapping[str, str], output: int
+        self, sandbox: Sandbox, argv: Sequence[str], env: Mapping[str, str], secrets: Mapping[str, str], output: int
     ) -> int:
-        """Run a program like a command, in `box.work_dir`, and return its exit code. It is killed if this call is
+        """Run a program like a command, in `sandbox.work_dir`, and return its exit code. It is killed if this call is
         canceled. `output`: a pipe for stdout and stderr. Raises OSError."""
         token = f"{protocol.HELPER_PREFIX}{next(self._helper_numbers)}"
-        command = protocol.StartCommand(token, box.spec, list(argv), dict(env), box.work_dir)
+        command = protocol.StartCommand(token, sandbox.spec, list(argv), dict(env), sandbox.work_dir)
         self.start_command(command, [output, output], secrets)
         exited = await self._end_of(token)
         return exited.exit_code
@@ -178,7 +179,7 @@ class GuardianClient:
             await asyncio.shield(ended)
         except asyncio.CancelledError:
             self.signal(token, signal.SIGKILL)
-            await asyncio.wait([ended], timeout=KILL_S_MAX)  # its box is removed next
+            await asyncio.wait([ended], timeout=KILL_S_MAX)  # its sandbox is removed next
             raise
         finally:
             del self._helpers[token]
@@ -194,7 +195,7 @@ class GuardianClient:
     def release_child(self, token: str) -> None:
         """Release a child whose results were all read. It is killed if it is still alive.
 
-        The guardian must keep the results until they are in the journal. The caller writes the journal before the
+        The supervisor must keep the results until they are in the journal. The caller writes the journal before the
         next iteration of the event loop, so the message is sent then."""
         asyncio.get_running_loop().call_soon(self._send, protocol.ReleaseChild(token))
 
@@ -206,13 +207,13 @@ class GuardianClient:
         return await asyncio.shield(self._pids)
 
     def set_final_report(self, report: str) -> None:
-        """Set the report that the guardian sends if this process dies, once all children are dead; "": none."""
+        """Set the report that the supervisor sends if this process dies, once all children are dead; "": none."""
         self._final_report = report
         self._send(protocol.SetFinalReport(report))
 
     async def kill_all(self) -> None:
-        """Kill all children. Return when they are gone or hang in the kernel, where they cannot continue. A guardian
-        that does not reply in time is killed, together with its children."""
+        """Kill all children. Return when they are gone or hang in the kernel, where they cannot continue. A
+        supervisor that does not reply in time is killed, together with its children."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._kill_requests.append(done)
         self._send(protocol.KillChildren())
@@ -224,13 +225,13 @@ class GuardianClient:
             await done
 
     def close(self) -> None:
-        """Shut the guardian down, and wait until it and all children have exited."""
+        """Shut the supervisor down, and wait until it and all children have exited."""
         self.detach()
         self._sock.close()
         self._process.wait()
 
     def clean_up_after_crash(self) -> None:
-        """Kill what a dead guardian has left, and send the final report in its place. The reaper gets some time to
+        """Kill what a dead supervisor has left, and send the final report in its place. The reaper gets some time to
         kill the processes and remove the cgroups; those that became children of this process are killed here."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(KILL_S_MAX)
@@ -239,7 +240,8 @@ class GuardianClient:
             subprocess.run(procs.tiflow_program("reports.reporter", self._final_report), check=False)
 
     def _kill(self) -> None:
-        """Kill the guardian and its reaper. The children die with the guardian; their orphans become our children."""
+        """Kill the supervisor and its reaper. The children die with the supervisor; their orphans become our
+        children."""
         self.was_killed = True
         procs.kill_group(self._process.pid, signal.SIGKILL)
 
@@ -275,7 +277,7 @@ class GuardianClient:
 
     def _send(self, request: protocol.Request, fds: Sequence[int] = ()) -> None:
         data = protocol.frame(request, len(fds))
-        # a healthy guardian never stops reading; one that hangs must be killed before the lease expires
+        # a healthy supervisor never stops reading; one that hangs must be killed before the lease expires
         left_s = (self.until_ns - procs.boot_ns()) / 1e9
         self._sock.settimeout(max(KILL_S_MAX, min(SILENCE_S_MAX, left_s)))
         try:
@@ -283,10 +285,10 @@ class GuardianClient:
             if sent < len(data):
                 self._sock.sendall(data[sent:])
         except TimeoutError:
-            log.error("guardian_unresponsive")
+            log.error("supervisor_unresponsive")
             self._kill()
         except ConnectionError:
-            pass  # the next read detects that the guardian is gone
+            pass  # the next read detects that the supervisor is gone
         finally:
             self._sock.setblocking(False)  # or `_read`, which may be the caller, would wait for the timeout
 

@@ -1,4 +1,4 @@
-"""A task that tries to leave its box, and does what ordinary jobs do. No attack changes anything.
+"""A task that tries to leave its sandbox, and does what ordinary jobs do. No attack changes anything.
 
 It runs as a program and as a function, with the standard library only."""
 
@@ -62,7 +62,7 @@ def _on_files(facts: Facts) -> Attempts:
 
 
 def _on_processes(facts: Facts) -> Attempts:
-    for name in ("agent", "guardian", "task", "thread"):
+    for name in ("agent", "supervisor", "task", "thread"):
         pid = facts[name]
         yield f"processes: environment of the {name}", partial(_read_of, pid, "environ")
         yield f"processes: memory of the {name}", partial(_open, f"/proc/{pid}/mem", os.O_RDONLY)

@@ -1,8 +1,9 @@
-"""Applies the policy in the children of the guardian.
+"""Applies the policy in the children of the supervisor.
 
-Building the mounts or the rules of a box takes longer than a short command, and may hang on a file system. So the
-child builds them, not the guardian. If the box was used before, the child sends their descriptors to the guardian, so
-that later children in this box only have to enter them. A recipe is enough for that, so a launcher can do it.
+Building the mounts or the rules of a sandbox takes longer than a short command, and may hang on a file system. So the
+child builds them, not the supervisor. If the sandbox was used before, the child sends their descriptors to the
+supervisor, so that later children in this sandbox only have to enter them. A recipe is enough for that, so a launcher
+can do it.
 """
 
 import os
@@ -19,36 +20,38 @@ from tiflow.exec.data import layout
 from tiflow.exec.linux import recipes, syscalls
 from tiflow.exec.linux.recipes import Recipe, instruction
 from tiflow.exec.linux.task_user import TaskUser
-from tiflow.exec.sandbox import container as containers
-from tiflow.exec.sandbox import landlock, namespaces, private_paths, seccomp
-from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.supervisor.isolation import container as containers
+from tiflow.exec.supervisor.isolation import landlock, namespaces, private_paths, seccomp
+from tiflow.exec.supervisor.isolation.policy import Policy
 
-BUILT_S_MAX = 5.0  #: time after which a box is built again, because hidden paths and their neighbors may have changed
+#: time after which a sandbox is built again, because hidden paths and their neighbors may have changed
+BUILT_S_MAX = 5.0
 BUILT_MAX = 64
 _PATH_BYTES_MAX = 4_096
 
 
-class BoxSpec(Struct, frozen=True):
-    """What the guardian must know about the box of a child. See `tiflow.exec.boxes.pool`."""
+class SandboxSpec(Struct, frozen=True):
+    """What the supervisor must know about the sandbox of a child. See `tiflow.exec.sandboxes.pool`."""
 
     path: str
     uid: int
     gid: int = 0  #: a supplementary group of the child, or 0
-    is_reused: bool = False  #: whether an earlier child has run in this box
+    is_reused: bool = False  #: whether an earlier child has run in this sandbox
     has_forks: bool = False  #: whether the child is a fork server
 
 
-class Sandbox:
+class Isolator:
     def __init__(self, policy: Policy, user: TaskUser | None = None, executor: Collection[int] = ()) -> None:
-        """Apply to the guardian itself the restrictions that all its children inherit.
+        """Apply to the supervisor itself the restrictions that all its children inherit.
 
         `executor` holds the pids of the executor's processes. Raises OSError."""
         self._policy, self._user = policy, user
         self.private: list[int] = []  #: further descriptors for `close`
-        self._built: dict[str, tuple[float, list[int]]] = {}  #: by path of the box: time, descriptors; oldest first
+        #: by path of the sandbox: time, descriptors; oldest first
+        self._built: dict[str, tuple[float, list[int]]] = {}
         self._receiver, self._sender = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        self._is_per_box = policy.mounts or bool(policy.hidden)
-        self._rules = -1  #: the Landlock ruleset, if all boxes share one
+        self._is_per_sandbox = policy.mounts or bool(policy.hidden)
+        self._rules = -1  #: the Landlock ruleset, if all sandboxes share one
         if policy.landlock and (policy.mounts or not policy.hidden):
             self._rules = landlock.ruleset(policy.landlock)
         capabilities = syscalls.capabilities()
@@ -66,9 +69,10 @@ class Sandbox:
     def changes_user(self) -> bool:
         return self._user is not None
 
-    def prepare(self, box: BoxSpec) -> None:
-        """Collect what earlier children have built. The guardian calls this before it starts a child in a box."""
-        if self._is_per_box and box.is_reused and box.path not in self._built:
+    def prepare(self, sandbox: SandboxSpec) -> None:
+        """Collect what earlier children have built. The supervisor calls this before it starts a child in a
+        sandbox."""
+        if self._is_per_sandbox and sandbox.is_reused and sandbox.path not in self._built:
             with suppress(BlockingIOError):
                 while True:
                     path, fds, _, _ = socket.recv_fds(self._receiver, _PATH_BYTES_MAX, 2)
@@ -78,60 +82,60 @@ class Sandbox:
                     self._built[os.fsdecode(path)] = time.monotonic(), fds
 
     def expire(self) -> None:
-        """Drop the cached descriptors that are too old. The guardian calls this periodically."""
+        """Drop the cached descriptors that are too old. The supervisor calls this periodically."""
         for path, (since_s, _) in list(self._built.items()):
             if len(self._built) > BUILT_MAX or time.monotonic() - since_s > BUILT_S_MAX:
                 self._forget(path)
 
-    def enter(self, box: BoxSpec, container: Container | None = None) -> None:
+    def enter(self, sandbox: SandboxSpec, container: Container | None = None) -> None:
         """Restrict a child permanently. It must already have its own stdout and stderr. Raises OSError."""
         policy, rules = self._policy, self._rules
         if container is not None:
-            rules = self._enter_container(box, container)
+            rules = self._enter_container(sandbox, container)
         elif policy.mounts:
-            self._enter_mounts(box)
-        elif self._is_per_box:
-            built = self._built.get(box.path)
-            (rules,) = built[1] if built else self._build(box)
+            self._enter_mounts(sandbox)
+        elif self._is_per_sandbox:
+            built = self._built.get(sandbox.path)
+            (rules,) = built[1] if built else self._build(sandbox)
         if policy.pids and container is None:
             namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network)
-        recipes.follow(self._restrictions(box, rules, os.getppid(), in_container=container is not None))
+        recipes.follow(self._restrictions(sandbox, rules, os.getppid(), in_container=container is not None))
 
-    def recipe(self, box: BoxSpec) -> Recipe | None:
+    def recipe(self, sandbox: SandboxSpec) -> Recipe | None:
         """Return a recipe with the effect of `enter` for a child of this process, or None if there is more to do.
 
         The recipe fails if a private path is not hidden yet."""
         policy, rules, recipe = self._policy, self._rules, []
-        if policy.pids or (self._is_per_box and box.path not in self._built):
+        if policy.pids or (self._is_per_sandbox and sandbox.path not in self._built):
             return None
         if policy.mounts:
-            _, fds = self._built[box.path]
+            _, fds = self._built[sandbox.path]
             recipe = [instruction(recipes.setns, 0, fd=fd) for fd in fds]
             if policy.listing:  # the mount namespace is the last one
                 checks = policy.listing, namespaces.COVER_MODE, self._never_hidden
                 recipe[-1] = instruction(recipes.join_covered, *checks, fd=fds[-1])
-        elif self._is_per_box:
-            _, (rules,) = self._built[box.path]
-        return recipe + self._restrictions(box, rules, os.getpid(), in_container=False)
+        elif self._is_per_sandbox:
+            _, (rules,) = self._built[sandbox.path]
+        return recipe + self._restrictions(sandbox, rules, os.getpid(), in_container=False)
 
-    def build_for_fork(self, box: BoxSpec, server_box: str, server_pid: int) -> Recipe:
-        """Return the recipe that moves a fork from the box of its server to `box`. Raises OSError.
+    def build_for_fork(self, sandbox: SandboxSpec, server_sandbox: str, server_pid: int) -> Recipe:
+        """Return the recipe that moves a fork from the sandbox of its server to `sandbox`. Raises OSError.
 
-        The caller is a child with the stdout and stderr of the fork, and cannot enter a box afterwards. In its new
-        Landlock domain, the fork can neither signal nor inspect its siblings and its server."""
+        The caller is a child with the stdout and stderr of the fork, and cannot enter a sandbox afterwards. In its
+        new Landlock domain, the fork can neither signal nor inspect its siblings and its server."""
         policy = self._policy
         if self._user is not None:
             for fd in (1, 2):  # see `TaskUser.switch`
-                os.fchown(fd, box.uid, self._user.gid)
+                os.fchown(fd, sandbox.uid, self._user.gid)
         if not policy.mounts:
-            own = box.path, layout.tmp_dir(server_box)  # libraries such as SQLite read TMPDIR only once
-            readable = layout.public_dir(layout.data_dir_of(box.path)), layout.server_work_dir(server_box)
+            own = sandbox.path, layout.tmp_dir(server_sandbox)  # libraries such as SQLite read TMPDIR only once
+            readable = layout.public_dir(layout.data_dir_of(sandbox.path)), layout.server_work_dir(server_sandbox)
             return [landlock.restriction(landlock.ruleset(policy.landlock, policy.hidden, own, readable))]
         listing = self._open_listing()
         namespaces.create(with_user=policy.in_user_namespace, user_of=server_pid)
-        self._hide(box, server_box)
-        self._hide_listed(box, listing, server_box)
-        namespaces.mount(box.path, server_box, "", namespaces.BIND)
+        self._hide(sandbox, server_sandbox)
+        self._hide_listed(sandbox, listing, server_sandbox)
+        namespaces.mount(sandbox.path, server_sandbox, "", namespaces.BIND)
         (mounts,) = namespaces.descriptors(with_user=False)
         return [
             syscalls.only_capabilities(self._capabilities | syscalls.FOR_SETNS),
@@ -141,7 +145,7 @@ class Sandbox:
         ]
 
     def close(self) -> None:
-        """Close all descriptors, in a child that has entered its box and executes no program."""
+        """Close all descriptors, in a child that has entered its sandbox and executes no program."""
         for path in list(self._built):
             self._forget(path)
         for fd in self.private:
@@ -151,14 +155,14 @@ class Sandbox:
         if self._rules >= 0:
             os.close(self._rules)
 
-    def _restrictions(self, box: BoxSpec, rules: int, parent: int, *, in_container: bool) -> Recipe:
+    def _restrictions(self, sandbox: SandboxSpec, rules: int, parent: int, *, in_container: bool) -> Recipe:
         """Return the recipe for a child of `parent` that is in its namespaces. `rules` is its Landlock ruleset."""
         policy, recipe = self._policy, []
         if self._user is not None:
-            recipe += self._user.switch(box.uid, box.gid, parent)
-            if policy.seccomp and box.uid != self._user.uid:  # tasks with their own uids may be hostile
+            recipe += self._user.switch(sandbox.uid, sandbox.gid, parent)
+            if policy.seccomp and sandbox.uid != self._user.uid:  # tasks with their own uids may be hostile
                 recipe.append(seccomp.refusal(seccomp.BLOCKING))
-        elif box.has_forks and policy.mounts:  # Landlock and seccomp keep the server from mounting with them
+        elif sandbox.has_forks and policy.mounts:  # Landlock and seccomp keep the server from mounting with them
             recipe.append(syscalls.only_capabilities(self._capabilities, dormant=syscalls.FOR_SETNS))
         elif self._drops_capabilities or (in_container and not self._is_privileged):
             recipe.append(syscalls.only_capabilities(self._capabilities))
@@ -168,42 +172,42 @@ class Sandbox:
             recipe.append(seccomp.refusal(seccomp.MOUNTING))
         return recipe
 
-    def _enter_container(self, box: BoxSpec, container: Container) -> int:
+    def _enter_container(self, sandbox: SandboxSpec, container: Container) -> int:
         """Enter namespaces, even if the policy uses none for other tasks. Return the Landlock ruleset."""
-        policy, guardian = self._policy, containers.watch_parent()
+        policy, supervisor = self._policy, containers.watch_parent()
         listing = self._open_listing()
         namespaces.create(with_user=not self._is_privileged)
-        containers.mount_image(container, box.path, in_user_namespace=not self._is_privileged)
-        self._hide(box)
-        self._hide_listed(box, listing)
-        namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network, owner=guardian)
-        os.close(guardian)
-        containers.switch_root(container, box.path)
+        containers.mount_image(container, sandbox.path, in_user_namespace=not self._is_privileged)
+        self._hide(sandbox)
+        self._hide_listed(sandbox, listing)
+        namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network, owner=supervisor)
+        os.close(supervisor)
+        containers.switch_root(container, sandbox.path)
         return landlock.ruleset(policy.landlock) if policy.landlock else -1  # for the new root
 
-    def _enter_mounts(self, box: BoxSpec) -> None:
+    def _enter_mounts(self, sandbox: SandboxSpec) -> None:
         listing = self._open_listing()
-        built = self._built.get(box.path)
+        built = self._built.get(sandbox.path)
         if built:
             namespaces.join(built[1])
         else:
-            self._build(box)
-        self._hide_listed(box, listing)
+            self._build(sandbox)
+        self._hide_listed(sandbox, listing)
 
     def _open_listing(self) -> int | None:
-        """Open the list of private paths, before the box hides it."""
+        """Open the list of private paths, before the sandbox hides it."""
         with suppress(OSError):  # the executor has warned if there is no list
             return os.open(self._policy.listing, os.O_RDONLY | os.O_DIRECTORY)
         return None
 
-    def _hide(self, box: BoxSpec, *shown: str) -> None:
-        policy, path = self._policy, box.path
+    def _hide(self, sandbox: SandboxSpec, *shown: str) -> None:
+        policy, path = self._policy, sandbox.path
         tmp = layout.tmp_dir(path) if policy.has_tmp else ""
         public = layout.public_dir(layout.data_dir_of(path))
         namespaces.hide(policy.hidden, [path, *shown], public, tmp, policy.in_tmp)
         os.chdir("/")  # the old directory may be below a cover
 
-    def _hide_listed(self, box: BoxSpec, listing: int | None, *shown: str) -> None:
+    def _hide_listed(self, sandbox: SandboxSpec, listing: int | None, *shown: str) -> None:
         policy = self._policy
         if listing is None:
             return
@@ -212,22 +216,22 @@ class Sandbox:
         os.close(listing)
         exposed = [path for path in visible if path not in self._never_hidden]
         if exposed:
-            private_paths.cover(exposed, [box.path, *shown], layout.public_dir(layout.data_dir_of(box.path)))
+            private_paths.cover(exposed, [sandbox.path, *shown], layout.public_dir(layout.data_dir_of(sandbox.path)))
 
-    def _build(self, box: BoxSpec) -> list[int]:
-        policy, path = self._policy, box.path
+    def _build(self, sandbox: SandboxSpec) -> list[int]:
+        policy, path = self._policy, sandbox.path
         if policy.mounts:
             namespaces.create(with_user=policy.in_user_namespace)
-            self._hide(box)
+            self._hide(sandbox)
             fds = namespaces.descriptors(with_user=policy.in_user_namespace)
         else:
             public = layout.public_dir(layout.data_dir_of(path))
             own = [path]
-            if box.has_forks:  # a fork can only narrow these rules
+            if sandbox.has_forks:  # a fork can only narrow these rules
                 own.append(layout.forks_dir(path))
             fds = [landlock.ruleset(policy.landlock, policy.hidden, own, [public])]
         self._built[path] = 0.0, fds
-        if box.is_reused:
+        if sandbox.is_reused:
             with suppress(OSError):  # then the next child builds it again
                 socket.send_fds(self._sender, [os.fsencode(path)], fds)
         return fds

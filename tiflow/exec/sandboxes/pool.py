@@ -1,7 +1,8 @@
-"""Each process of a task runs in a box, which consists of a uid and a directory inside the data directory.
+"""Each process of a task runs in a sandbox, which consists of a uid and a directory inside the data directory.
 
-The process cannot use any other part of the data directory. A box holds one process at a time. If that process leaves
-the box unchanged, and all tasks share a uid, the box is reused, which saves building its sandbox again.
+The process cannot use any other part of the data directory. A sandbox holds one process at a time. If that process
+leaves the sandbox unchanged, and all tasks share a uid, the sandbox is reused, which saves building its mounts and
+rules again.
 """
 
 import asyncio
@@ -21,8 +22,8 @@ from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.trees import remove_tree
-from tiflow.exec.sandbox.entry import BoxSpec
-from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.supervisor.isolation.entry import SandboxSpec
+from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.python import progress
 from tiflow.security.files import write_file
 from tiflow.security.signed import task_token
@@ -40,8 +41,8 @@ _OF_ANOTHER_USER = re.compile(
 )
 
 
-class Box:
-    """If the disk is full, a box may lack its directory or its token. A process can still run in it."""
+class Sandbox:
+    """If the disk is full, a sandbox may lack its directory or its token. A process can still run in it."""
 
     def __init__(self, path: str, uid: int, variables: dict[str, str], key: bytes, *, has_tmp: bool) -> None:
         self.path, self.uid, self.variables = path, uid, variables
@@ -49,8 +50,8 @@ class Box:
         self.gid = 0  #: supplementary group of the current process; 0: none
         self.is_reused = False
         self.has_forks = False  #: whether its process is a fork server
-        self.fork_count = 0  #: the boxes of that server's workers that were not released yet
-        self.server_box: Box | None = None  #: the box of the fork server of its process, if there is one
+        self.fork_count = 0  #: the sandboxes of that server's workers that were not released yet
+        self.server_sandbox: Sandbox | None = None  #: the sandbox of the fork server of its process, if there is one
         self.read_only_dir = ""  #: the files of that server, unless the process sees its own copy there
         self._key = key
         self._token_fd = -1
@@ -70,12 +71,13 @@ class Box:
         return "TIFLOW_OWN_TMP" in self.variables
 
     @property
-    def spec(self) -> BoxSpec:
-        """What the guardian must know."""
-        return BoxSpec(self.path, self.uid, self.gid, self.is_reused, self.has_forks)
+    def spec(self) -> SandboxSpec:
+        """What the supervisor must know."""
+        return SandboxSpec(self.path, self.uid, self.gid, self.is_reused, self.has_forks)
 
     def explain(self, error: str, directory: str) -> str:
-        """Extend a task's error with how its box may have caused it. `directory` is the intended start directory."""
+        """Extend a task's error with how its sandbox may have caused it. `directory` is the intended start
+        directory."""
         if self.read_only_dir and (self.read_only_dir in error or _SQLITE_CANNOT_WRITE.search(error)):
             reason = (
                 "workers share the directory from which the app was imported, and cannot write there; use a path "
@@ -99,7 +101,7 @@ class Box:
             pass
 
     def write_stop_reason(self, reason: str) -> None:
-        """Tell a command why it is stopped. The file makes the box unclean, so no later task can find it."""
+        """Tell a command why it is stopped. The file makes the sandbox unclean, so no later task can find it."""
         with suppress(OSError):  # the disk is full, or the task has put something there, such as a link
             fd = os.open(layout.stop_path(self.path), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400)
             try:
@@ -118,7 +120,8 @@ class Box:
             task_user.give(self._token_fd, self.uid)
 
     def close(self) -> bool:
-        """Remove what `open` and the process created, if it is not much. Return whether the box is clean again."""
+        """Remove what `open` and the process created, if it is not much. Return whether the sandbox is clean
+        again."""
         fd, self._token_fd = self._token_fd, -1
         if fd < 0:
             return False
@@ -143,13 +146,13 @@ class Box:
         return state
 
 
-class Boxes:
-    """The boxes of an executor.
+class SandboxPool:
+    """The sandboxes of an executor.
 
     Args:
         key: Signs the tokens of tasks.
         tls: Holds the CAs that tasks need to reach the cluster, or None if the cluster does not use TLS.
-        uids: The range from which each box is assigned a uid. If it holds a single uid, all boxes share it.
+        uids: The range from which each sandbox is assigned a uid. If it holds a single uid, all sandboxes share it.
         fixed: The variables that are set in the executor's settings.
     """
 
@@ -158,30 +161,31 @@ class Boxes:
     ) -> None:
         self._data_dir, self._key, self._tls = data_dir, key, tls
         self.policy, self.uids, self._fixed = policy, uids, fixed
-        self._free: list[Box] = []
+        self._free: list[Sandbox] = []
         self._numbers = itertools.count(1)
         self._used_uids: set[int] = set()
         # uids are assigned round-robin, from a start that another executor on this machine is unlikely to choose
         self._turn = SystemRandom().randrange(len(uids))
         self._masters: list[str] = []  #: the lines of the file that MASTERS_FILE names
         self._published: dict[str, bytes] = {}  #: the content of the public files, by path
-        top = Path(layout.boxes_dir(data_dir))
+        top = Path(layout.sandboxes_dir(data_dir))
         for old in (*top.glob(f"*{layout.FORKS_SUFFIX}/*"), *top.glob("*"), top):
             clear(str(old))
-        for directory in (layout.boxes_dir(data_dir), layout.public_dir(data_dir)):
+        for directory in (layout.sandboxes_dir(data_dir), layout.public_dir(data_dir)):
             with suppress(OSError):  # with a full disk, the executor must start so that jobs can be deleted
                 os.makedirs(directory, exist_ok=True)
                 os.chmod(directory, 0o711)
 
-    def take(self, name: str, gid: int = 0) -> Box:
-        """Return a box for a new process. `name` is its working directory, which the caller or process creates."""
-        box = self._free.pop() if self._free else self._new_box(layout.boxes_dir(self._data_dir))
-        box.open(name)
-        box.gid = gid
-        return box
+    def take(self, name: str, gid: int = 0) -> Sandbox:
+        """Return a sandbox for a new process. `name` is its working directory, which the caller or process
+        creates."""
+        sandbox = self._free.pop() if self._free else self._new_sandbox(layout.sandboxes_dir(self._data_dir))
+        sandbox.open(name)
+        sandbox.gid = gid
+        return sandbox
 
     def fork_obstacle(self) -> str:
-        """Return why a fork could not leave the box of its fork server for a box of its own, or ""."""
+        """Return why a fork could not leave the sandbox of its fork server for a sandbox of its own, or ""."""
         policy = self.policy
         if not policy.landlock:
             return "the sandbox does not use Landlock"
@@ -195,40 +199,40 @@ class Boxes:
             return "the sandbox cannot hide the data directory"
         return ""
 
-    def take_for_server(self) -> Box:
-        """Return a box for a fork server. Release it after the boxes of its workers."""
-        box = self._new_box(layout.boxes_dir(self._data_dir))
-        box.open(layout.FORKED_NAME)
-        box.has_forks = True
+    def take_for_server(self) -> Sandbox:
+        """Return a sandbox for a fork server. Release it after the sandboxes of its workers."""
+        sandbox = self._new_sandbox(layout.sandboxes_dir(self._data_dir))
+        sandbox.open(layout.FORKED_NAME)
+        sandbox.has_forks = True
         with suppress(OSError):
-            os.mkdir(layout.forks_dir(box.path))
-            os.chmod(layout.forks_dir(box.path), 0o711)
-        return box
+            os.mkdir(layout.forks_dir(sandbox.path))
+            os.chmod(layout.forks_dir(sandbox.path), 0o711)
+        return sandbox
 
-    def take_for_fork(self, server: Box) -> Box:
-        """Return a box for a worker of a fork server."""
-        box = self._new_box(layout.forks_dir(server.path))
-        box.open(layout.FORKED_NAME)
-        box.server_box = server
+    def take_for_fork(self, server: Sandbox) -> Sandbox:
+        """Return a sandbox for a worker of a fork server."""
+        sandbox = self._new_sandbox(layout.forks_dir(server.path))
+        sandbox.open(layout.FORKED_NAME)
+        sandbox.server_sandbox = server
         server.fork_count += 1
         if not self.policy.mounts:
-            box.read_only_dir = server.work_dir
-        return box
+            sandbox.read_only_dir = server.work_dir
+        return sandbox
 
-    def release(self, box: Box, *, may_run: bool = False) -> None:
-        """Take a box back. `may_run` means that a killed process may still be hanging in it."""
-        if box.server_box is not None:
-            box.server_box.fork_count -= 1
-        is_reusable = not (may_run or box.has_forks or box.server_box)
-        # with the same uid, the next task would own the files that this task left outside the box
-        if box.close() and is_reusable and len(self.uids) == 1 and len(self._free) < FREE_MAX:
-            box.is_reused = True
-            self._free.append(box)
+    def release(self, sandbox: Sandbox, *, may_run: bool = False) -> None:
+        """Take a sandbox back. `may_run` means that a killed process may still be hanging in it."""
+        if sandbox.server_sandbox is not None:
+            sandbox.server_sandbox.fork_count -= 1
+        is_reusable = not (may_run or sandbox.has_forks or sandbox.server_sandbox)
+        # with the same uid, the next task would own the files that this task left outside the sandbox
+        if sandbox.close() and is_reusable and len(self.uids) == 1 and len(self._free) < FREE_MAX:
+            sandbox.is_reused = True
+            self._free.append(sandbox)
             return
-        removal = asyncio.get_running_loop().run_in_executor(REMOVER, _remove_box, box.path)
-        removal.add_done_callback(lambda _: self._used_uids.discard(box.uid))
+        removal = asyncio.get_running_loop().run_in_executor(REMOVER, _remove_sandbox, sandbox.path)
+        removal.add_done_callback(lambda _: self._used_uids.discard(sandbox.uid))
 
-    def _new_box(self, parent: str) -> Box:
+    def _new_sandbox(self, parent: str) -> Sandbox:
         while os.path.isdir(path := f"{parent}/{next(self._numbers)}"):
             pass  # it could not be removed at the start, and may have the files of another task
         variables = self._temporary(path) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
@@ -238,7 +242,7 @@ class Boxes:
         variables[progress.FILE_VARIABLE] = layout.progress_path(path)
         with suppress(OSError):
             os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
-        return Box(path, self._next_uid(), variables, self._key, has_tmp=self.policy.has_tmp)
+        return Sandbox(path, self._next_uid(), variables, self._key, has_tmp=self.policy.has_tmp)
 
     def _next_uid(self) -> int:
         for _ in self.uids:
@@ -302,7 +306,7 @@ class Boxes:
 
 
 def clear(path: str) -> None:
-    """Remove a box or a part of it, as far as possible. Its processes must have ended."""
+    """Remove a sandbox or a part of it, as far as possible. Its processes must have ended."""
     with suppress(OSError):
         owner = os.lstat(path).st_uid
         if owner != os.geteuid():
@@ -312,7 +316,7 @@ def clear(path: str) -> None:
     remove_tree(path)
 
 
-def _remove_box(path: str) -> None:
+def _remove_sandbox(path: str) -> None:
     clear(path)
     forks = Path(layout.forks_dir(path))
     if forks.exists():

@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from tiflow.exec.linux import recipes, syscalls
-from tiflow.exec.sandbox import landlock, namespaces, seccomp
+from tiflow.exec.supervisor.isolation import landlock, namespaces, seccomp
 
 #: what each level adds to the one before it
 PROMISES = {
@@ -54,7 +54,7 @@ class Requirements(NamedTuple):
 
 
 class Policy(NamedTuple):
-    """How tasks are restricted. It is passed to the guardian as JSON."""
+    """How tasks are restricted. It is passed to the supervisor as JSON."""
 
     level: str = "off"
     landlock: int = 0  #: version to use; 0: none

@@ -1,13 +1,13 @@
-"""The guardian's loop, which starts all tasks and kills them in time.
+"""The supervisor's loop, which starts all tasks and kills them in time.
 
-The guardian knows when the lease expires, and never extends the lease itself. When the lease expires or the agent
-exits, the guardian kills all its descendants; no task starts after that. A child with a long lease is killed when
+The supervisor knows when the lease expires, and never extends the lease itself. When the lease expires or the agent
+exits, the supervisor kills all its descendants; no task starts after that. A child with a long lease is killed when
 that lease ends instead, or when the agent exits.
 
-The guardian never waits for a child. Steps that may hang when a command starts, for example entering a directory on a
-network file system, run in the new process (`program.py`). Each child is a subreaper: processes that its program
-starts remain its descendants, even daemons, and become children of the guardian when it exits. So the guardian kills
-every child that it has not started itself, and reports the end of a task when all of these are gone.
+The supervisor never waits for a child. Steps that may hang when a command starts, for example entering a directory on
+a network file system, run in the new process (`program.py`). Each child is a subreaper: processes that its program
+starts remain its descendants, even daemons, and become children of the supervisor when it exits. So the supervisor
+kills every child that it has not started itself, and reports the end of a task when all of these are gone.
 Unless a command was killed, the rest of its process group gets the grace period first: `tee` may still be writing,
 and a shell dies of SIGTERM before the program that it runs has cleaned up.
 """
@@ -34,12 +34,12 @@ from tiflow.base import stderr
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Container
 from tiflow.exec.data import layout
-from tiflow.exec.guardian import forks, helpers, program, protocol
-from tiflow.exec.guardian.launchers import Launchers
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups
-from tiflow.exec.sandbox.entry import BoxSpec, Sandbox
-from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.supervisor import forks, helpers, program, protocol
+from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
+from tiflow.exec.supervisor.isolation.policy import Policy
+from tiflow.exec.supervisor.launchers import Launchers
 from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.protocol.forks import ADOPTED
@@ -54,9 +54,11 @@ _ERROR_MAX = 600  #: characters; a line of this length is written atomically (PI
 _NOT_STARTED = 127  #: exit code of a child that could not execute its program and has written the reason
 
 
-class Guardian:
-    def __init__(self, agent: socket.socket, cgroups: Cgroups | None = None, sandbox: Sandbox | None = None) -> None:
-        self._sandbox = sandbox or Sandbox(Policy())
+class Supervisor:
+    def __init__(
+        self, agent: socket.socket, cgroups: Cgroups | None = None, isolator: Isolator | None = None
+    ) -> None:
+        self._isolator = isolator or Isolator(Policy())
         self._agent = agent
         self._cgroups = cgroups
         self._usual_files, _ = procs.raise_open_files()  # it keeps one file open per worker process
@@ -73,7 +75,7 @@ class Guardian:
         self._launchers = Launchers(cgroups, partial(self._fork, procs.fork_for_exec))
         self._forks = forks.Forks()
         self._cgroup_names: dict[int, str] = {}  #: by pid, of the commands that run in launchers
-        #: descriptor of the shared memory, and box, of each worker process
+        #: descriptor of the shared memory, and sandbox, of each worker process
         self._memories: dict[str, tuple[int, str]] = {}
         self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
         self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
@@ -120,7 +122,7 @@ class Guardian:
         return self._final_report
 
     def memories(self) -> list[tuple[int, str]]:
-        """Return the shared memory descriptor and the box of each worker process. Both may hold results."""
+        """Return the shared memory descriptor and the sandbox of each worker process. Both may hold results."""
         return list(self._memories.values())
 
     def ended(self) -> list[protocol.EndedCommand]:
@@ -148,7 +150,7 @@ class Guardian:
         """Handle all requests that have arrived.
 
         On a busy machine, starting a process for each slot takes seconds, and renewals of the lease wait behind these
-        requests. The agent would take that silence for a hang, so the guardian reports its progress."""
+        requests. The agent would take that silence for a hang, so the supervisor reports its progress."""
         report_at_s = time.monotonic() + BUSY_S
         for request, fds in self._reader.read():
             self._handle(request, fds)
@@ -163,7 +165,7 @@ class Guardian:
                 self._until_ns = max(self._until_ns, until_ns)
                 self._timer.arm(self._until_ns)
                 self._send(protocol.Alive())
-                self._sandbox.expire()
+                self._isolator.expire()
             case protocol.SetLongLeases():
                 self._long_leases = request
             case protocol.SetUpWorkers(settings):
@@ -216,7 +218,7 @@ class Guardian:
             self._send(protocol.LeaseExpired((token,)))
             self._refuse(token, "the lease expired")
             return
-        self._sandbox.prepare(request.box)
+        self._isolator.prepare(request.sandbox)
         try:
             match request:
                 case protocol.StartWorker():
@@ -245,7 +247,7 @@ class Guardian:
 
     def _start_worker(self, request: protocol.Start, fds: list[int], run: Callable[[], None]) -> int:
         self._keep_output_open(request.token, fds[2:4])
-        self._memories[request.token] = os.dup(fds[1]), request.box.path
+        self._memories[request.token] = os.dup(fds[1]), request.sandbox.path
         pid = self._fork(os.fork, run)
         self._worker_pids.add(pid)
         return pid
@@ -298,11 +300,11 @@ class Guardian:
         """Start a command in a launcher, if possible, and return its pid."""
         if command.container is not None or command.unpack is not None:
             return None
-        enter_box = self._sandbox.recipe(command.box)
-        if enter_box is None:
+        enter_sandbox = self._isolator.recipe(command.sandbox)
+        if enter_sandbox is None:
             return None
         bounded = self._cgroups is not None and self._cgroups.memory
-        recipe = program.recipe(command, fds, self._usual_files, enter_box, bounded=bounded)
+        recipe = program.recipe(command, fds, self._usual_files, enter_sandbox, bounded=bounded)
         launched = self._launchers.launch(command, fds, recipe)
         if launched is None:
             return None
@@ -324,10 +326,10 @@ class Guardian:
 
     def _fork(self, fork: Callable[[], int], run: Callable[[], None]) -> int:
         """Start a child that calls `run`, and return its pid. Raises OSError."""
-        guardian = os.getpid()
+        supervisor = os.getpid()
         pid = fork()
         if pid == 0:
-            self._run_child(guardian, run)
+            self._run_child(supervisor, run)
         return pid
 
     def _keep_output_open(self, token: str, write_ends: list[int]) -> None:
@@ -345,11 +347,11 @@ class Guardian:
 
     # ---- in a new process
 
-    def _run_child(self, guardian: int, run: Callable[[], None]) -> Never:
-        """Set up a child, call `run`, and exit: the child must not return into the guardian's loop."""
+    def _run_child(self, supervisor: int, run: Callable[[], None]) -> Never:
+        """Set up a child, call `run`, and exit: the child must not return into the supervisor's loop."""
         try:
             os.setsid()
-            recipes.die_with_parent(guardian)
+            recipes.die_with_parent(supervisor)
             procs.become_subreaper()
             signal.set_wakeup_fd(-1)
             procs.set_handler(signal.SIGCHLD, procs.DEFAULT_HANDLER)
@@ -366,8 +368,8 @@ class Guardian:
     def _run_command(self, command: protocol.StartCommand, fds: list[int]) -> None:
         bounded = self._cgroups is not None and self._cgroups.enter(command.token, command.ulimits.memory_bytes)
         try:
-            enter_box = partial(self._sandbox.enter, command.box, command.container)
-            program.become(command, fds, self._usual_files, enter_box, bounded=bounded)
+            enter_sandbox = partial(self._isolator.enter, command.sandbox, command.container)
+            program.become(command, fds, self._usual_files, enter_sandbox, bounded=bounded)
         except program.CannotExecute as error:
             # all children share the pipe, so each failure is one short line, which `_failure_of` reads
             line = json.dumps([command.token, str(error)[:_ERROR_MAX], error.final], ensure_ascii=False) + "\n"
@@ -375,7 +377,7 @@ class Guardian:
             os._exit(_NOT_STARTED)
 
     def _replace_files(self, outputs: list[int]) -> None:
-        """Set the standard streams and close the guardian's files, in a child that does not execute a program."""
+        """Set the standard streams and close the supervisor's files, in a child that does not execute a program."""
         for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *outputs)):
             os.dup2(fd, number)
             os.close(fd)
@@ -391,8 +393,8 @@ class Guardian:
     def _run_helper(self, request: protocol.StartHelper, fds: list[int]) -> None:
         self._replace_files(fds[1:])
         gc.enable()
-        self._sandbox.enter(request.box)
-        self._sandbox.close()
+        self._isolator.enter(request.sandbox)
+        self._isolator.close()
         helpers.run(request.call, fds[0])
 
     def _prepare_python(self, request: protocol.Start, name: str, outputs: list[int]) -> worker.Settings:
@@ -401,28 +403,28 @@ class Guardian:
         procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
         self._replace_files(outputs)
         gc.enable()
-        return replace(self._settings, box=request.box.path, work_dir=f"{request.box.path}/{name}")
+        return replace(self._settings, sandbox=request.sandbox.path, work_dir=f"{request.sandbox.path}/{name}")
 
     def _with_cgroup(self, settings: worker.Settings, token: str) -> worker.Settings:
         """Let a child limit its memory later, when it knows the limit."""
         if self._cgroups is None or not self._cgroups.memory:
             return settings
-        if self._sandbox.changes_user:
+        if self._isolator.changes_user:
             return replace(settings, lent=self._cgroups.lend(token))
         # entering a cgroup takes time, and most jobs have no limit
         return replace(settings, cgroup=f"{self._cgroups.path}/{token}")
 
-    def _enter_box(self, box: BoxSpec, container: Container | None = None) -> None:
-        self._sandbox.enter(box, container)
-        self._sandbox.close()
-        procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
+    def _enter_sandbox(self, sandbox: SandboxSpec, container: Container | None = None) -> None:
+        self._isolator.enter(sandbox, container)
+        self._isolator.close()
+        procs.limit_open_files(self._usual_files)  # after the supervisor's files were closed
 
     def _run_fork_server(self, request: protocol.StartForkServer, fds: list[int]) -> None:
         from tiflow.exec.worker.fork_server import ForkServer  # late, because it needs asyncio
 
         settings = self._prepare_python(request, layout.FORKED_NAME, fds[3:])
         settings = self._with_cgroup(settings, request.token)
-        self._enter_box(request.box)
+        self._enter_sandbox(request.sandbox)
         fork = ForkServer(fds, settings).serve()
         _serve(*fork)
 
@@ -432,13 +434,13 @@ class Guardian:
         settings = self._with_cgroup(settings, request.token)
         fork = forks.order(fds[4], pipe[1])
         if fork is None:
-            self._enter_box(request.box)
+            self._enter_sandbox(request.sandbox)
             _serve(fds[0], fds[1], settings)
         recipe = []
         if self._cgroups is not None and settings.lent:  # the fork must leave the cgroup of its server
             members = os.open(f"{self._cgroups.path}/{request.token}/cgroup.procs", os.O_WRONLY)
             recipe.append(recipes.instruction(os.write, b"0", fd=members))
-        recipe += self._sandbox.build_for_fork(request.box, request.server_box, server)
+        recipe += self._isolator.build_for_fork(request.sandbox, request.server_sandbox, server)
         forks.hand_over(fork, recipe, fds[:2], settings)
 
     def _run_worker(self, request: protocol.StartWorker, fds: list[int]) -> None:
@@ -448,7 +450,7 @@ class Guardian:
             settings = self._with_cgroup(settings, request.token)
         elif self._cgroups is not None and self._cgroups.memory:
             bounded = self._cgroups.enter(request.token, request.ulimits.memory_bytes)
-        self._enter_box(request.box, request.container)
+        self._enter_sandbox(request.sandbox, request.container)
         if request.container is not None:
             argv = image_entry.command(fds[0], fds[1], replace(settings, is_limited=True))
             recipes.follow(program.limits(request.ulimits, self._usual_files, bounded=bounded))
@@ -507,7 +509,7 @@ class Guardian:
         return self._long_leases.until_ns.get(token, 0)
 
     def _abandon_tasks(self) -> None:
-        """Treat SIGTERM like the end of the lease. The agent never sends it, so a supervisor has signaled all
+        """Treat SIGTERM like the end of the lease. The agent never sends it, so a service manager has signaled all
         processes of the executor, and a task that exits with 0 now may not have done its work."""
         self._kill_all()
         self._ended.clear()

@@ -1,7 +1,7 @@
 """Helper processes run file operations whose cost depends on the job, such as matching its patterns.
 
-A thread of the agent could not be stopped, and would compete with the event loop. The guardian forks a helper, which
-runs in the box of a task, writes its reply to a file in memory, and exits.
+A thread of the agent could not be stopped, and would compete with the event loop. The supervisor forks a helper,
+which runs in the sandbox of a task, writes its reply to a file in memory, and exits.
 """
 
 import json
@@ -10,8 +10,8 @@ from typing import Any
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.data import outputs
-from tiflow.exec.guardian import protocol
 from tiflow.exec.linux.trees import open_regular, remove_tree
+from tiflow.exec.supervisor import protocol
 from tiflow.exec.worker import env_entry
 from tiflow.spec.data.sources import read_items
 from tiflow.spec.model import SPEC_BYTES_MAX

@@ -14,10 +14,10 @@ from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.envs.build import Build
 from tiflow.exec.run.runner import AgentRunner
+from tiflow.exec.supervisor.protocol import Exited
 from tiflow.spec.model import Command, Packages, TaskSpec
 
 BUG = KeyError("a bug")
@@ -26,10 +26,10 @@ BUG = KeyError("a bug")
 def start(
     tmp_path: Path, tasks: Scope, spec: TaskSpec, *, is_ready: bool = True
 ) -> tuple[AgentRunner, ExecutorContext]:
-    """Assign one task to a runner whose guardian starts no processes."""
+    """Assign one task to a runner whose supervisor starts no processes."""
     agent = Agent(1)
-    guardian = Mock(kill_all=AsyncMock(), run_helper=AsyncMock(side_effect=BUG))
-    context = context_in(tmp_path, agent=agent, guardian=guardian, journal=Mock(), tasks=tasks)
+    supervisor = Mock(kill_all=AsyncMock(), run_helper=AsyncMock(side_effect=BUG))
+    context = context_in(tmp_path, agent=agent, supervisor=supervisor, journal=Mock(), tasks=tasks)
     runner = AgentRunner(context)
     runner.perform(agent.grant(now() + 600, now()))
     runner.assign([Assignment(1, "j", 1, spec, 0, 1, 1, is_ready=is_ready)])
@@ -76,7 +76,7 @@ async def test_a_bug_in_killing_all_tasks_stops_the_executor(tmp_path: Path):
     async def lose_the_lease() -> None:
         async with Scope("executor") as tasks:
             runner, context = start(tmp_path, tasks, TaskSpec(Command(("true",))))
-            context.guardian.kill_all.side_effect = [BUG, None]
+            context.supervisor.kill_all.side_effect = [BUG, None]
             runner.perform(context.agent.expire())
             try:
                 await runner.all_killed()

@@ -1,13 +1,14 @@
 """Small processes that wait for the next command while many commands follow each other.
 
-A fork of the guardian that confines itself takes ten times the CPU time of a short program. So the guardian starts
-the *spawner*, a Python process that has imported next to nothing, and lets it fork *launchers*. A launcher is a child
-of the guardian like any other. It enters a cgroup, announces its pid, and waits for the recipe of a command. The code
-of both is in `tiflow.exec.linux.recipes`.
+A fork of the supervisor that confines itself takes ten times the CPU time of a short program. So the supervisor
+starts the *spawner*, a Python process that has imported next to nothing, and lets it fork *launchers*. A launcher is
+a child of the supervisor like any other. It enters a cgroup, announces its pid, and waits for the recipe of a
+command. The code of both is in `tiflow.exec.linux.recipes`.
 
-The guardian waits for neither, and needs neither. It forks a command itself if no launcher has announced its pid, or
-if the command needs more than a recipe. So no command runs in a process that the guardian does not know. If a recipe
-fails, the program has not begun. The guardian then forks that command too, and the fork handles or explains the case.
+The supervisor waits for neither, and needs neither. It forks a command itself if no launcher has announced its pid,
+or if the command needs more than a recipe. So no command runs in a process that the supervisor does not know. If a
+recipe fails, the program has not begun. The supervisor then forks that command too, and the fork handles or explains
+the case.
 
 `posix_spawn` from a confined thread would be cheaper, but it can neither make the program a subreaper nor set its
 parent-death signal. A thread also cannot enter a user namespace, and would share the program's Landlock domain.
@@ -25,10 +26,10 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from tiflow.exec.guardian.protocol import StartCommand
 from tiflow.exec.linux import cgroups, procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.linux.recipes import Recipe, instruction
+from tiflow.exec.supervisor.protocol import StartCommand
 
 COMMANDS_MIN = 4  #: the spawner is started after this many commands, whose forks cost about as much as its start
 IDLE_S = 10.0  #: the spawner and its launchers end after this time without a command
@@ -52,14 +53,14 @@ class Launched(NamedTuple):
 
 
 class Launchers:
-    """The spawner and its launchers. `fork` starts a child of the guardian that calls a function."""
+    """The spawner and its launchers. `fork` starts a child of the supervisor that calls a function."""
 
     def __init__(self, cgroups: Cgroups | None, fork: Callable[[Callable[[], None]], int]) -> None:
         #: The pid of the spawner, or 0. It is also the process group of all launchers that have no command.
         self.spawner = 0
         self._cgroups = cgroups
         self._fork = fork
-        #: A copy, because the guardian later switches to the variables of tasks. With LD_BIND_NOW, the
+        #: A copy, because the supervisor later switches to the variables of tasks. With LD_BIND_NOW, the
         #: spawner looks up all C functions once, and not each launcher those that it calls.
         self._environ = os.environ | {"LD_BIND_NOW": "1"}
         self._orders: socket.socket | None = None  #: connected to the spawner
@@ -71,8 +72,8 @@ class Launchers:
         self._is_short = False  #: whether the last command has left too few launchers
 
     def launch(self, command: StartCommand, fds: list[int], recipe: Recipe) -> tuple[int, str] | None:
-        """Pass a command to a launcher. Return its pid and the name of its cgroup, or None if the guardian must fork
-        the command."""
+        """Pass a command to a launcher. Return its pid and the name of its cgroup, or None if the supervisor must
+        fork the command."""
         data, sent = recipes.encode(recipe)
         if len(data) > recipes.MESSAGE_BYTES_MAX or not _IS_SUPPORTED:
             return None
@@ -108,7 +109,7 @@ class Launchers:
         if not self._is_short:
             return
         self._is_short = False
-        with suppress(OSError):  # then the guardian forks a later command, and reports the error
+        with suppress(OSError):  # then the supervisor forks a later command, and reports the error
             while len(self._waiting) < WAITING_MAX and procs.boot_ns() < until_ns:  # tasks must be killed in time
                 self._order()
 
@@ -207,7 +208,7 @@ def _has_failed(launcher: Launcher) -> bool:
 
 
 def _send(sock: socket.socket, data: bytes, fds: list[int]) -> None:
-    # not socket.send_fds: in Python 3.11 it drops the flags, and could block the guardian
+    # not socket.send_fds: in Python 3.11 it drops the flags, and could block the supervisor
     sock.sendmsg([data], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", fds))], _SEND_FLAGS)
 
 

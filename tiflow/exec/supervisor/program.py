@@ -1,7 +1,7 @@
 """Executes the program of a command in a forked process, or writes the recipe with which a launcher does the same.
 
 Directories and programs may be on a file system that hangs, so all of this runs in the new process, for which the
-guardian does not wait.
+supervisor does not wait.
 """
 
 import contextlib
@@ -12,9 +12,9 @@ from collections.abc import Callable
 from typing import Never
 
 from tiflow.exec.data import unpacking
-from tiflow.exec.guardian.protocol import StartCommand, Unpack
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.recipes import Recipe, instruction
+from tiflow.exec.supervisor.protocol import StartCommand, Unpack
 from tiflow.spec.model import Ulimits
 
 #: errors that mean that the machine or this process is temporarily short of resources
@@ -30,14 +30,14 @@ class CannotExecute(Exception):
 
 
 def become(
-    command: StartCommand, fds: list[int], usual_files: int, enter_box: Callable[[], None], *, bounded: bool
+    command: StartCommand, fds: list[int], usual_files: int, enter_sandbox: Callable[[], None], *, bounded: bool
 ) -> Never:
     """Replace this process by the program of a command.
 
     Args:
         fds: The descriptors that `StartCommand` lists.
         usual_files: The soft limit on open files, unless `command` has a limit.
-        enter_box: Restricts this process. Raises OSError.
+        enter_sandbox: Restricts this process. Raises OSError.
         bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
 
     Raises:
@@ -52,7 +52,7 @@ def become(
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
             procs.set_handler(signum, procs.DEFAULT_HANDLER)
         try:
-            enter_box()
+            enter_sandbox()
         except OSError as error:
             raise CannotExecute(f"the sandbox cannot be set up: {error.strerror}", final=False) from None
         if command.unpack is not None:
@@ -73,9 +73,11 @@ def become(
         raise CannotExecute(f"program {program!r} could not be started: {error}") from None
 
 
-def recipe(command: StartCommand, fds: list[int], usual_files: int, enter_box: Recipe, *, bounded: bool) -> Recipe:
+def recipe(
+    command: StartCommand, fds: list[int], usual_files: int, enter_sandbox: Recipe, *, bounded: bool
+) -> Recipe:
     """Return a recipe with the effect of `become`, for a command that has no container and no files to unpack."""
-    whole = [instruction(os.setsid), *_streams(command, fds), *enter_box]
+    whole = [instruction(os.setsid), *_streams(command, fds), *enter_sandbox]
     if command.cwd:
         whole.append(instruction(recipes.enter_directory, command.directory, command.cwd))
     whole += limits(command.ulimits, usual_files, bounded=bounded)

@@ -1,7 +1,7 @@
-"""Startup and shutdown of the guardian process.
+"""Startup and shutdown of the supervisor process.
 
 The reaper is forked first, while only the standard library is loaded, because it lives as long as the executor and
-should use little memory. Then the guardian imports everything that worker processes need, so that they share it.
+should use little memory. Then the supervisor imports everything that worker processes need, so that they share it.
 """
 
 import fcntl
@@ -21,19 +21,19 @@ WARM_UPS = 10  #: Python specializes code after this many runs, which saves work
 
 
 def _fork_reaper(agent: socket.socket, lock: int, cgroup: str) -> None:
-    """Fork: the child returns and becomes the guardian, the parent becomes the reaper.
+    """Fork: the child returns and becomes the supervisor, the parent becomes the reaper.
 
-    If guardian and agent are killed together, their tasks become children of the reaper, which kills them. Until then
-    the reaper keeps the data directory locked, and resumes the guardian if it is stopped. Finally the reaper removes
-    `cgroup`."""
+    If supervisor and agent are killed together, their tasks become children of the reaper, which kills them. Until
+    then the reaper keeps the data directory locked, and resumes the supervisor if it is stopped. Finally the reaper
+    removes `cgroup`."""
     procs.become_subreaper()
-    guardian = os.fork()
-    if guardian == 0:
+    supervisor = os.fork()
+    if supervisor == 0:
         procs.become_subreaper()
         return
     agent.close()
-    while os.WIFSTOPPED(os.waitpid(guardian, os.WUNTRACED)[1]):
-        procs.kill(guardian, signal.SIGCONT)  # a task may have stopped it; tasks would not be killed in time
+    while os.WIFSTOPPED(os.waitpid(supervisor, os.WUNTRACED)[1]):
+        procs.kill(supervisor, signal.SIGCONT)  # a task may have stopped it; tasks would not be killed in time
     if procs.kill_children():
         fcntl.flock(lock, fcntl.LOCK_UN)  # explicitly, because a process that hangs in the kernel also has it open
     elif cgroup:
@@ -42,19 +42,19 @@ def _fork_reaper(agent: socket.socket, lock: int, cgroup: str) -> None:
 
 
 def main() -> None:
-    """Run the guardian and its reaper.
+    """Run the supervisor and its reaper.
 
     The command-line arguments are the descriptors of the agent's socket and of the data directory's lock; the
     directory of the cgroups, whether they limit memory, and their limit on threads (each empty without cgroups); the
-    `Policy` as JSON; and the user that runs tasks (empty for the guardian's own user)."""
+    `Policy` as JSON; and the user that runs tasks (empty for the supervisor's own user)."""
     agent = socket.socket(fileno=int(sys.argv[1]))
     environ = dict(os.environ)
     lock = int(sys.argv[2])
     path, memory, threads_max, policy, user = sys.argv[3:]
     for fd in (agent.fileno(), lock):
         os.set_inheritable(fd, False)  # not for programs; worker processes do not exec, and keep the lock
-    # the guardian exits with the agent. Signals are blocked, not ignored, so that a starting child still receives the
-    # signals sent to it
+    # the supervisor exits with the agent. Signals are blocked, not ignored, so that a starting child still receives
+    # the signals sent to it
     signal.pthread_sigmask(signal.SIG_BLOCK, procs.EXIT_SIGNALS)
     executor = [os.getppid(), os.getpid()]
     _fork_reaper(agent, lock, path)
@@ -62,10 +62,10 @@ def main() -> None:
     # Collections would slow the imports down, and later copy pages that are shared with worker processes. The main
     # loop creates no cycles.
     gc.disable()
-    from tiflow.exec.guardian.server import Guardian, salvage_file
     from tiflow.exec.linux.task_user import TaskUser
-    from tiflow.exec.sandbox.entry import Sandbox
-    from tiflow.exec.sandbox.policy import Policy
+    from tiflow.exec.supervisor.isolation.entry import Isolator
+    from tiflow.exec.supervisor.isolation.policy import Policy
+    from tiflow.exec.supervisor.server import Supervisor, salvage_file
     from tiflow.exec.worker import main as worker
     from tiflow.exec.worker.loading import functions
 
@@ -78,20 +78,20 @@ def main() -> None:
     found = None
     if path:
         found = cgroups.Cgroups(path, memory=bool(memory), threads_max=int(threads_max))
-    sandbox = Sandbox(Policy(*json.loads(policy)), TaskUser.named(user) if user else None, executor)
+    isolator = Isolator(Policy(*json.loads(policy)), TaskUser.named(user) if user else None, executor)
     if user:  # its tasks could release the lock, or fill its file
-        sandbox.private.append(lock)
-    guardian = Guardian(agent, found, sandbox)
+        isolator.private.append(lock)
+    supervisor = Supervisor(agent, found, isolator)
     try:
-        final_report = guardian.run()
+        final_report = supervisor.run()
     except Exception:  # noqa: BLE001  exit even if stderr is blocked: only then are the tasks killed
         stderr.write_or_drop(traceback.format_exc())
         os._exit(70)
     if final_report:
-        memories, ended = guardian.memories(), salvage_file(guardian.ended())
+        memories, ended = supervisor.memories(), salvage_file(supervisor.ended())
         for fd in (lock, ended, *(fd for fd, _ in memories)):
             os.set_inheritable(fd, True)  # including the lock, so the next executor waits for the report
-        arguments = (final_report, str(ended), *(f"{fd}:{box}" for fd, box in memories))
+        arguments = (final_report, str(ended), *(f"{fd}:{sandbox}" for fd, sandbox in memories))
         os.execve(sys.executable, procs.tiflow_program("reports.reporter", *arguments), environ)
 
 

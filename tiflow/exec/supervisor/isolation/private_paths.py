@@ -24,7 +24,7 @@ from contextlib import suppress
 from pathlib import Path, PurePath
 
 import tiflow
-from tiflow.exec.sandbox import namespaces
+from tiflow.exec.supervisor.isolation import namespaces
 from tiflow.security.files import config_dir
 
 
@@ -56,8 +56,8 @@ def add(paths: Iterable[str]) -> list[str]:
     other_data_dirs = [path for path in listed() if path not in real and os.path.isdir(path)]
     if not other_data_dirs:  # no other executor has tasks
         return []
-    boxes_and_needed = [*other_data_dirs, *needed_by_tasks(os.path.expanduser("~"))]
-    exposed = [path for path in real if contains_any(path, boxes_and_needed)]
+    sandboxes_and_needed = [*other_data_dirs, *needed_by_tasks(os.path.expanduser("~"))]
+    exposed = [path for path in real if contains_any(path, sandboxes_and_needed)]
     hidden = [path for path in real if path not in exposed]
     for pids in _marked_namespaces():
         for pid in pids:  # a process may end meanwhile, while others stay in its namespace

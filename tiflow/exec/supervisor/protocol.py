@@ -1,4 +1,4 @@
-"""The messages between agent and guardian.
+"""The messages between agent and supervisor.
 
 A frame has a header and a message. File descriptors travel as ancillary data of the socket. Messages are encoded with
 `marshal`, because paths and variables may have bytes that are not UTF-8, which the encoders of msgspec refuse. Both
@@ -18,27 +18,27 @@ from msgspec import Struct, convert, to_builtins
 
 from tiflow.base.values import show_bytes
 from tiflow.exec.agent.actions import Container
-from tiflow.exec.sandbox.entry import BoxSpec
+from tiflow.exec.supervisor.isolation.entry import SandboxSpec
 from tiflow.exec.worker.main import Settings
 from tiflow.spec.model import Ulimits
 
 HELPER_PREFIX = "h"  #: of the tokens of the children that prepare tasks or collect their files
 
 
-class GuardianMessage(Struct, frozen=True, tag=True):
+class SupervisorMessage(Struct, frozen=True, tag=True):
     """A `token` in a message is the name that the agent has given to a child."""
 
 
 # ---- requests of the agent
 
 
-class RenewLease(GuardianMessage, frozen=True):
-    """Let children run until this time (CLOCK_BOOTTIME). The guardian replies with `Alive`."""
+class RenewLease(SupervisorMessage, frozen=True):
+    """Let children run until this time (CLOCK_BOOTTIME). The supervisor replies with `Alive`."""
 
     until_ns: int
 
 
-class SetLongLeases(GuardianMessage, frozen=True):
+class SetLongLeases(SupervisorMessage, frozen=True):
     """Let some children outlive the lease. This message replaces the previous one, so it also ends long leases."""
 
     until_ns: dict[str, int]  #: by token
@@ -46,39 +46,39 @@ class SetLongLeases(GuardianMessage, frozen=True):
     helpers_until_ns: int
 
 
-class SetUpWorkers(GuardianMessage, frozen=True):
+class SetUpWorkers(SupervisorMessage, frozen=True):
     """Set the settings of all worker processes. Must be sent before the first `StartWorker`."""
 
     settings: Settings
 
 
-class StartWorker(GuardianMessage, frozen=True):
+class StartWorker(SupervisorMessage, frozen=True):
     """Fork a worker process. Descriptors: its socket, the memory shared with the agent, stdout and stderr."""
 
     token: str
-    box: BoxSpec
+    sandbox: SandboxSpec
     container: Container | None = None
     #: only for a container; other worker processes receive their limits with the first batch
     ulimits: Ulimits = Ulimits()
 
 
-class StartForkServer(GuardianMessage, frozen=True):
+class StartForkServer(SupervisorMessage, frozen=True):
     """Start a fork server. Descriptors: its socket to the agent, its socket for orders, a file with the batch to
-    load, stdout and stderr. The guardian never reads that file, which has secrets."""
+    load, stdout and stderr. The supervisor never reads that file, which has secrets."""
 
     token: str
-    box: BoxSpec
+    sandbox: SandboxSpec
 
 
-class StartFork(GuardianMessage, frozen=True):
+class StartFork(SupervisorMessage, frozen=True):
     """Start a worker process as a fork of a fork server, or else like `StartWorker`; see `forks`.
 
     Descriptors: those of `StartWorker`, and the server's socket for orders."""
 
     token: str
-    box: BoxSpec
+    sandbox: SandboxSpec
     server: str  #: its token
-    server_box: str
+    server_sandbox: str
 
 
 class Unpack(Struct, frozen=True):
@@ -91,30 +91,30 @@ class Unpack(Struct, frozen=True):
     has_outputs: bool
 
 
-class StartCommand(GuardianMessage, frozen=True):
+class StartCommand(SupervisorMessage, frozen=True):
     """Execute a program. Descriptors: stdout, stderr, and optionally stdin and a file with secrets."""
 
     token: str
-    box: BoxSpec
+    sandbox: SandboxSpec
     argv: list[str]
     env: dict[str, str]
     cwd: str
     directory: str = ""  #: the working directory instead of `cwd`, if it exists on this machine
     ulimits: Ulimits = Ulimits()
-    #: The placement and the index of the task, if the exit code is its whole outcome. The guardian can then report
+    #: The placement and the index of the task, if the exit code is its whole outcome. The supervisor can then report
     #: the task after the agent has died.
     task: tuple[int, int] | None = None
     grace_ms: int = 0  #: time for the rest of the process group after the program has exited, within `timeout_ms`
     timeout_ms: int = 0
     unpack: Unpack | None = None
-    #: Whether the last descriptor is a file with further variables. The guardian passes the file on unread, because
+    #: Whether the last descriptor is a file with further variables. The supervisor passes the file on unread, because
     #: its memory becomes the memory of later worker processes.
     has_secrets: bool = False
     container: Container | None = None
     has_stdin: bool = False
 
 
-class CollectOutputs(GuardianMessage, frozen=True):
+class CollectOutputs(SupervisorMessage, frozen=True):
     """Move the output files of a task to `target`. See `outputs.collect`."""
 
     directory: str
@@ -123,14 +123,14 @@ class CollectOutputs(GuardianMessage, frozen=True):
     start: str | None
 
 
-class ReadItems(GuardianMessage, frozen=True):
+class ReadItems(SupervisorMessage, frozen=True):
     """Read the items of a scheduled job from the paths that match `pattern`, or from `file`."""
 
     pattern: str
     file: str
 
 
-class CheckEnvironment(GuardianMessage, frozen=True):
+class CheckEnvironment(SupervisorMessage, frozen=True):
     """Check that tasks can use a prebuilt environment."""
 
     directory: str
@@ -140,36 +140,36 @@ class CheckEnvironment(GuardianMessage, frozen=True):
 HelperCall: TypeAlias = CollectOutputs | ReadItems | CheckEnvironment
 
 
-class StartHelper(GuardianMessage, frozen=True):
+class StartHelper(SupervisorMessage, frozen=True):
     """Fork a process that runs `helpers.run`. Descriptors: the file for its reply, stdout and stderr."""
 
     token: str
-    box: BoxSpec
+    sandbox: SandboxSpec
     call: HelperCall
 
 
-class SignalChild(GuardianMessage, frozen=True):
+class SignalChild(SupervisorMessage, frozen=True):
     """Signal the process group of a child, if the child still exists."""
 
     token: str
     signum: int
 
 
-class ReleaseChild(GuardianMessage, frozen=True):
+class ReleaseChild(SupervisorMessage, frozen=True):
     """Forget a child whose results are all in the journal, and kill it if it is still alive."""
 
     token: str
 
 
-class KillChildren(GuardianMessage, frozen=True):
-    """Kill all children. The guardian replies with `AllKilled`."""
+class KillChildren(SupervisorMessage, frozen=True):
+    """Kill all children. The supervisor replies with `AllKilled`."""
 
 
-class ListPids(GuardianMessage, frozen=True):
+class ListPids(SupervisorMessage, frozen=True):
     """Ask for `Pids`."""
 
 
-class SetFinalReport(GuardianMessage, frozen=True):
+class SetFinalReport(SupervisorMessage, frozen=True):
     """Set the report to send to the leader if the agent dies. An empty string means that there is none."""
 
     report: str
@@ -188,24 +188,24 @@ Request: TypeAlias = (
     | SetFinalReport
 )
 
-# ---- replies and events of the guardian
+# ---- replies and events of the supervisor
 
 
-class Alive(GuardianMessage, frozen=True):
+class Alive(SupervisorMessage, frozen=True):
     """The reply to `RenewLease`. It is also sent at intervals while many requests are handled in a row."""
 
 
-class AllKilled(GuardianMessage, frozen=True):
+class AllKilled(SupervisorMessage, frozen=True):
     """The reply to `KillChildren`: all children are gone, or hang in the kernel."""
 
 
-class Pids(GuardianMessage, frozen=True):
+class Pids(SupervisorMessage, frozen=True):
     """The reply to `ListPids`."""
 
     by_token: dict[str, int]
 
 
-class Exited(GuardianMessage, frozen=True):
+class Exited(SupervisorMessage, frozen=True):
     """A child and all its descendants are gone."""
 
     token: str
@@ -233,7 +233,7 @@ class Exited(GuardianMessage, frozen=True):
         return text
 
 
-class StartFailed(GuardianMessage, frozen=True):
+class StartFailed(SupervisorMessage, frozen=True):
     """A child could not be started."""
 
     token: str
@@ -241,15 +241,15 @@ class StartFailed(GuardianMessage, frozen=True):
     final: bool = False  #: whether a retry would not help
 
 
-class Stuck(GuardianMessage, frozen=True):
+class Stuck(SupervisorMessage, frozen=True):
     """A child was killed, but some of its processes are hanging in the kernel."""
 
     token: str
     processes: list[str]
 
 
-class LeaseExpired(GuardianMessage, frozen=True):
-    """The guardian kills its children, because it has received SIGTERM or the lease has expired. It starts no
+class LeaseExpired(SupervisorMessage, frozen=True):
+    """The supervisor kills its children, because it has received SIGTERM or the lease has expired. It starts no
     children without a lease."""
 
     tokens: tuple[str, ...] = ()  #: the children whose leases have ended; empty after SIGTERM
@@ -261,7 +261,7 @@ Response: TypeAlias = Alive | AllKilled | Pids | Event
 
 
 class EndedCommand(Struct, frozen=True):
-    """A command that the agent may not have reported before it died. The guardian passes it to the reporter."""
+    """A command that the agent may not have reported before it died. The supervisor passes it to the reporter."""
 
     exited: Exited
     placement: int
@@ -278,9 +278,9 @@ def _signal_name(signum: int) -> str:
 
 # ---- encoding
 
-M = TypeVar("M", bound=GuardianMessage)
+M = TypeVar("M", bound=SupervisorMessage)
 
-_CLASSES = {kind.__name__: kind for kind in GuardianMessage.__subclasses__()}  #: by tag
+_CLASSES = {kind.__name__: kind for kind in SupervisorMessage.__subclasses__()}  #: by tag
 _HEADER = struct.Struct("!IB")  #: the size of the message, and the number of its descriptors
 _FD = struct.Struct("i")
 _ANCILLARY_BYTES = socket.CMSG_SPACE(64 * _FD.size)  #: for at most 64 descriptors per read; a message has up to five
@@ -288,7 +288,7 @@ _READ_BYTES = 1 << 16
 _FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 
 
-def encode(message: GuardianMessage) -> bytes:
+def encode(message: SupervisorMessage) -> bytes:
     return marshal.dumps(to_builtins(message))
 
 
@@ -297,7 +297,7 @@ def decode(data: bytes | bytearray) -> Any:
     return convert(fields, _CLASSES[fields["type"]])  # given a union, `convert` would analyze it for each message
 
 
-def frame(message: GuardianMessage, fd_count: int = 0) -> bytes:
+def frame(message: SupervisorMessage, fd_count: int = 0) -> bytes:
     body = encode(message)
     return _HEADER.pack(len(body), fd_count) + body
 
@@ -330,7 +330,7 @@ class FrameReader(Generic[M]):
     def _receive(self) -> bool:
         """Read once into the buffer. Return whether there was any data."""
         try:
-            # not socket.recv_fds: in Python 3.11 it drops the flags, and would block the guardian
+            # not socket.recv_fds: in Python 3.11 it drops the flags, and would block the supervisor
             data, ancillary, _, _ = self._sock.recvmsg(_READ_BYTES, _ANCILLARY_BYTES, _FLAGS)
         except BlockingIOError:
             return False

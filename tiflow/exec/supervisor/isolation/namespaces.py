@@ -1,5 +1,5 @@
 """Namespaces (see namespaces(7)). Functions change the calling process, which must have a single thread, and raise
-OSError. (bubblewrap could only start programs, but a worker process is a fork of the guardian.)"""
+OSError. (bubblewrap could only start programs, but a worker process is a fork of the supervisor.)"""
 
 import errno
 import fcntl
@@ -236,7 +236,7 @@ def _copy_ssh_settings() -> None:
 
 
 def _pin(directories: Collection[str], stage: str) -> None:
-    """Keep tasks from renaming the directories: the next box would not find what it must cover.
+    """Keep tasks from renaming the directories: the next sandbox would not find what it must cover.
 
     A mount point cannot be renamed, but files cannot be moved across it either. So the directories become mount
     points only in second views of their parents, below `stage`, which is covered afterwards. The views lie side by
@@ -272,7 +272,7 @@ def _open_directories(paths: Collection[str]) -> dict[str, int]:
 def _show(fds: dict[str, int], *, umask: int) -> None:
     umask = os.umask(umask)
     for target, fd in fds.items():
-        if os.path.realpath(target) != target:  # an earlier process of the box has put a link into its /tmp
+        if os.path.realpath(target) != target:  # an earlier process of the sandbox has put a link into its /tmp
             raise OSError(errno.ELOOP, f"{target} is behind a symbolic link")
         os.makedirs(target, exist_ok=True)
         _bind(fd, target)
