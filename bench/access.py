@@ -13,7 +13,8 @@ from typing import Any
 import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.jobs import GetJob
 
 CALLS, AT_ONCE, GOAL_US = 4_000, 32, 20
 PATCH = "from bench.access import install; install()"
@@ -49,8 +50,8 @@ def install() -> None:
 
 def measure(cluster: Cluster, client: tiflow.Client, at_once: int) -> float:
     address, file = cluster.addresses["m1"], cluster.directory / "access"
-    call = client._masters.channel(address).unary_unary(api.path(api.GetJob))
-    data, metadata = api.encode(api.GetJob("job")), client._masters.metadata(address)
+    call = client._masters.channel(address).unary_unary(codec.path(GetJob))
+    data, metadata = codec.encode(GetJob("job")), client._masters.metadata(address)
     for _ in range(2):  # the first file also has calls of the previous caller
         file.unlink(missing_ok=True)
         while not file.exists():

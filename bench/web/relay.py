@@ -10,8 +10,8 @@ from pathlib import Path
 
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.read_relay import ReadExecutor
 
 LOG_BYTES = 1 << 30
 PAUSE_S = 1  #: of each reader, in which a relay without back pressure would fill its memory
@@ -43,7 +43,7 @@ def measure() -> list[tuple[str, float, float]]:
 
         def grpc() -> int:
             logs = pb.LogsRequest(job_uid=job.uid).SerializeToString()
-            request = api.ReadExecutor(client.admin.executors()[0].uid, "Logs", logs)
+            request = ReadExecutor(client.admin.executors()[0].uid, "Logs", logs)
             replies = client._masters.stream(lambda: request, limit_s=None)
             sizes = (len(pb.LogChunk.FromString(reply).data) for reply in replies)
             first = next(sizes)

@@ -10,7 +10,8 @@ import pytest
 import tiflow
 from tests.support.cluster import SLOWDOWN, eventually
 from tiflow.client.calls import link, queue, runner
-from tiflow.rpc import api
+from tiflow.rpc.api.call_streams import SubmitCalls
+from tiflow.rpc.api.starts import StartCall
 
 pytestmark = pytest.mark.tier(2)
 
@@ -56,7 +57,7 @@ def test_the_options_of_started_calls_make_no_template(client: tiflow.Client, mo
 
     jobs = [with_own_options(task, number).start() for number in range(4)]
 
-    assert sent[2:] == [api.StartCall] * 3
+    assert sent[2:] == [StartCall] * 3
     assert len({name for name, _ in client._starts.templates.values()}) == 1
     assert tiflow.gather(jobs, LONG_S) == ["b"] * 4
     for number, job in enumerate(jobs):
@@ -90,8 +91,8 @@ def test_the_jobs_of_groups_that_were_pushed_out_end(client: tiflow.Client, monk
 def test_many_jobs_keep_their_lease_with_few_messages_and_say_why_they_wait(client, monkeypatch, capsys):
     encode, renewals = link.Link._encode, []
 
-    def record(self: link.Link, message: api.SubmitCalls) -> bytes:
-        if message == api.SubmitCalls():
+    def record(self: link.Link, message: SubmitCalls) -> bytes:
+        if message == SubmitCalls():
             renewals.append(message)
         return encode(self, message)
 

@@ -34,7 +34,7 @@ from tiflow.client.calls.executor import FETCH_AHEAD, ClusterExecutor
 from tiflow.client.calls.link import Link
 from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls
-from tiflow.rpc import api
+from tiflow.rpc.api.call_streams import CallsNews, CallsOfJob
 
 pytestmark = pytest.mark.tier(2)  # the contract test covers executors in the first tier
 
@@ -777,9 +777,9 @@ def test_a_callback_that_exits_does_not_stop_other_calls(pool, hold, gate):
 def test_a_call_that_was_canceled_has_not_run(pool, hold, gate, tmp_path: Path, monkeypatch):
     take, late = Conversation.take, []
 
-    def take_late(conversation: Conversation, news: api.CallsNews, *args: Any, **kwargs: Any) -> Any:
+    def take_late(conversation: Conversation, news: CallsNews, *args: Any, **kwargs: Any) -> Any:
         """The news of a start arrives only after the client has asked for the cancellation."""
-        late.extend(api.CallsOfJob(of_job.uid, started=of_job.started) for of_job in news.jobs)
+        late.extend(CallsOfJob(of_job.uid, started=of_job.started) for of_job in news.jobs)
         jobs = [replace(of_job, started=()) for of_job in news.jobs]
         if pool._queue.link._cancellers:
             jobs += late

@@ -13,7 +13,8 @@ from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
 from tiflow.errors import InvalidArgument
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import JsonArguments
+from tiflow.rpc.api.starts import StartCall
 from tiflow.web.routes import ROUTES
 
 #: a request to each route that changes nothing
@@ -257,8 +258,8 @@ def test_a_call_that_is_too_costly_or_too_deep_is_refused(http: Http, cluster: C
         (nested, {}, "levels deep"),
         *(([[]], {name: nested}, f"{name}: is nested") for name in ("delay", "env", "on_failure")),
     ):
-        given = api.JsonArguments(json.dumps([arguments, {}]).encode())
-        request = api.StartCall("wide/take", given, "refused", "token", int(time.time() * 1_000), options)
+        given = JsonArguments(json.dumps([arguments, {}]).encode())
+        request = StartCall("wide/take", given, "refused", "token", int(time.time() * 1_000), options)
         with pytest.raises(InvalidArgument, match=text):
             cluster.client()._masters.call(request)
 

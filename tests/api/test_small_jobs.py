@@ -11,7 +11,7 @@ import tiflow
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.rpc.channel import ReplyStream
 from tiflow.security.signed import claim_of
 
@@ -26,7 +26,7 @@ def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(clu
             assert list(start_map(client, "operator:neg", [number]).results()) == [-number]
 
         assert cluster.status()[leader].last_index - status[leader].last_index < 50 * 2.5
-        eventually(lambda: client._masters.call(api.RaftStatus())[0].role == "leader")
+        eventually(lambda: client._masters.call(RaftStatus())[0].role == "leader")
 
 
 @pytest.mark.tier(2)

@@ -35,7 +35,11 @@ from tests.support.leftovers import remove_cgroup
 from tests.support.network import Network
 from tests.support.ports import free_port, free_ports
 from tiflow.exec.linux.trees import remove_tree
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.cluster import RaftStatus
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.overview import GetOverview
+from tiflow.rpc.api.request import Request as ApiRequest
 from tiflow.security import certificates
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import Principal
@@ -64,7 +68,7 @@ Config = Mapping[str, Any]  #: content of a TOML file: keys, and tables of keys
 
 def leader_overview(client: tiflow.Client) -> Overview:
     """Return the overview of the leader. Unlike `admin.overview`, this waits for a leader."""
-    return client._masters.call(api.GetOverview())
+    return client._masters.call(GetOverview())
 
 
 def eventually(
@@ -426,11 +430,11 @@ class Cluster:
     def status(self) -> dict[str, MasterInfo]:
         """Return name → status of each master. Masters that do not answer are missing."""
         running = [name for name in self.masters if self._processes[name].running]
-        futures = {name: self._ask(name, api.RaftStatus()) for name in running}
+        futures = {name: self._ask(name, RaftStatus()) for name in running}
         answers: dict[str, MasterInfo] = {}
         for name, future in futures.items():
             with suppress(grpc.RpcError):
-                (answers[name],) = api.decode_reply(api.RaftStatus, future.result())
+                (answers[name],) = codec.decode_reply(RaftStatus, future.result())
         return answers
 
     def status_of(self, name: str) -> MasterInfo:
@@ -628,7 +632,7 @@ class Cluster:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("TIFLOW_")}
         return inherited | {"PYTHONPATH": str(REPOSITORY), TOKEN: self._token} | dict(extra)
 
-    def _ask(self, name: str, request: api.Request[Any]) -> Any:
+    def _ask(self, name: str, request: ApiRequest[Any]) -> Any:
         """Send a request to a master. Return the future of the encoded answer."""
         # A channel keeps the address and the certificates with which it was opened.
         key = f"{self.addresses[name]} {self.tls and self.tls.stamp()}"
@@ -642,15 +646,15 @@ class Cluster:
                 ("grpc.dns_min_time_between_resolutions_ms", 100),
             ]
             self._channels[key] = open_channel(self.addresses[name], self.tls, options)
-        call = self._channels[key].unary_unary(api.path(type(request)))
+        call = self._channels[key].unary_unary(codec.path(type(request)))
         return call.future(
-            api.encode(request), timeout=ASK_S * SLOWDOWN, metadata=() if self.tls else self.metadata(name)
+            codec.encode(request), timeout=ASK_S * SLOWDOWN, metadata=() if self.tls else self.metadata(name)
         )
 
     def _executors(self) -> Iterable[ExecutorInfo]:
         leader = self.leader()
         assert leader is not None, "no leader"
-        return api.decode_reply(api.ListExecutors, self._ask(leader, api.ListExecutors()).result())
+        return codec.decode_reply(ListExecutors, self._ask(leader, ListExecutors()).result())
 
     def _check_alive(self) -> None:
         if crashed := self.crashed():

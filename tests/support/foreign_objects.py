@@ -1,6 +1,6 @@
 """Requests that name an object of the project `red`, in each way that the API allows.
 
-The requests are generated from `api.METHODS` and their fields, and not from the fields that the rights declare, so
+The requests are generated from `METHODS` and their fields, and not from the fields that the rights declare, so
 that a forgotten declaration fails. Each field must be attacked here, or be listed in PLAIN.
 """
 
@@ -17,8 +17,33 @@ from msgspec.structs import astuple, fields, replace
 
 from tiflow.base.ids import new_id
 from tiflow.errors import Rejected
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.access import GetCaller
+from tiflow.rpc.api.apps import ListApps
+from tiflow.rpc.api.arguments import EncodedArguments
+from tiflow.rpc.api.attempts import ListExecutorTasks
+from tiflow.rpc.api.blobs import KeepBlobs, RenewLeases
+from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.call_streams import CallsPart, Cancellation, LostResult, OpenCalls, ReadParts, SubmitCalls
+from tiflow.rpc.api.cluster import (
+    GetResultStore,
+    HoldCluster,
+    InspectExecutors,
+    InspectMaster,
+    RaftStatus,
+    RaftTransfer,
+)
+from tiflow.rpc.api.executors import DrainExecutor, ListExecutors, UndrainExecutor
+from tiflow.rpc.api.jobs import GetResults, ListJobs, WaitJobs
+from tiflow.rpc.api.limits import ListLimits
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.overview import AcknowledgeAll, AcknowledgeExecutor, GetOverview
+from tiflow.rpc.api.projects import ListProjects, SetProject
+from tiflow.rpc.api.read_relay import ReadExecutor
+from tiflow.rpc.api.request import Text
+from tiflow.rpc.api.schedules import CreateSchedule, ListSchedules
+from tiflow.rpc.api.starts import Start, StartCall, StartJobs, SubmitJob
+from tiflow.rpc.api.status import GetStatus, WatchEvents
 from tiflow.rpc.executor_calls import REPLIES
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.deployed.apps import AppVersion
@@ -27,7 +52,7 @@ from tiflow.spec.published import Author, ValueBatch
 from tiflow.views.job_filter import JobFilter
 
 #: the methods that a caller with projects can have the role for
-KINDS = [kind for kind in api.METHODS.values() if kind.right.role not in ("", "admin")]
+KINDS = [kind for kind in METHODS.values() if kind.right.role not in ("", "admin")]
 #: Fields that name no object, or only a part of the object that another field names. Booleans need no entry.
 PLAIN = re.compile(
     r"\w+\.(token|\w+_ms|\w+_max|reason|start|stop|limit|index|position|attempt|row|offset|states?|revision|after\w*"
@@ -57,11 +82,11 @@ TASK = TaskSpec(Command(("true",)))
 OF_CALLS = TaskSpec(Python("builtins:abs", attached=True), count=0)
 CLIENT = "1" * 32
 #: methods that name no object, and either affect all projects or answer with what the caller may see
-FOR_ALL_PROJECTS = api.DrainExecutor, api.UndrainExecutor, api.AcknowledgeExecutor, api.RaftTransfer, api.HoldCluster
+FOR_ALL_PROJECTS = DrainExecutor, UndrainExecutor, AcknowledgeExecutor, RaftTransfer, HoldCluster
 FOR_ANY_PROJECT = (
-    api.ListJobs, api.ListSchedules, api.ListApps, api.ListProjects, api.ListLimits, api.ListExecutors, api.GetStatus,
-    api.ListExecutorTasks, api.GetOverview, api.AcknowledgeAll, api.GetResultStore, api.RaftStatus, api.GetCaller,
-    api.InspectMaster, api.InspectExecutors,
+    ListJobs, ListSchedules, ListApps, ListProjects, ListLimits, ListExecutors, GetStatus,
+    ListExecutorTasks, GetOverview, AcknowledgeAll, GetResultStore, RaftStatus, GetCaller,
+    InspectMaster, InspectExecutors,
 )  # fmt: skip
 
 
@@ -85,8 +110,8 @@ class Attack(NamedTuple):
 def attacks(scene: Scene) -> Iterator[Attack]:
     for attack in (*generated_attacks(scene), *_indirect_attacks(scene)):
         yield attack
-        if isinstance(attack.request, api.Start):
-            yield attack._replace(fields="starts", request=api.StartJobs((attack.request,)))
+        if isinstance(attack.request, Start):
+            yield attack._replace(fields="starts", request=StartJobs((attack.request,)))
 
 
 def generated_attacks(scene: Scene) -> Iterator[Attack]:
@@ -100,15 +125,15 @@ def generated_attacks(scene: Scene) -> Iterator[Attack]:
 
 def _attacks_on_field(own: Any, name: str, scene: Scene) -> Iterator[Attack]:
     author = Author(scene.id, 1, "", 1)
-    match name, type(own):
-        case ("project", _) | ("name", api.SetProject):
+    match name, own:
+        case ("project", _) | ("name", SetProject()):
             yield Attack(name, replace(own, **{name: "red"}))
-        case "function", api.CreateSchedule:
+        case "function", CreateSchedule():
             yield Attack(name, replace(own, function="red:theirs/f"), "must be in the project of the schedule")
-        case "id" | "name" | "function", kind:
+        case "id" | "name" | "function", _:
             key = {"id": scene.id, "name": "red:theirs", "function": "red:theirs/f"}[name]
             yield Attack(name, replace(own, **{name: key}))
-            if kind is not api.CreateSchedule:  # its spec decides the project
+            if type(own) is not CreateSchedule:  # its spec decides the project
                 yield Attack(name, replace(own, **{name: key.removeprefix("red:")}), current_project="red")
         case "uid", _ if hasattr(own, "id"):
             yield Attack(name, replace(own, id=scene.id, uid=scene.uid))
@@ -119,20 +144,20 @@ def _attacks_on_field(own: Any, name: str, scene: Scene) -> Iterator[Attack]:
             yield Attack(name, replace(own, uid=scene.uid))
         case "new_id", _:
             yield Attack(name, replace(own, new_id="red:new"), "names a project other than")
-        case "spec", kind:
+        case "spec", _:
             yield Attack("spec JobSpec.project", replace(own, spec=JobSpec("new", TASK, project="red")))
-            if kind is not api.CreateSchedule:  # it ignores the id
+            if type(own) is not CreateSchedule:  # it ignores the id
                 yield Attack("JobSpec.id", replace(own, spec=JobSpec("red:new", TASK)))
         case "author", _:
             yield Attack("author Author.job_id", replace(own, author=author))
         case "batch", _:
             yield Attack(name, replace(own, batch=ValueBatch(author, 1)))
-        case "request", api.ReadExecutor:
+        case "request", ReadExecutor():
             for method in sorted(REPLIES.keys() - {"Identify", "OwnLog"}):
                 described = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name[method]
                 message = getattr(pb, described.input_type.name)()
                 getattr(message, "task", message).job_uid = scene.uid
-                yield Attack(name, api.ReadExecutor(own.uid, method, message.SerializeToString()))
+                yield Attack(name, ReadExecutor(own.uid, method, message.SerializeToString()))
 
 
 def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
@@ -141,44 +166,44 @@ def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
         yield Attack("", own_request(kind, scene))
     for kind in FOR_ANY_PROJECT:
         yield Attack("", own_request(kind, scene), HIDDEN)
-    yield Attack("project", api.GetOverview("red"))
-    yield Attack("project", api.GetStatus("red"))
-    yield Attack("uids", api.WaitJobs((scene.uid,)), HIDDEN)
-    yield Attack("uids", api.GetResults((scene.uid,)), "^reply {}$")
-    yield Attack("job", api.WatchEvents(tail=100, job=scene.id), HIDDEN)
-    yield Attack("JobFilter.project", api.ListJobs(filter=JobFilter(project=("red",))), HIDDEN)
-    yield Attack("JobFilter.schedule", api.ListJobs(filter=JobFilter(schedule="red:theirs")), HIDDEN)
-    cancel = api.ChangeJobs("cancel", JobFilter(q="theirs"), cutoff=scene.uid + 1, cursor="all:0")
+    yield Attack("project", GetOverview("red"))
+    yield Attack("project", GetStatus("red"))
+    yield Attack("uids", WaitJobs((scene.uid,)), HIDDEN)
+    yield Attack("uids", GetResults((scene.uid,)), "^reply {}$")
+    yield Attack("job", WatchEvents(tail=100, job=scene.id), HIDDEN)
+    yield Attack("JobFilter.project", ListJobs(filter=JobFilter(project=("red",))), HIDDEN)
+    yield Attack("JobFilter.schedule", ListJobs(filter=JobFilter(schedule="red:theirs")), HIDDEN)
+    cancel = ChangeJobs("cancel", JobFilter(q="theirs"), cutoff=scene.uid + 1, cursor="all:0")
     yield Attack("", cancel, HIDDEN)
     yield Attack("", replace(cancel, dry_run=True), HIDDEN)
     yield Attack("", replace(cancel, filter=JobFilter(project=("red",))))
-    yield Attack("renew", api.RenewLeases(renew=("lease",)), "^reply .'lease'")
-    yield Attack("end", api.RenewLeases(end=("lease",)), HIDDEN)
-    yield Attack("lease", api.KeepBlobs("lease", scene.home, ()), "in use for other data")
+    yield Attack("renew", RenewLeases(renew=("lease",)), "^reply .'lease'")
+    yield Attack("end", RenewLeases(end=("lease",)), HIDDEN)
+    yield Attack("lease", KeepBlobs("lease", scene.home, ()), "in use for other data")
 
-    submit = own_request(api.SubmitJob, scene)
+    submit = own_request(SubmitJob, scene)
     with_input = TaskSpec(Command(("true",), input_jobs=(InputJob(scene.uid),)))
     yield Attack("InputJob.uid", replace(submit, spec=JobSpec("new", with_input)), "NotFound")
     with_secret = replace(TASK, secrets={"KEY": "red/key"})
     yield Attack("TaskSpec.secrets", replace(submit, spec=JobSpec("new", with_secret)))
 
     uid = scene.calls_uid  # the attacker even knows the secret name of this job's client
-    yield Attack("follow", api.SubmitCalls(CLIENT, time.time_ns() // 1_000, (uid,)), "state='gone'")
+    yield Attack("follow", SubmitCalls(CLIENT, time.time_ns() // 1_000, (uid,)), "state='gone'")
     changes = {
-        "parts CallsPart.uid": api.CallsPart(uid, 0, OF_CALLS, api.EncodedArguments((b"\x91\xc0",), 0)),
-        "cancel Cancellation.uid": api.Cancellation(uid, 0, 0, 1, True),
-        "lost LostResult.uid": api.LostResult(uid, 0, 0, 1),
-        "read ReadParts.uid": api.ReadParts(uid, 1, (0,)),
+        "parts CallsPart.uid": CallsPart(uid, 0, OF_CALLS, EncodedArguments((b"\x91\xc0",), 0)),
+        "cancel Cancellation.uid": Cancellation(uid, 0, 0, 1, True),
+        "lost LostResult.uid": LostResult(uid, 0, 0, 1),
+        "read ReadParts.uid": ReadParts(uid, 1, (0,)),
         "close": uid,
         "abort": uid,
     }
     for names, value in changes.items():
-        yield Attack(names, api.SubmitCalls(CLIENT, time.time_ns() // 1_000, **{names.split()[0]: (value,)}), HIDDEN)
+        yield Attack(names, SubmitCalls(CLIENT, time.time_ns() // 1_000, **{names.split()[0]: (value,)}), HIDDEN)
 
 
 def own_request(kind: Any, scene: Scene) -> Any:
-    if kind is api.StartJobs:
-        return kind((own_request(api.StartCall, scene),))
+    if kind is StartJobs:
+        return kind((own_request(StartCall, scene),))
     values = {
         "id": scene.own_id,
         "project": scene.home,
@@ -188,7 +213,7 @@ def own_request(kind: Any, scene: Scene) -> Any:
         "client": CLIENT,
         "ttl_ms": 1_000,
         "duration_ms": 1_000,
-        "arguments": api.EncodedArguments((), 0),
+        "arguments": EncodedArguments((), 0),
         "name": "e1",
         "cron": "0 0 1 1 *",
         "timezone": "UTC",
@@ -199,18 +224,18 @@ def own_request(kind: Any, scene: Scene) -> Any:
         "blobs": (),
         "parts": (),
     }
-    by_type = {api.Text: "main", bytes: b"", AppVersion: AppVersion("0" * 12, TASK)}
+    by_type = {Text: "main", bytes: b"", AppVersion: AppVersion("0" * 12, TASK)}
     request = kind(
         **{one.name: values.get(one.name, by_type.get(one.type, 0)) for one in fields(kind) if one.required}
     )
-    if kind is api.StartCall:
+    if kind is StartCall:
         return replace(request, is_id_generated=True, new_id=new_id("f", Random(), values["token_at_ms"]))
     return request
 
 
-def open_calls(project: str) -> api.OpenCalls:
+def open_calls(project: str) -> OpenCalls:
     spec = JobSpec(uuid4().hex, OF_CALLS, project=project)
-    return replace(own_request(api.OpenCalls, Scene()), spec=spec, ttl_ms=300_000)
+    return replace(own_request(OpenCalls, Scene()), spec=spec, ttl_ms=300_000)
 
 
 def answer_to(channel: MasterChannel, request: Any) -> str:

@@ -9,9 +9,10 @@ _QUIET = "import os; os.environ.setdefault('GRPC_VERBOSITY', 'NONE')"
 _POLLING = f"import os; os.environ.setdefault('GRPC_EXPERIMENTS', {GRPC_EXPERIMENTS!r})"
 #: otherwise each process evaluates the annotations of the messages that it receives
 _DECODERS = """from tiflow.base.decoders import decoder
-from tiflow.rpc import api
-for kind in api.METHODS.values():
-    decoder(kind), decoder(api.reply_type(kind))"""
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.methods import METHODS
+for kind in METHODS.values():
+    decoder(kind), decoder(codec.reply_type(kind))"""
 
 #: for masters with an early patch, which must import tiflow themselves
 LIBRARIES = f"""{_QUIET}; {_POLLING}

@@ -5,7 +5,9 @@ from typing import Any
 
 import grpc
 
-from tiflow.rpc.api import METHOD_SUFFIX, METHODS, SERVICE, StartAnswer, StartJobs, StartNews, decode_request, encode
+from tiflow.rpc.api.codec import METHOD_SUFFIX, SERVICE, decode_request, encode
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.starts import StartAnswer, StartJobs, StartNews
 
 
 class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]

@@ -13,7 +13,7 @@ PAGES = (
     "docs/contributing/releasing.md",
     "docs/contributing/sched.md",
 )
-#: a folder such as `master/views/`, a file such as `rpc/api.py`, or a name such as `sdk/task.py: Task.start`
+#: a folder such as `master/views/`, a file such as `rpc/wire.py`, or a name such as `sdk/task.py: Task.start`
 REFERENCE = re.compile(r"`((?:\w+/)+(?:\w+\.py)?)(?:: ([\w.]+))?`")
 
 

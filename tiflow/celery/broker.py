@@ -16,7 +16,7 @@ from tiflow.client.by_name import NamedFunction
 from tiflow.client.client import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tiflow.python.texts import Described
-from tiflow.rpc import api
+from tiflow.rpc.api.apps import GetCatalog
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import check_app_name
 from tiflow.spec.deployed.call_options import check_caller_options
@@ -49,7 +49,7 @@ class Broker:
         """Return the catalog of the current version. Raises NotFound if the app is not deployed."""
         if refresh or self._catalog is None or time.monotonic() - self._fetched_s > CATALOG_AGE_S_MAX:
             self.client._masters.refuse_in_outage()  # this read is part of a start, which must fail quickly
-            data = self.client._masters.call(api.GetCatalog(self.app))
+            data = self.client._masters.call(GetCatalog(self.app))
             if not data:
                 raise FailedPrecondition(
                     f'app {self.app} has no Celery tasks; add celery = "shop.celery:app" to [tool.tiflow], and deploy'

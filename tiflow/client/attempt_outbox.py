@@ -18,7 +18,8 @@ from tiflow.base.threads import OwnThread
 from tiflow.client import connect
 from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unauthenticated, Unavailable
 from tiflow.python import progress, running
-from tiflow.rpc import api
+from tiflow.rpc.api.published import GetCheckpoint, Publish
+from tiflow.rpc.api.request import Request
 from tiflow.rpc.patience import UNLIMITED
 from tiflow.spec.published import BATCH_VALUES_MAX, Author, ValueBatch, outdated
 
@@ -34,7 +35,7 @@ def publish(author: Author, name: str, data: bytes) -> None:
     # A child of a task may be terminated at any time, and eager mode runs everything in the thread of the test.
     if running.attempt_pid != os.getpid() or connect.substitute is not None:
         with _alive(author):
-            _ask(api.Publish(ValueBatch(author, time.monotonic_ns(), ((name, data),))), author)
+            _ask(Publish(ValueBatch(author, time.monotonic_ns(), ((name, data),))), author)
         return
     outbox = _outboxes.get(author)
     if outbox is None:
@@ -52,7 +53,7 @@ def save(author: Author, data: bytes) -> None:
 def load(author: Author) -> bytes:
     """Return the newest checkpoint of an attempt's call; b"" if there is none."""
     with _alive(author):
-        data: bytes = _ask(api.GetCheckpoint(author), author)
+        data: bytes = _ask(GetCheckpoint(author), author)
     return data
 
 
@@ -130,7 +131,7 @@ class _Outbox:
     def _send(self, batch: ValueBatch) -> None:
         """If a signal handler interrupts this, the batch stays for the next try."""
         try:
-            _ask(api.Publish(batch), self._author)
+            _ask(Publish(batch), self._author)
         except Rejected:
             self._batches.clear()
             raise
@@ -156,7 +157,7 @@ class _Outbox:
             raise refusal
 
 
-def _ask(request: api.Request[Any], author: Author) -> Any:
+def _ask(request: Request[Any], author: Author) -> Any:
     try:
         return connect.client_of_worker()._masters.call(request, wait=UNLIMITED)
     except Unauthenticated as error:  # the token of a task expires with its attempt

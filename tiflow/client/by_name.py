@@ -33,7 +33,8 @@ from tiflow.python.runner import (
     start_in_thread,
 )
 from tiflow.python.texts import Described, describe_arguments
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
+from tiflow.rpc.api.starts import StartCall
 from tiflow.spec import names
 from tiflow.spec.data.items import items_count
 from tiflow.spec.deployed.apps import APP_VARIABLE, check_app_name
@@ -156,7 +157,7 @@ class NamedFunction:
             digest = 0
             if all(isinstance(items, Sequence) for items in iterables):  # others may be exhausted now
                 digest = self._digest("map", iterables, kwargs)
-            arguments = api.EncodedArguments(
+            arguments = EncodedArguments(
                 task.items, len(columns), tuple(kwargs), task.attachments, count, keys, digest=digest
             )
             arguments = replace(arguments, input_jobs=attachments.input_jobs(), classes=describe_classes(classes))
@@ -167,7 +168,7 @@ class NamedFunction:
         text = json_text([list(args), dict(kwargs), "words"]).encode()
         with self._upload() as upload:
             if len(text) <= INLINE_BYTES_MAX:
-                return start_one(self._client, self._add_encoded, api.JsonArguments(text), upload)
+                return start_one(self._client, self._add_encoded, JsonArguments(text), upload)
             blob = upload.add(text, name="the arguments")
             digest = json_digest(text) if self._options.get("id") else 0
             arguments = _of_one_call(json_item(blob), args, kwargs, digest)
@@ -207,7 +208,7 @@ class NamedFunction:
         return dataclasses.replace(self, _options=options, _is_prepared=True)
 
     def _add_encoded(
-        self, batch: Batch, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload | None = None
+        self, batch: Batch, arguments: EncodedArguments | JsonArguments, upload: Upload | None = None
     ) -> None:
         if upload is not None:
             upload.flush()
@@ -217,17 +218,15 @@ class NamedFunction:
             arguments = replace(arguments, texts=self._texts)
         starter = client._waiter() if self._inherits else None
 
-        def request(id: str, token: str, at_ms: int) -> api.StartCall:
-            return api.StartCall(name, arguments, id, token, at_ms, options, not own_id, self._target, starter)
+        def request(id: str, token: str, at_ms: int) -> StartCall:
+            return StartCall(name, arguments, id, token, at_ms, options, not own_id, self._target, starter)
 
         batch.waiting.append(NewJob(own_id, names.function_name(self.name), request))
 
 
-def _of_one_call(
-    item: msgpack.Ext, args: Sequence[Any], kwargs: Mapping[str, Any], digest: int
-) -> api.EncodedArguments:
+def _of_one_call(item: msgpack.Ext, args: Sequence[Any], kwargs: Mapping[str, Any], digest: int) -> EncodedArguments:
     keys, texts = call_keys((*args, *kwargs.values())), describe_arguments(args, kwargs)
-    return api.EncodedArguments(
+    return EncodedArguments(
         (msgpack.encode([item]),), len(args), tuple(kwargs), keys=keys, texts=texts, digest=digest
     )
 

@@ -17,7 +17,8 @@ from tiflow.client.job import Job
 from tiflow.client.job_list import Filters, JobList, find_jobs, job_filter
 from tiflow.client.schedules import Schedules
 from tiflow.python.runner import refuse_in_workflow
-from tiflow.rpc import api
+from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.jobs import GetJob
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import Options
 from tiflow.views.bulk import BulkResult
@@ -166,7 +167,7 @@ class Client(Connection):
         check_type("id", id, str)
         if uid is not None:
             return Job(self, id, uid)
-        job = self._masters.call(api.GetJob(id))
+        job = self._masters.call(GetJob(id))
         return Job(self, job.id, job.uid)
 
     def jobs(
@@ -265,9 +266,7 @@ class Client(Connection):
             PermissionDenied: The caller may not change the jobs of a project that the filters name.
             Unavailable, OutcomeUnknown: The cluster has stopped answering. The message says how to continue.
         """
-        request = api.ChangeJobs(
-            "cancel", cutoff=cutoff, dry_run=dry_run, reason=reason, force=force, running=running
-        )
+        request = ChangeJobs("cancel", cutoff=cutoff, dry_run=dry_run, reason=reason, force=force, running=running)
         return bulk.change_jobs(self, request, filters, progress)
 
     def retry_jobs(
@@ -288,7 +287,7 @@ class Client(Connection):
 
             client.retry_jobs(function="shop/mail", error="connection refused")
         """
-        request = api.ChangeJobs("retry", cutoff=cutoff, dry_run=dry_run, same_version=same_version)
+        request = ChangeJobs("retry", cutoff=cutoff, dry_run=dry_run, same_version=same_version)
         return bulk.change_jobs(self, request, filters, progress)
 
     def run_jobs_now(
@@ -302,7 +301,7 @@ class Client(Connection):
 
             client.run_jobs_now(function="shop/mail", error="connection refused")
         """
-        return bulk.change_jobs(self, api.ChangeJobs("run_now", cutoff=cutoff, dry_run=dry_run), filters, progress)
+        return bulk.change_jobs(self, ChangeJobs("run_now", cutoff=cutoff, dry_run=dry_run), filters, progress)
 
     def delete_jobs(
         self, *, dry_run: bool = False, cutoff: int = 0, progress: bool = False, **filters: Unpack[Filters]
@@ -315,7 +314,7 @@ class Client(Connection):
 
             client.delete_jobs(function="shop/mail", state="canceled")
         """
-        return bulk.change_jobs(self, api.ChangeJobs("delete", cutoff=cutoff, dry_run=dry_run), filters, progress)
+        return bulk.change_jobs(self, ChangeJobs("delete", cutoff=cutoff, dry_run=dry_run), filters, progress)
 
     @overload
     def start(

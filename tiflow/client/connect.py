@@ -23,7 +23,7 @@ from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.runner import refuse_in_workflow
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import ENDED_JOBS_MAX, GetResults
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import TIMEOUT_S
 
@@ -133,9 +133,9 @@ def read_results(jobs: Sequence[tuple[str, int]]) -> list[Any]:
         return [substitute.job(job_id, uid=uid).result() for job_id, uid in jobs]
     results = []
     with closing(Client()) as client:
-        for start in range(0, len(jobs), api.ENDED_JOBS_MAX):
-            part = jobs[start : start + api.ENDED_JOBS_MAX]
-            small = client._masters.call(api.GetResults(tuple(uid for _, uid in part)))
+        for start in range(0, len(jobs), ENDED_JOBS_MAX):
+            part = jobs[start : start + ENDED_JOBS_MAX]
+            small = client._masters.call(GetResults(tuple(uid for _, uid in part)))
             results += [_result_of(client, job_id, uid, small.get(uid)) for job_id, uid in part]
     return results
 

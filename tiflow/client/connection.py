@@ -34,7 +34,7 @@ from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
 from tiflow.python.runner import serves_coroutine
-from tiflow.rpc.api import CallingTask
+from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import Patience, Wait
 from tiflow.rpc.to_executors import ExecutorChannels

@@ -19,7 +19,10 @@ from tiflow.base import shared_store
 from tiflow.base.startup import Deferred
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import MASK, FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable, escape
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import ReadResult
+from tiflow.rpc.api.cluster import GetResultStore
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import RerunLost
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
@@ -159,9 +162,7 @@ class Fetcher:
                 return found
         data, give_up_s = bytearray(), math.inf
         while len(data) < kept.file.size_bytes:
-            part = self._masters.call(
-                api.ReadResult(self._job_id, self._uid, kept.row.row, len(data)), wait=self._wait
-            )
+            part = self._masters.call(ReadResult(self._job_id, self._uid, kept.row.row, len(data)), wait=self._wait)
             data += part
             give_up_s = min(give_up_s, time.monotonic() + COPIES_S_MAX)  # counted from the first answer
             if not part and time.monotonic() > give_up_s:
@@ -199,7 +200,7 @@ class Fetcher:
     def _url(self, kept: StoredResult) -> str:
         """Return the URL that a result must have in the shared store, or "" if there is no shared store."""
         if self._store is None:
-            self._store = self._masters.call(api.GetResultStore(), wait=self._wait)
+            self._store = self._masters.call(GetResultStore(), wait=self._wait)
         task = self._uid, kept.task, kept.row.attempt
         directory = shared_store.directory_of(self._store, kept.file.url)
         return self._store and shared_store.result_url(self._store, directory, *task)
@@ -223,7 +224,7 @@ class Fetcher:
             if isinstance(found, bytes):
                 return found
         self._store_reader = None
-        executors = self._masters.call(api.ListExecutors(), wait=self._wait)
+        executors = self._masters.call(ListExecutors(), wait=self._wait)
         readers = alive_first(executors, kept.row.executor)[:STORE_READERS_MAX]
         reason = "" if readers else "it cannot be read from here, and no executor is alive"
         for executor in readers:
@@ -251,7 +252,7 @@ class Fetcher:
         return data
 
     def _executor(self, uid: str) -> ExecutorInfo | None:
-        executors = self._masters.call(api.ListExecutors(), wait=self._wait)
+        executors = self._masters.call(ListExecutors(), wait=self._wait)
         found = next((executor for executor in executors if executor.uid == uid), None)
         if found is None or found.state == "gone":
             self._gone.add(uid)
@@ -271,9 +272,7 @@ class Fetcher:
             return problem
         if self.job_has_ended and not self._is_retry:
             return with_rerun_remedy(problem, self._job_id)
-        request = api.RerunLost(
-            self._job_id, self._uid, kept.row.row, kept.task, missing, others_from, self._is_retry
-        )
+        request = RerunLost(self._job_id, self._uid, kept.row.row, kept.task, missing, others_from, self._is_retry)
         try:
             runs_again = self._run_again(kept) if self._run_again else self._masters.call(request, wait=self._wait)
         except Rejected as error:

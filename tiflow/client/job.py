@@ -28,7 +28,25 @@ from tiflow.python.future import HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
 from tiflow.python.signals import Signal
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import GetArguments, GetLongPreview
+from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetStack, GetTimeline, ListTasks
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import (
+    NO_ROWS,
+    CancelJob,
+    DeleteJob,
+    GetJob,
+    GetJobStory,
+    JobEvents,
+    PauseJob,
+    ResumeJob,
+    RunNowJob,
+    WaitJobs,
+    WatchJob,
+)
+from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
+from tiflow.rpc.api.request import WAIT_MS_MAX, Request
+from tiflow.rpc.api.workflows import ListSteps
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.rpc.to_masters import TIMEOUT_S
@@ -175,14 +193,14 @@ class Job(HasFuture[R_co]):
         """Yield the job's state after each interval, and one last time when it ends or the deadline passes."""
         masters = self._client._masters
 
-        def call(request: api.Request[T]) -> T:
+        def call(request: Request[T]) -> T:
             return masters.call(request, wait=Wait(deadline_s))
 
-        longest_s = min(api.WAIT_MS_MAX / 1_000, masters.timeout_s / 2)  # the answer must come within the timeout
+        longest_s = min(WAIT_MS_MAX / 1_000, masters.timeout_s / 2)  # the answer must come within the timeout
         due_s = min(deadline_s, time.monotonic() + interval_s)
         while True:
             wait_s = min(max(due_s - time.monotonic(), 0), longest_s)
-            ended = call(api.WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
+            ended = call(WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
             for job in ended:
                 if job.state == "succeeded" and job.succeeded == job.total:
                     yield job  # `info` would have nothing to add
@@ -190,7 +208,7 @@ class Job(HasFuture[R_co]):
             now_s = time.monotonic()
             if not ended and now_s < due_s:
                 continue
-            job = call(api.GetJob(self.id, False, own_task(), self.uid))
+            job = call(GetJob(self.id, False, own_task(), self.uid))
             if job.ended or now_s >= due_s:  # otherwise it was retried
                 yield job
             if job.ended or now_s >= deadline_s:
@@ -286,7 +304,7 @@ class Job(HasFuture[R_co]):
         """
         from tiflow.replay.stored_arguments import load_arguments  # slow to import
 
-        stored = self._client._masters.call(api.GetArguments(self.id, self.uid))
+        stored = self._client._masters.call(GetArguments(self.id, self.uid))
 
         def fetch(blob: Blob) -> bytearray:
             return self._client._blobs.read(stored.project, blob)
@@ -319,14 +337,14 @@ class Job(HasFuture[R_co]):
             steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
             steps_state: Only include steps in this state, such as "failed".
         """
-        job = self._client._masters.call(api.GetJob(self.id, spec or details, own_task(), self.uid))
+        job = self._client._masters.call(GetJob(self.id, spec or details, own_task(), self.uid))
         if not details:
             return job
         found = JobDetails(**asdict(job))
         if job.failed:
-            found = replace(found, errors=self._client._masters.call(api.GetErrors(self.id, self.uid)))
+            found = replace(found, errors=self._client._masters.call(GetErrors(self.id, self.uid)))
         if job.state == "failed" and job.arguments:
-            preview = self._client._masters.call(api.GetLongPreview(self.id, self.uid))
+            preview = self._client._masters.call(GetLongPreview(self.id, self.uid))
             found = replace(found, arguments=preview or job.arguments)
         if job.is_workflow:
             with suppress(FailedPrecondition):  # the steps have expired
@@ -336,7 +354,7 @@ class Job(HasFuture[R_co]):
     def _steps(self, start: int, limit: int, state: StepState = "") -> JobSteps:
         if start < 0:
             start = max(1, self._steps(1, 1).total + start + 1)
-        request = api.ListSteps(self.id, self.uid, start, limit, filter=StepFilter(state))
+        request = ListSteps(self.id, self.uid, start, limit, filter=StepFilter(state))
         return job_steps(self._client._masters.call(request))
 
     def history(
@@ -362,20 +380,20 @@ class Job(HasFuture[R_co]):
             NotFound: The task does not exist.
         """
         call = self._client._masters.call
-        log = call(api.GetJobStory(self.id, index, self.uid))
+        log = call(GetJobStory(self.id, index, self.uid))
         history = JobHistory(self._events(), log.events, log.omitted)
         if ends:
             history = replace(history, ends=tuple(task_ends(self)))
         if not attempts:
             return history
         if index is not None:
-            task = call(api.GetAttempts(self.id, index, self.uid))
+            task = call(GetAttempts(self.id, index, self.uid))
             return replace(history, attempts=task.attempts, missing=task.missing)
-        timeline = call(api.GetTimeline(self.id, from_ms, to_ms, uid=self.uid))
+        timeline = call(GetTimeline(self.id, from_ms, to_ms, uid=self.uid))
         return replace(history, attempts=timeline.bars, attempts_omitted=timeline.omitted, missing=timeline.missing)
 
     def _events(self) -> tuple[JobEvent, ...]:
-        request = api.JobEvents(self.id, limit=LIST_MAX, uid=self.uid)
+        request = JobEvents(self.id, limit=LIST_MAX, uid=self.uid)
         events = page = self._client._masters.call(request).events
         while len(page) == LIST_MAX:
             request = replace(request, after_revision=page[-1].revision, after_seq=page[-1].seq)
@@ -397,7 +415,7 @@ class Job(HasFuture[R_co]):
             NotFound: The job is not a workflow, and has no task with the index `start`.
         """
         states = tuple(sorted(set(several(state))))
-        return self._client._masters.call(api.ListTasks(self.id, start, limit, own_task(), states, self.uid))
+        return self._client._masters.call(ListTasks(self.id, start, limit, own_task(), states, self.uid))
 
     def logs(
         self,
@@ -440,7 +458,7 @@ class Job(HasFuture[R_co]):
         """
         since_ms = round(_seconds(since, "since") * 1_000)
         wait = UNLIMITED if follow else None
-        job = self._client._masters.call(api.GetJob(self.id, False, own_task(), self.uid), wait=wait)
+        job = self._client._masters.call(GetJob(self.id, False, own_task(), self.uid), wait=wait)
         if index < 0 or (index >= job.total and not job.is_workflow):
             raise NotFound(f"task {index} of job {self.id} not found; the job has {job.total} tasks, numbered from 0")
         request = pb.LogsRequest(
@@ -469,14 +487,14 @@ class Job(HasFuture[R_co]):
             NotFound: The task does not exist.
             FailedPrecondition: The task is not running, is a command, or did not answer within 5 seconds.
         """
-        return self._client._masters.call(api.GetStack(self.id, index, self.uid))
+        return self._client._masters.call(GetStack(self.id, index, self.uid))
 
     def files(self) -> FileList:
         """List the files that were kept by the job's `outputs` option. Use `TaskFile.read` to read a file.
 
         Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
         """
-        executors = self._client._masters.call(api.ListExecutors())
+        executors = self._client._masters.call(ListExecutors())
         return list_files(self._client._executors, self.info(spec=True), executors, task_ends(self))
 
     def _ipython_display_(self) -> None:
@@ -499,18 +517,18 @@ class Job(HasFuture[R_co]):
         which. In any other state, the job has begun and continues as usual, including its retries. A map has begun
         once its first task was sent to an executor.
         """
-        return self._client._masters.call(api.CancelJob(self.id, reason, self.uid, force, running))
+        return self._client._masters.call(CancelJob(self.id, reason, self.uid, force, running))
 
     def pause(self, *, reason: str = "") -> JobInfo:
         """Stop starting the job's tasks, and record the `reason` in its history. Has no effect on an ended job.
 
         Tasks that are already on an executor run to completion.
         """
-        return self._client._masters.call(api.PauseJob(self.id, reason, self.uid))
+        return self._client._masters.call(PauseJob(self.id, reason, self.uid))
 
     def resume(self, *, reason: str = "") -> JobInfo:
         """Resume the paused job, and record the `reason` in its history."""
-        return self._client._masters.call(api.ResumeJob(self.id, reason, self.uid))
+        return self._client._masters.call(ResumeJob(self.id, reason, self.uid))
 
     def run_now(self) -> JobInfo:
         """End the job's delay, or the backoffs of the job and of its steps or items, and return the job's state.
@@ -521,7 +539,7 @@ class Job(HasFuture[R_co]):
         Raises:
             FailedPrecondition: The job is paused, or waits neither for a backoff nor for a delay.
         """
-        return self._client._masters.call(api.RunNowJob(self.id, ids.new_uid(self._client._rng), self.uid))
+        return self._client._masters.call(RunNowJob(self.id, ids.new_uid(self._client._rng), self.uid))
 
     def retry(
         self,
@@ -557,7 +575,7 @@ class Job(HasFuture[R_co]):
         """
         ranges = tuple((index, index + 1) for index in sorted(set(tasks)))
         token = ids.new_uid(self._client._rng)  # generated once, so that a repeated request has no further effect
-        request = api.RetryJob(self.id, token, ranges, self.uid, same_version, from_step, dry_run, confirm)
+        request = RetryJob(self.id, token, ranges, self.uid, same_version, from_step, dry_run, confirm)
         if self._client._starts is not None:
             self._client._starts.forget(self.uid)
         return self._after_checks(request, progress)
@@ -576,10 +594,10 @@ class Job(HasFuture[R_co]):
             FailedPrecondition: The job is not a waiting workflow of an app, or is incompatible with the current
                 version. Nothing was changed.
         """
-        request = api.UpgradeJob(self.id, dry_run, self.uid)
+        request = UpgradeJob(self.id, dry_run, self.uid)
         return self._after_checks(request, progress)
 
-    def _after_checks(self, request: api.RetryJob | api.UpgradeJob, progress: bool) -> JobInfo:
+    def _after_checks(self, request: RetryJob | UpgradeJob, progress: bool) -> JobInfo:
         while True:
             info = self._client._masters.call(replace(request, returns_check=True))
             if info.repair or not info.is_workflow:
@@ -597,7 +615,7 @@ class Job(HasFuture[R_co]):
         """Delete the job with its results, logs and files. Raises FailedPrecondition if the job has not ended."""
         if self._client._starts is not None:
             self._client._starts.forget(self.uid)
-        self._client._masters.call(api.DeleteJob(self.id, self.uid), done_if=NotFound)
+        self._client._masters.call(DeleteJob(self.id, self.uid), done_if=NotFound)
 
     def signal(self, name: str | Signal[Any], value: object = None, *, key: str | None = None) -> None:
         """Send a value to a workflow. The workflow receives it once, now or later, from `tiflow.signal(name)`.
@@ -677,7 +695,7 @@ def _seconds(value: Any, key: str) -> float:
 
 def watch(job: Job[Any]) -> Iterator[JobInfo]:
     """Yield the state of a job now and after each change, until it has ended."""
-    request = api.WatchJob(job.id, job.uid, api.NO_ROWS, waiter=own_task())
+    request = WatchJob(job.id, job.uid, NO_ROWS, waiter=own_task())
     with closing(job._client._masters.stream(lambda: request, wait=UNLIMITED)) as updates:
         for update in updates:
             yield update.job
@@ -687,7 +705,7 @@ def task_ends(job: Job[Any]) -> Iterator[EndedTasks]:
     """Yield the task completions recorded so far, oldest first. Commands that succeeded without a result are not
     recorded."""
     row = 0
-    with closing(job._client._masters.stream(lambda: api.WatchJob(job.id, job.uid, row))) as updates:
+    with closing(job._client._masters.stream(lambda: WatchJob(job.id, job.uid, row))) as updates:
         for update in updates:
             yield from update.rows
             row = update.next_row
@@ -697,6 +715,6 @@ def task_ends(job: Job[Any]) -> Iterator[EndedTasks]:
 
 def placed_count(job: Job[Any]) -> int:
     """See `JobUpdate.placed`."""
-    request = api.WatchJob(job.id, job.uid, api.NO_ROWS)
+    request = WatchJob(job.id, job.uid, NO_ROWS)
     with closing(job._client._masters.stream(lambda: request)) as updates:
         return next(updates).placed

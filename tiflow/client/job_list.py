@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Self, TypedDict, Unpack
 
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import ListJobs
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.job_filter import JobFilter, parse_states
 from tiflow.views.records import JobInfo, JobPage
@@ -70,7 +70,7 @@ def find_jobs(masters: MasterChannel, wanted: JobFilter, limit: int, before_uid:
     jobs: list[JobInfo] = []
     warning = ""
     while True:
-        page = masters.call(api.ListJobs(min(limit - len(jobs), LIST_MAX), before_uid, wanted))
+        page = masters.call(ListJobs(min(limit - len(jobs), LIST_MAX), before_uid, wanted))
         jobs += page.jobs
         before_uid, warning = page.next, warning or page.warning
         if not before_uid or len(jobs) >= limit:

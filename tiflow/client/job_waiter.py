@@ -11,7 +11,8 @@ from tiflow.base.threads import OwnThread
 from tiflow.client.threads import OnDemandThreads, fail, resolve
 from tiflow.python import running
 from tiflow.python.future import JobFuture
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import WAITED_JOBS_MAX, GetResults, WaitJobs
+from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import Wait
 from tiflow.rpc.to_masters import MasterChannel
@@ -27,7 +28,7 @@ SHARED_WAIT_S = 0.9
 
 class _Wait(NamedTuple):
     read: Callable[[bytes | None], Any]  #: returns the value of an ended job, given its encoded result if known
-    task: api.CallingTask | None  #: the waiting task, which frees its slot during the wait
+    task: CallingTask | None  #: the waiting task, which frees its slot during the wait
 
 
 class JobWaiter:
@@ -80,14 +81,14 @@ class JobWaiter:
         uids = tuple(job.uid for job in ended if job.state == "succeeded")
         if len(uids) <= READ_THREADS:
             return {}
-        return self._masters.call(api.GetResults(uids), wait=Wait(is_wanted=self._is_awaited))
+        return self._masters.call(GetResults(uids), wait=Wait(is_wanted=self._is_awaited))
 
-    def _next_request(self) -> api.WaitJobs | None:
+    def _next_request(self) -> WaitJobs | None:
         """Drop the canceled futures, and return the request for the rest, or None if the thread can exit."""
         task, waiter = own_task(), None
         with self._lock:
             uids = []
-            for uid in list(islice(self._waits, api.WAITED_JOBS_MAX)):
+            for uid in list(islice(self._waits, WAITED_JOBS_MAX)):
                 waits = {future: wait for future, wait in self._waits.pop(uid).items() if not future.done()}
                 if waits:
                     self._waits[uid] = waits
@@ -100,7 +101,7 @@ class JobWaiter:
             wait_s = min(max(time.monotonic() - self._added_s, WAIT_S_MIN), WAIT_S_MAX)
         if running.is_shared:
             wait_s = SHARED_WAIT_S
-        return api.WaitJobs(tuple(uids), round(wait_s * 1_000), waiter)
+        return WaitJobs(tuple(uids), round(wait_s * 1_000), waiter)
 
     def _take(self, uid: int) -> dict[JobFuture, _Wait]:
         with self._lock:

@@ -11,7 +11,7 @@ from tiflow.base.systems import require_full_package, require_linux
 from tiflow.client.job_list import LIST_MAX, find_jobs
 from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES
 from tiflow.errors import FailedPrecondition, NotFound, TiflowError
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import GetJob
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import Explanation, JobInfo
@@ -120,7 +120,7 @@ def _can_continue(masters: MasterChannel, job: JobInfo) -> bool:
     if job.state == "paused":
         return False
     try:
-        explanations = masters.call(api.GetJob(id=job.id)).explanations
+        explanations = masters.call(GetJob(id=job.id)).explanations
     except NotFound:
         return True
     return not explanations or not all(map(_needs_help, explanations))

@@ -11,7 +11,10 @@ from msgspec import Struct
 
 from tiflow.base.startup import Deferred
 from tiflow.errors import NotFound, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import GetJob, GetJobStory
+from tiflow.rpc.api.read_relay import ReadKeptLog
 from tiflow.rpc.executor_calls import (
     alive_first,
     at_attempt,
@@ -52,7 +55,7 @@ def read_logs(
         task = _task(masters, id, request, wait)
         unanswered: Unavailable | None = None
         preferred = task.executor if task is not None else ""
-        for executor in alive_first(masters.call(api.ListExecutors(), wait=wait), preferred):
+        for executor in alive_first(masters.call(ListExecutors(), wait=wait), preferred):
             rest = rests.setdefault(executor.uid, copy(request))
             if not rest.offsets:
                 rest.attempt = request.attempt or latest_attempt(task)
@@ -72,7 +75,7 @@ def read_logs(
         if (
             not request.follow
             or _has_ended(task, request.attempt)
-            or masters.call(api.GetJob(id, uid=request.job_uid), wait=wait).ended
+            or masters.call(GetJob(id, uid=request.job_uid), wait=wait).ended
         ):
             rest = next((one for one in rests.values() if one.offsets), copy(request))
             rest.attempt = rest.attempt or latest_attempt(task)
@@ -81,12 +84,12 @@ def read_logs(
                 return
             if unanswered is not None:
                 raise unanswered
-            executors = masters.call(api.ListExecutors(), wait=wait)
+            executors = masters.call(ListExecutors(), wait=wait)
             gone = [executor.name for executor in executors if executor.state == "gone"]
             task = _task(masters, id, request, wait)
             if task is None and request.index:
                 # This raises NotFound if the task does not exist.
-                masters.call(api.GetJobStory(id, request.index, uid=request.job_uid), wait=wait)
+                masters.call(GetJobStory(id, request.index, uid=request.job_uid), wait=wait)
             reason = why_no_output(task, request.attempt, gone)
             if reason.is_empty:
                 return
@@ -99,7 +102,7 @@ def _read_kept(
 ) -> Generator[LogChunk, None, bool]:
     """Yield what the cluster has kept of a log, and return whether it has kept anything."""
     was_kept = False
-    for reply in masters.stream(lambda: api.ReadKeptLog(id, request.SerializeToString(), request.job_uid), wait=wait):
+    for reply in masters.stream(lambda: ReadKeptLog(id, request.SerializeToString(), request.job_uid), wait=wait):
         was_kept, chunk = True, pb.LogChunk.FromString(reply)
         if chunk.data:
             request.offsets[chunk.stream] = chunk.end  # a broken stream continues here
@@ -112,9 +115,9 @@ def _has_ended(task: TaskInfo | None, attempt: int) -> bool:
 
 
 def _task(masters: MasterChannel, id: str, request: pb.LogsRequest, wait: Wait | None) -> TaskInfo | None:
-    tasks = masters.call(api.ListTasks(id, request.index, 1, own_task(), uid=request.job_uid), wait=wait)
+    tasks = masters.call(ListTasks(id, request.index, 1, own_task(), uid=request.job_uid), wait=wait)
     task = next((task for task in tasks if task.index == request.index), None)
     if task is not None and 0 < request.attempt < task.attempt:
-        events = masters.call(api.GetJobStory(id, task.index, uid=request.job_uid), wait=wait).events
+        events = masters.call(GetJobStory(id, task.index, uid=request.job_uid), wait=wait).events
         return at_attempt(task, events, request.attempt)
     return task

@@ -10,7 +10,7 @@ from tiflow.base import ids
 from tiflow.client.connection import Connection
 from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.python.signals import Signal, checked_name
-from tiflow.rpc import api
+from tiflow.rpc.api.workflows import SendSignal, WatchReply
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import Wait
 from tiflow.spec.steps import WAIT_MS_MAX, signal_token
@@ -42,7 +42,7 @@ class Message:
         token = signal_token(name, key)
         self._pass_key = f"pass the key {key!r} (the argument `key`, or `--key`)"
         self._masters = client._masters
-        self._request = api.SendSignal(id, name, encode_small(value, "value"), token, uid)
+        self._request = SendSignal(id, name, encode_small(value, "value"), token, uid)
         self._timeout_s, self._deadline_s = timeout_s, time.monotonic() + timeout_s
         self.is_abandoned = False  #: set by another thread to end the wait for the reply
         self.has_next = False  #: a request has only one reply
@@ -58,9 +58,9 @@ class Message:
         sent = self._request
         problem = f"job {sent.id} has not answered the request {sent.name} after {self._timeout_s:g} s"
 
-        def request() -> api.WatchReply:
+        def request() -> WatchReply:
             wait_ms = math.ceil(min(1_000 * self._left_s(), WAIT_MS_MAX))
-            return api.WatchReply(sent.id, sent.token, sent.uid, wait_ms, own_task())
+            return WatchReply(sent.id, sent.token, sent.uid, wait_ms, own_task())
 
         advice = f"to ask again without sending a second request, {self._pass_key}"
         wait = Wait(self._deadline_s, lambda: not self.is_abandoned)

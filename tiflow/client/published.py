@@ -12,7 +12,7 @@ from tiflow.errors import Unavailable
 from tiflow.python.future import timed_out
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.python.running import check_may_block
-from tiflow.rpc import api
+from tiflow.rpc.api.published import WatchValues
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import Wait
 from tiflow.spec.model import Millis
@@ -44,12 +44,12 @@ class ValueReader:
         self._masters, self._id, self._uid, self._name = client._masters, id, uid, name
 
     def pages(self, start: int | None, timeout_s: float = math.inf) -> Iterator[ValuePage]:
-        """Yield pages until the job has ended or the time is over. See `api.WatchValues` for `start`."""
+        """Yield pages until the job has ended or the time is over. See `WatchValues` for `start`."""
         deadline_s = time.monotonic() + timeout_s
 
-        def request() -> api.WatchValues:
+        def request() -> WatchValues:
             wait_ms = math.ceil(min(1_000 * max(0, deadline_s - time.monotonic()), WAIT_MS_MAX))
-            return api.WatchValues(self._id, self._name, start, wait_ms, self._uid, own_task())
+            return WatchValues(self._id, self._name, start, wait_ms, self._uid, own_task())
 
         if timeout_s == math.inf:
             check_may_block()

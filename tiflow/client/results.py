@@ -24,7 +24,8 @@ from tiflow.errors import CallCanceled, NotFound, TaskFailed, Unavailable
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.python.future import Future
 from tiflow.python.running import check_may_block
-from tiflow.rpc import api
+from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.jobs import WatchJob
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.spec.failures import describe_with_notes
@@ -276,7 +277,7 @@ class JobReader:
         have_all_run = not (self._job.canceled or self._job.skipped)
         if not have_all_run and index not in self._states:
             with suppress(NotFound):  # the job was deleted
-                tasks = self._masters.call(api.ListTasks(self._id, index, LIST_MAX, uid=self._uid), wait=self._wait)
+                tasks = self._masters.call(ListTasks(self._id, index, LIST_MAX, uid=self._uid), wait=self._wait)
                 self._states = {task.index: task.state for task in tasks}
         if have_all_run or self._states.get(index) == "succeeded":
             return Result(index, None, "", 0, "succeeded")
@@ -305,7 +306,7 @@ class JobReader:
         if self._updates is None:
             id, uid, reader = self._id, self._uid, self._reader
             self._updates = self._masters.stream(
-                lambda: api.WatchJob(id, uid, reader.next_row, waiter=own_task(), only_results=True),
+                lambda: WatchJob(id, uid, reader.next_row, waiter=own_task(), only_results=True),
                 wait=self._wait._replace(is_wanted=lambda: not self.is_abandoned),
             )
             self._watches += 1

@@ -14,7 +14,19 @@ from tiflow.base.startup import Deferred
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument, NotFound
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import JsonArguments
+from tiflow.rpc.api.schedules import (
+    CreateSchedule,
+    DeleteSchedule,
+    GetSchedule,
+    GetScheduleGrid,
+    ListSchedules,
+    PauseSchedule,
+    ResumeSchedule,
+    StartBackfill,
+    StopBackfill,
+    TriggerSchedule,
+)
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FollowUp
 from tiflow.views.records import ScheduleInfo
@@ -101,7 +113,7 @@ class Schedules:
             raise InvalidArgument('args and kwargs need a deployed function; pass "APP/FUNCTION" instead of a job')
         check_type("spec", spec, JobSpec)
         spec = job_file.with_options(spec, {"on_failure": on_failure, "on_success": on_success})
-        request = api.CreateSchedule(
+        request = CreateSchedule(
             name=name,
             spec=job_file.in_project(structs.replace(spec, id=name), project, self._client.project),
             cron=cron,
@@ -118,7 +130,7 @@ class Schedules:
         if function:
             from tiflow.spec.deployed.json_arguments import json_text  # most commands do not need it
 
-            arguments = api.JsonArguments(json_text([list(args), dict(kwargs or {})]).encode())
+            arguments = JsonArguments(json_text([list(args), dict(kwargs or {})]).encode())
             return self._masters.call(structs.replace(request, function=function, arguments=arguments))
         upload = self._client._new_upload(request.spec.project, dry_run=dry_run)
         with shipping.shipped(request.spec, upload, name) as spec:
@@ -126,7 +138,7 @@ class Schedules:
 
     def get(self, name: str, *, times: int = 1) -> ScheduleInfo:
         """Return a schedule with its next `times` run times (at most 100). Raises NotFound."""
-        return self._masters.call(api.GetSchedule(name=name, times=times))
+        return self._masters.call(GetSchedule(name=name, times=times))
 
     def grid(self, name: str, *, columns: int = 30, before_ms: int = 0) -> ScheduleGrid:
         """Return the most recent run times of a schedule, with the state of each step in each run.
@@ -139,7 +151,7 @@ class Schedules:
         Raises:
             NotFound: There is no such schedule.
         """
-        request = api.GetScheduleGrid(name, columns, before_ms)
+        request = GetScheduleGrid(name, columns, before_ms)
         for _ in range(GRID_REQUESTS_MAX):
             grid = self._masters.call(request)
             if not grid.is_partial:
@@ -148,19 +160,19 @@ class Schedules:
 
     def list(self) -> tuple[ScheduleInfo, ...]:
         """List all schedules, sorted by name."""
-        return self._masters.call(api.ListSchedules())
+        return self._masters.call(ListSchedules())
 
     def pause(self, name: str) -> ScheduleInfo:
         """Pause a schedule. Current runs continue. Raises NotFound."""
-        return self._masters.call(api.PauseSchedule(name=name))
+        return self._masters.call(PauseSchedule(name=name))
 
     def resume(self, name: str) -> ScheduleInfo:
         """Resume a paused schedule, starting with its next future run time. Raises NotFound."""
-        return self._masters.call(api.ResumeSchedule(name=name))
+        return self._masters.call(ResumeSchedule(name=name))
 
     def delete(self, name: str) -> None:
         """Delete a schedule. Its runs continue, including those that wait for their turn."""
-        self._masters.call(api.DeleteSchedule(name=name), done_if=NotFound)
+        self._masters.call(DeleteSchedule(name=name), done_if=NotFound)
 
     def trigger(self, name: str) -> Job[Any]:
         """Start a run, even if the schedule is paused.
@@ -173,7 +185,7 @@ class Schedules:
         """
         with ids.SubmissionTokens(1) as (token,):
             self._masters.refuse_in_outage()
-            job = self._masters.call(api.TriggerSchedule(name, token, self._client._clock.now_ms()))
+            job = self._masters.call(TriggerSchedule(name, token, self._client._clock.now_ms()))
         return Job(self._client, job.id, job.uid, is_new=True)
 
     def backfill(
@@ -211,9 +223,9 @@ class Schedules:
             only = only.split(",")
         token = ids.new_uid(self._client._rng)
         return self._masters.call(
-            api.StartBackfill(name, str(start), str(end), token, concurrency, tuple(only), dry_run, stop_on_failure)
+            StartBackfill(name, str(start), str(end), token, concurrency, tuple(only), dry_run, stop_on_failure)
         )
 
     def stop_backfill(self, name: str) -> ScheduleInfo:
         """Stop a backfill from starting more runs. Its active runs continue. Raises NotFound."""
-        return self._masters.call(api.StopBackfill(name))
+        return self._masters.call(StopBackfill(name))

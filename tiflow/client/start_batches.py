@@ -28,7 +28,8 @@ from tiflow.errors import (
 )
 from tiflow.python.many import raise_partly_started
 from tiflow.python.runner import refuse_in_workflow
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.starts import STARTS_MAX, Start, StartAnswer, StartJobs
 from tiflow.spec.names import id_prefix
 
 MESSAGE_BYTES_MAX = 512 << 10  #: of a message with several jobs
@@ -44,9 +45,9 @@ class NewJob(Struct):
 
     own_id: str  #: "" for a generated id
     name: str  #: the function or the command, with which a generated id begins
-    request: Callable[[str, str, int], api.Start]  #: takes the id, the token and the time
+    request: Callable[[str, str, int], Start]  #: takes the id, the token and the time
     #: receives each answer, and returns whether `request` must be called and sent again
-    on_answer: Callable[[api.StartAnswer], bool] | None = None
+    on_answer: Callable[[StartAnswer], bool] | None = None
 
 
 class _Sending(Struct):
@@ -54,7 +55,7 @@ class _Sending(Struct):
     position: int
     id: str
     token: str
-    request: api.Start
+    request: Start
 
 
 class Batch:
@@ -125,13 +126,13 @@ class Batch:
             one.request = one.job.request(one.id, one.token, at_ms)
         return again
 
-    def _ask(self, sent: list[_Sending]) -> tuple[api.StartAnswer, ...]:
+    def _ask(self, sent: list[_Sending]) -> tuple[StartAnswer, ...]:
         requests = []
         for one in sent:
             requests.append(one.request)
             self.uncertain[one.position] = one.id
         try:
-            return self.streams.start(api.StartJobs(tuple(requests)), self._note_repeat)
+            return self.streams.start(StartJobs(tuple(requests)), self._note_repeat)
         except (Unavailable, OutcomeUnknown, InvalidArgument, PermissionDenied, Unauthenticated) as error:
             if isinstance(error, Unavailable | OutcomeUnknown) and len(sent) == 1:
                 error.job_id = sent[0].id
@@ -144,7 +145,7 @@ class Batch:
 
 
 def _is_too_large(jobs: list[_Sending]) -> bool:
-    data = api.encode_request(api.StartJobs(tuple(one.request for one in jobs)))
+    data = codec.encode_request(StartJobs(tuple(one.request for one in jobs)))
     return len(data) > MESSAGE_BYTES_MAX or has_more_values(data)
 
 
@@ -197,5 +198,5 @@ def _send_rows(batch: Batch, add: Callable[[Batch, tuple[Any, ...]], None], rows
 
 def _next_size(size: int, took_s: float) -> int:
     if took_s < QUICK_S:
-        return min(2 * size, api.STARTS_MAX)
+        return min(2 * size, STARTS_MAX)
     return max(size // 2, 1)

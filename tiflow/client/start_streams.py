@@ -21,7 +21,8 @@ from tiflow.base.startup import if_imported
 from tiflow.base.systems import after_fork
 from tiflow.errors import Unavailable
 from tiflow.python.runner import refuse_in_workflow
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.starts import StartAnswer, StartJobs, StartNews
 from tiflow.rpc.channel import IDLE_S_MAX
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.status import CallError, no_answer
@@ -37,7 +38,7 @@ ROUTE_S = 0.5  #: interval at which the files with the token and the certificate
 #: may have deleted the job, which only the leader knows.
 RESULT_S_MAX = 0.1
 
-_decode = msgpack.Decoder(api.StartNews).decode
+_decode = msgpack.Decoder(StartNews).decode
 
 
 class _Idle(Struct, gc=False):
@@ -129,7 +130,7 @@ class StartStreams:
             self.templates.clear()
         self.templates[key] = name, code
 
-    def start(self, message: api.StartJobs, on_repeat: Callable[[], None]) -> tuple[api.StartAnswer, ...]:
+    def start(self, message: StartJobs, on_repeat: Callable[[], None]) -> tuple[StartAnswer, ...]:
         """Send a batch, and return its answers. See `MasterChannel.open_duplex` for `on_repeat` and the errors."""
         refuse_in_workflow()
         masters, turns, waited_s = self._masters, self._turns, 0.0
@@ -151,7 +152,7 @@ class StartStreams:
             stream, failed = self._take_idle(route, now_s), None
             if stream is not None:
                 try:
-                    reply = self._ask(stream, api.encode_request(message))
+                    reply = self._ask(stream, codec.encode_request(message))
                 except CallError as error:
                     stream, failed = None, (address, error)
                     waited_s += time.monotonic() - now_s
@@ -175,7 +176,7 @@ class StartStreams:
         self._known_route = address, route, time.monotonic() + self._route_s
         return route
 
-    def _ask(self, stream: Duplex, message: bytes) -> api.StartNews:
+    def _ask(self, stream: Duplex, message: bytes) -> StartNews:
         masters = self._masters
         limit_s = min(masters.timeout_s, FIRST_ATTEMPT_S_MAX if len(masters.addresses) > 1 else ATTEMPT_S_MAX)
         stream.send(message, limit_s)

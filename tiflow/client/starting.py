@@ -29,7 +29,10 @@ from tiflow.python.identity import NEED_IDENTITY, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import Function, options_for
 from tiflow.python.specs import build_task_spec, current_directory
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import EncodedArguments
+from tiflow.rpc.api.jobs import CheckJob, CloneJob, GetJob
+from tiflow.rpc.api.request import CallingTask, Request
+from tiflow.rpc.api.starts import Start, StartAnswer, StartCall, SubmitJob
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import Wait
 from tiflow.spec import job_file
@@ -189,12 +192,12 @@ class PythonJob(Struct):
         surroundings = project, current_directory(), len(sys.modules), image
         return replace(self.work, input_jobs=()), repr(options), tuple(self.traveling), surroundings
 
-    def call(self, template: str, id: str, token: str, at_ms: int, waiter: api.CallingTask | None) -> api.StartCall:
-        arguments = api.EncodedArguments(
+    def call(self, template: str, id: str, token: str, at_ms: int, waiter: CallingTask | None) -> StartCall:
+        arguments = EncodedArguments(
             self.items, 0, attachments=self.attachments, texts=(("", self.preview),), input_jobs=self.work.input_jobs
         )
         options = self.traveling | {name: self.given[name] for name in _OF_JOBS.intersection(self.given)}
-        return api.StartCall(template, arguments, id, token, at_ms, options, "id" not in self.given, "", waiter)
+        return StartCall(template, arguments, id, token, at_ms, options, "id" not in self.given, "", waiter)
 
 
 class _ByTemplate:
@@ -212,15 +215,15 @@ class _ByTemplate:
         if not self._name:
             self._spec = _shipped(batch.client, job.spec(), upload)
 
-    def request(self, id: str, token: str, at_ms: int) -> api.Start:
+    def request(self, id: str, token: str, at_ms: int) -> Start:
         waiter = self._client._waiter()
         if self._name:
             return self._job.call(self._name, id, token, at_ms, waiter)
         if self._spec is None:
             self._spec = _shipped(self._client, self._job.spec(), self._upload)
-        return api.SubmitJob(replace(self._spec, id=id), token, at_ms, waiter)
+        return SubmitJob(replace(self._spec, id=id), token, at_ms, waiter)
 
-    def on_answer(self, answer: api.StartAnswer) -> bool:
+    def on_answer(self, answer: StartAnswer) -> bool:
         if self._spec is not None:
             if answer.template and not self._spec.unique:  # otherwise this job may have joined another job
                 code = [one for one in self._upload.used if isinstance(one, Upload)]
@@ -349,7 +352,7 @@ def _start_or_check(client: Connection, spec: JobSpec, *, dry_run: bool) -> Job[
     if not dry_run:
         return start_one(client, add_spec, spec, upload)
     with ship.shipped(replace(spec, id=spec.id or _new_id(client, name_of_job(spec))), upload) as spec:
-        return client._masters.call(api.CheckJob(spec))
+        return client._masters.call(CheckJob(spec))
 
 
 def _spec_of(given: object) -> JobSpec:
@@ -373,10 +376,10 @@ def _clone(client: Connection, from_job: str, options: Mapping[str, Any], *, dry
     client._masters.refuse_in_outage()
     name = ""
     if not options.get("id"):
-        original = client._masters.call(api.GetJob(from_job, with_spec=True)).spec
+        original = client._masters.call(GetJob(from_job, with_spec=True)).spec
         assert original is not None
         name = name_of_job(original)
-    request = partial(api.CloneJob, from_job, waiter=own_task())
+    request = partial(CloneJob, from_job, waiter=own_task())
     return submit(client, options.get("id") or "", request, name)
 
 
@@ -402,8 +405,8 @@ def add_spec(batch: Batch, spec: JobSpec, upload: Upload) -> None:
     batch.uploads.append(upload)
     shipped = _shipped(batch.client, spec, upload)
 
-    def request(id: str, token: str, at_ms: int) -> api.SubmitJob:
-        return api.SubmitJob(replace(shipped, id=id), token, at_ms, own_task())
+    def request(id: str, token: str, at_ms: int) -> SubmitJob:
+        return SubmitJob(replace(shipped, id=id), token, at_ms, own_task())
 
     batch.waiting.append(NewJob(shipped.id, name_of_job(shipped), request))
 
@@ -431,7 +434,7 @@ def _check_python(client: Connection, spec: JobSpec) -> None:
 def submit(
     client: Connection,
     id: str,
-    request: Callable[[str, str, int], api.Request[JobInfo]],
+    request: Callable[[str, str, int], Request[JobInfo]],
     name: str,
     stop: Event | None = None,
     wait: Wait | None = None,

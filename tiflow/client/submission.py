@@ -22,7 +22,7 @@ from tiflow.python import calls, running, texts
 from tiflow.python.encoding import call_item, encode_plain, plain_arguments
 from tiflow.python.pickling import culprits, pickler, versions
 from tiflow.python.specs import current_directory
-from tiflow.rpc.api import ListExecutors
+from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.patience import Wait
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders

@@ -400,11 +400,11 @@ def _send(signal: Any, result: Any) -> None:
 
 def _arguments_of(job: "Job[Any]") -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments with which a Django task was enqueued. Raises NotFound."""
-    from tiflow.rpc import api
+    from tiflow.rpc.api.arguments import GetArguments
     from tiflow.spec.arguments import decode_arguments
 
     # Unlike `Job.arguments`, this loads no pickle, because the id may come from a web request.
-    stored = job._client._masters.call(api.GetArguments(job.id, job.uid))
+    stored = job._client._masters.call(GetArguments(job.id, job.uid))
     match msgpack.decode(b"".join(decode_arguments(stored.encoded).items) or b"\x90"):
         case [msgpack.Ext() as item] if item.code == ARGUMENTS:
             args, kwargs = msgpack.decode(item.data)

@@ -14,7 +14,7 @@ from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.master.replica.replica import Replica
 from tiflow.master.views.job_index import JobIndex
 from tiflow.raft.node import ReadStart
-from tiflow.rpc import api
+from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
@@ -111,7 +111,7 @@ class Context:
             raise PermissionDenied(f"placement {fence} is not on {principal}")
         return call
 
-    def record_wait(self, task: api.CallingTask | None, job_uid: int) -> None:
+    def record_wait(self, task: CallingTask | None, job_uid: int) -> None:
         """Record that a task waits for a job, if the request came from a task. See `Waits.record_wait`."""
         if task is not None and job_uid in self.state.calls:
             self.leader.waits.record_wait(task, job_uid)

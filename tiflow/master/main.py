@@ -45,7 +45,8 @@ from tiflow.meta.archive_file import ArchiveFile
 from tiflow.raft.api import Member
 from tiflow.raft.consensus.library import Fatal
 from tiflow.raft.node import RaftConfig, RaftNode
-from tiflow.rpc.api import Authenticate, Request
+from tiflow.rpc.api.access import Authenticate
+from tiflow.rpc.api.request import Request
 from tiflow.rpc.server import Connections
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.state.cluster import FORMAT, Bounds

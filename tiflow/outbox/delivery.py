@@ -26,7 +26,7 @@ from tiflow.errors import (
 from tiflow.outbox.rows import Keys, Row, StoredCall, Table, verified_call
 from tiflow.outbox.writing import default_keep_ms, eager_tasks, is_eager, now_ms
 from tiflow.python import runner
-from tiflow.rpc import api
+from tiflow.rpc.api.starts import Start, StartAnswer
 from tiflow.spec import names
 
 _Outcomes: TypeAlias = dict[str, Exception | None]  #: by the id of the row; None means that the job exists
@@ -138,10 +138,10 @@ def _adapt(job: NewJob, loaded: _Loaded, outcomes: _Outcomes) -> None:
     """Record the answer to a job. Also detach the job from the running task, whose priority it would inherit."""
     request, row = job.request, loaded.row
 
-    def detached_request(id: str, token: str, at_ms: int) -> api.Start:
+    def detached_request(id: str, token: str, at_ms: int) -> Start:
         return replace(request(id, token, at_ms), waiter=None, waited_ms=loaded.waited_ms)
 
-    def record(answer: api.StartAnswer) -> bool:
+    def record(answer: StartAnswer) -> bool:
         outcomes[row.id] = None
         if answer.refusal is not None:
             outcomes[row.id] = CLASSES.get(answer.refusal.kind, Internal)(answer.refusal.text)

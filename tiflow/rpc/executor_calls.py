@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from tiflow.base.startup import Deferred
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.request import Request
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours
 from tiflow.spec.data.blobs import Route
 from tiflow.views.records import AttemptEvent, ExecutorInfo, TaskInfo
@@ -45,11 +46,11 @@ def call_executor(
     return call(request, timeout=timeout_s, metadata=((EXPECTED_UID, uid.encode()), (TICKET, ticket)))
 
 
-def holder_call(route: Route, kind: type[api.Request[Any]]) -> tuple[str, tuple[tuple[str, bytes], ...]]:
+def holder_call(route: Route, kind: type[Request[Any]]) -> tuple[str, tuple[tuple[str, bytes], ...]]:
     """Return the path and the metadata for a request to a blob holder."""
     if route.is_master:
-        return api.path(kind), ()
-    return api.path(kind, api.STORE_SERVICE), ((EXPECTED_UID, route.holder.encode()), (TICKET, route.ticket))
+        return codec.path(kind), ()
+    return codec.path(kind, codec.STORE_SERVICE), ((EXPECTED_UID, route.holder.encode()), (TICKET, route.ticket))
 
 
 def decode_reply(method: str, data: bytes) -> Any:

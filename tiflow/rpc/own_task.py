@@ -3,7 +3,7 @@
 import os
 
 from tiflow.base.task_variables import task_variables
-from tiflow.rpc.api import CallingTask
+from tiflow.rpc.api.request import CallingTask
 
 
 def own_task() -> CallingTask | None:

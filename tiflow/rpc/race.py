@@ -7,7 +7,8 @@ from math import inf
 from typing import Any, TypeVar
 
 from tiflow.errors import Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.request import Request
 from tiflow.rpc.status import CallError, from_rpc_error
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, MasterChannel
 
@@ -19,14 +20,14 @@ LAST_TRY_S = 0.1
 
 
 def race(
-    masters: MasterChannel, request: api.Request[Reply], is_good: Callable[[Reply], bool], timeout_s: float = inf
+    masters: MasterChannel, request: Request[Reply], is_good: Callable[[Reply], bool], timeout_s: float = inf
 ) -> Reply:
     """Like `MasterChannel.call`, but a master that hangs costs almost no time.
 
     Return the first reply that satisfies `is_good`, because a master that is cut off knows less than the others. If
     no reply is good, return the first reply. The master that sent the returned reply becomes the preferred master.
     """
-    kind, data = type(request), api.encode_request(request)
+    kind, data = type(request), codec.encode_request(request)
     first = masters.preferred
     waiting = list(dict.fromkeys((first, *masters.addresses)))
     calls: dict[str, Any] = {}
@@ -39,7 +40,7 @@ def race(
             to_ask = [first] if first in waiting else waiting.copy()
             for address in to_ask:
                 waiting.remove(address)
-                method = masters.channel(address).unary_unary(api.path(kind))
+                method = masters.channel(address).unary_unary(codec.path(kind))
                 calls[address] = method.future(data, timeout=limit_s, metadata=masters.metadata(address))
                 calls[address].add_done_callback(lambda _, address=address: done.put(address))
             wait_s = HEAD_START_S
@@ -47,7 +48,7 @@ def race(
                 wait_s = max(0.0, until_s - time.monotonic())
             try:
                 address = done.get(timeout=wait_s)
-                reply = api.decode_reply(kind, calls.pop(address).result())
+                reply = codec.decode_reply(kind, calls.pop(address).result())
             except queue.Empty:
                 if not waiting:
                     break

@@ -10,7 +10,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from tiflow.base.startup import Deferred
 from tiflow.errors import FailedPrecondition, NoSpace, TiflowError, Unauthenticated, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.access import GetTicket
+from tiflow.rpc.api.blobs import HolderRequest, IsHolderDown
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.read_relay import ReadExecutor
 from tiflow.rpc.executor_calls import call_executor, decode_reply, holder_call, read_error
 from tiflow.rpc.routes import Router
 from tiflow.rpc.status import CallError
@@ -139,20 +143,20 @@ class ExecutorChannels:
         """Yield the output of submitted calls. See `_read`."""
         return self._read(address, "", "Output", request, timeout_s, on_call)
 
-    def ask_holder(self, holder: Route, request: api.HolderRequest[Reply]) -> Reply:
+    def ask_holder(self, holder: Route, request: HolderRequest[Reply]) -> Reply:
         """Return the reply of a blob holder. Raises the holder's error, or Unavailable."""
         for route in self._router.routes(holder, lambda: holder.ticket):
             path, metadata = holder_call(route, type(request))
             proof = self._masters.metadata(route.address) if route.is_master else metadata
             call = self._router.channel(route).unary_unary(path)
-            future = call.future(api.encode(request), timeout=PART_S_MAX, metadata=proof)
+            future = call.future(codec.encode(request), timeout=PART_S_MAX, metadata=proof)
             try:
                 reply = self._wait_for_holder(future, holder, request.project)
             except CallError as failure:
                 error = _route_error(route, failure)
             else:
                 self._router.succeeded(route)
-                return api.decode_reply(type(request), reply)
+                return codec.decode_reply(type(request), reply)
             if isinstance(error, NoSpace) or not isinstance(error, Unavailable):
                 break  # the holder itself has answered
             self._router.failed(route)
@@ -166,7 +170,7 @@ class ExecutorChannels:
                 with suppress(TimeoutError):
                     return future.result(STALLED_S)
                 with suppress(TiflowError):  # the call does not need a leader
-                    is_down = self._masters.call(api.IsHolderDown(project, holder.holder), timeout_s=STALLED_S)
+                    is_down = self._masters.call(IsHolderDown(project, holder.holder), timeout_s=STALLED_S)
         finally:
             future.cancel()
         raise Unavailable(f"{holder.address} does not answer, and the leader reports that it is down")
@@ -219,7 +223,7 @@ class ExecutorChannels:
             for reply in call:
                 received = True
                 self._router.succeeded(route)
-                data = api.decode_reply(api.ReadExecutor, reply) if route.is_master else reply
+                data = codec.decode_reply(ReadExecutor, reply) if route.is_master else reply
                 yield decode_reply(read.method, data)
         except CallError as failure:
             if call.cancelled() or times_closed != self._masters.times_closed:
@@ -239,8 +243,8 @@ class ExecutorChannels:
         channel, uid = self._router.channel(route), read.executor.holder
         if not route.is_master:
             return call_executor(channel, uid, read.method, read.data, read.timeout_s, self._ticket(read))
-        relay = channel.unary_stream(api.path(api.ReadExecutor))
-        request = api.encode(api.ReadExecutor(uid, read.method, read.data))
+        relay = channel.unary_stream(codec.path(ReadExecutor))
+        request = codec.encode(ReadExecutor(uid, read.method, read.data))
         return relay(request, timeout=read.timeout_s, metadata=self._masters.metadata(route.address))
 
     def _ticket(self, read: _Read, *, renew: bool = False) -> bytes:
@@ -255,9 +259,7 @@ class ExecutorChannels:
         with suppress(FailedPrecondition, Unavailable):
             if len(self._tickets) >= TICKETS_MAX:
                 self._tickets = {}
-            ticket = self._tickets.get(key) or self._masters.call(
-                api.GetTicket(read.job_uid, uid), timeout_s=TICKET_S
-            )
+            ticket = self._tickets.get(key) or self._masters.call(GetTicket(read.job_uid, uid), timeout_s=TICKET_S)
             self._tickets[key] = ticket
         return ticket
 
@@ -265,7 +267,7 @@ class ExecutorChannels:
         uid = self._uids.get(address)
         if uid:
             return uid
-        executors = self._masters.call(api.ListExecutors())
+        executors = self._masters.call(ListExecutors())
         oldest_first = sorted(executors, key=lambda executor: executor.incarnation)
         self._uids = uids = {executor.address: executor.uid for executor in oldest_first}
         return uids.get(address, "")

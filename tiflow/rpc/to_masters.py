@@ -31,7 +31,10 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.python.runner import refuse_in_workflow
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.cluster import GetResultStore, RaftStatus
+from tiflow.rpc.api.request import Request, outcome_unknown
+from tiflow.rpc.api.starts import StartJobs
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
@@ -183,7 +186,7 @@ class MasterChannel:
 
     def call(
         self,
-        request: api.Request[Reply],
+        request: Request[Reply],
         *,
         timeout_s: float | None = None,
         wait: Wait | None = None,
@@ -206,17 +209,17 @@ class MasterChannel:
             OutcomeUnknown: A write may or may not have taken effect.
         """
         refuse_in_workflow()
-        kind, data, write = type(request), api.encode_request(request), not request.reads
+        kind, data, write = type(request), codec.encode_request(request), not request.reads
         attempts = _Attempts(self, request, wait, timeout_s=timeout_s)
         while True:
             if stop is not None and stop.is_set():
-                raise api.outcome_unknown("the client has stopped waiting", request.advice())
+                raise outcome_unknown("the client has stopped waiting", request.advice())
             address = attempts.address
             metadata = self.metadata(address)
             try:
                 channel = self.channel(address)
                 limit_s = self.timeout_s if kind.is_slow else attempts.attempt_s()
-                reply = channel.unary_unary(api.path(kind))(data, timeout=limit_s, metadata=metadata)
+                reply = channel.unary_unary(codec.path(kind))(data, timeout=limit_s, metadata=metadata)
             except CallError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
@@ -229,11 +232,11 @@ class MasterChannel:
             else:
                 attempts.succeeded(address)
                 self.count_call()
-                return api.decode_reply(kind, reply)
+                return codec.decode_reply(kind, reply)
 
     def open_duplex(
         self,
-        request: api.Request[Reply],
+        request: Request[Reply],
         *,
         stop: threading.Event | None = None,
         wait: Wait | None = None,
@@ -247,7 +250,7 @@ class MasterChannel:
         `waited_s` is the part of the timeout that has already passed. Enough time for one attempt always remains.
         `on_repeat` is called before the request is repeated after an attempt that may have had an effect.
         """
-        kind, data = type(request), api.encode_request(request)
+        kind, data = type(request), codec.encode_request(request)
         waited_s = min(waited_s, max(0.0, self.timeout_s - FIRST_ATTEMPT_S_MAX))
         attempts = _Attempts(self, request, wait, waited_s=waited_s)
         if failed is not None and failed[1].code() is not StatusCode.UNAUTHENTICATED:  # the token may be new
@@ -258,7 +261,7 @@ class MasterChannel:
             address, limit_s = attempts.address, attempts.attempt_s()
             metadata = self.metadata(address)
             try:
-                stream = self.channel(address).duplex(api.path(kind), limit_s, metadata)
+                stream = self.channel(address).duplex(codec.path(kind), limit_s, metadata)
                 stream.send(data, limit_s)
                 reply = stream.receive(limit_s)
                 if reply is None:
@@ -270,8 +273,8 @@ class MasterChannel:
             else:
                 attempts.succeeded(address)
                 self.count_call()
-                return stream, address, api.decode_reply(kind, reply)
-        raise api.outcome_unknown("the client has stopped waiting", request.advice())
+                return stream, address, codec.decode_reply(kind, reply)
+        raise outcome_unknown("the client has stopped waiting", request.advice())
 
     def note_outage(self, cause: str) -> Outage:
         """Return the current outage, which begins now unless it is already known."""
@@ -293,8 +296,8 @@ class MasterChannel:
     def _reaches_leader(self, address: str, *, may_redirect: bool = True) -> bool:
         """Send a cheap read that needs the leader, and end the outage if the read is answered."""
         try:
-            call = self.channel(address).unary_unary(api.path(api.GetResultStore))
-            call(api.encode_request(api.GetResultStore()), timeout=ATTEMPT_S_MAX, metadata=self.metadata(address))
+            call = self.channel(address).unary_unary(codec.path(GetResultStore))
+            call(codec.encode_request(GetResultStore()), timeout=ATTEMPT_S_MAX, metadata=self.metadata(address))
         except CallError as failure:
             error = from_rpc_error(failure, write=False)
             leader = self.named_leader(address, error)
@@ -339,17 +342,17 @@ class MasterChannel:
         """Prefer the leader, if this client can reach it at one of the addresses that it was given."""
         for address, channel in channels.items():
             with suppress(CallError, TiflowError):
-                call = channel.unary_unary(api.path(api.RaftStatus))
+                call = channel.unary_unary(codec.path(RaftStatus))
                 reply = call(
-                    api.encode_request(api.RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX, metadata=self.metadata(address)
+                    codec.encode_request(RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX, metadata=self.metadata(address)
                 )
-                if any(master.role == "leader" for master in api.decode_reply(api.RaftStatus, reply)):
+                if any(master.role == "leader" for master in codec.decode_reply(RaftStatus, reply)):
                     self.preferred = address
                     return
 
     def stream(
         self,
-        request: Callable[[], api.Request[Reply]],
+        request: Callable[[], Request[Reply]],
         *,
         limit_s: float | None = STREAM_S_MAX,
         wait: Wait | None = None,
@@ -368,13 +371,13 @@ class MasterChannel:
             attempts = attempts or _Attempts(self, sent, wait, timeout_s=timeout_s)
             address = attempts.address
             kind, metadata = type(sent), self.metadata(address)
-            method = self.channel(address).unary_stream(api.path(kind))
-            call = method(api.encode_request(sent), timeout=attempts.stream_s(limit_s), metadata=metadata)
+            method = self.channel(address).unary_stream(codec.path(kind))
+            call = method(codec.encode_request(sent), timeout=attempts.stream_s(limit_s), metadata=metadata)
             try:
                 for message in call:
                     received = True
                     attempts.succeeded(address)
-                    yield api.decode_reply(kind, message)
+                    yield codec.decode_reply(kind, message)
                 return
             except CallError as error:
                 if self._has_new_token(error, address, metadata):
@@ -454,7 +457,7 @@ class _Attempts:
     def __init__(
         self,
         master: MasterChannel,
-        request: api.Request[Any],
+        request: Request[Any],
         wait: Wait | None,
         *,
         timeout_s: float | None = None,
@@ -600,7 +603,7 @@ class _Attempts:
     def _is_useless(self) -> bool:
         """Whether no master has an acceptable certificate, or another call has seen an outage during this start."""
         master = self._master
-        if master.outage and isinstance(self._request, api.StartJobs) and not master.patience.is_in_task:
+        if master.outage and isinstance(self._request, StartJobs) and not master.patience.is_in_task:
             return True
         if self._answer or (self._wait and master.patience.has_answered):  # an operator may repair the certificates
             return False
@@ -613,7 +616,7 @@ class _Attempts:
             cause = f"no answer from {listed} in {time.monotonic() - self._began:.0f} s ({error})"
             if self._request.reads:
                 return Unavailable(cause)
-            return api.outcome_unknown(cause, self._request.advice())
+            return outcome_unknown(cause, self._request.advice())
         if isinstance(self._answer, NoSpace | Throttled):
             return self._answer
         if self._answer:

@@ -8,8 +8,10 @@ from typing import Any, TypeAlias, TypeVar
 import grpc.aio
 
 from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2_grpc as rpc
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.blobs import HolderRequest
+from tiflow.rpc.api.request import Request
 from tiflow.rpc.executor_calls import call_executor, holder_call, read_error
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.options import Option, channel_options
@@ -38,61 +40,59 @@ class Channels:
         #: replaced channels, which may still have calls, and the time when they were replaced
         self._old: dict[grpc.aio.Channel, float] = {}
 
-    async def ask(
-        self, address: str, request: api.Request[Reply], *, timeout_s: float, metadata: Metadata = ()
-    ) -> Reply:
+    async def ask(self, address: str, request: Request[Reply], *, timeout_s: float, metadata: Metadata = ()) -> Reply:
         """Send a request to a master and return its reply. Raises grpc.RpcError."""
         kind = type(request)
-        return api.decode_reply(
+        return codec.decode_reply(
             kind,
-            await self.forward(address, kind, api.encode_request(request), timeout_s=timeout_s, metadata=metadata),
+            await self.forward(address, kind, codec.encode_request(request), timeout_s=timeout_s, metadata=metadata),
         )
 
     async def forward(
-        self, address: str, kind: type[api.Request[Any]], data: bytes, *, timeout_s: float, metadata: Metadata = ()
+        self, address: str, kind: type[Request[Any]], data: bytes, *, timeout_s: float, metadata: Metadata = ()
     ) -> bytes:
         """Like `ask`, with an encoded request and reply."""
-        call = self._channel(address).unary_unary(api.path(kind))
+        call = self._channel(address).unary_unary(codec.path(kind))
         reply: bytes = await call(data, timeout=timeout_s, metadata=metadata)
         return reply
 
     async def stream(
-        self, address: str, request: api.Request[Reply], *, timeout_s: float, metadata: Metadata = ()
+        self, address: str, request: Request[Reply], *, timeout_s: float, metadata: Metadata = ()
     ) -> AsyncIterator[Reply]:
         """Like `ask`, for a method that returns a stream of replies."""
         kind = type(request)
         async for part in self.forward_stream(
-            address, kind, api.encode_request(request), timeout_s=timeout_s, metadata=metadata
+            address, kind, codec.encode_request(request), timeout_s=timeout_s, metadata=metadata
         ):
-            yield api.decode_reply(kind, part)
+            yield codec.decode_reply(kind, part)
 
     def forward_stream(
         self,
         address: str,
-        kind: type[api.Request[Any]],
+        kind: type[Request[Any]],
         data: bytes,
         *,
         timeout_s: float | None = None,
         metadata: Metadata = (),
     ) -> AsyncIterator[bytes]:
         """Like `forward`, for a method that returns a stream of replies."""
-        call = self._channel(address).unary_stream(api.path(kind))
+        call = self._channel(address).unary_stream(codec.path(kind))
         answers: AsyncIterator[bytes] = call(data, timeout=timeout_s, metadata=metadata)
         return answers
 
-    def forward_duplex(self, address: str, kind: type[api.Request[Any]], metadata: Metadata) -> Any:
+    def forward_duplex(self, address: str, kind: type[Request[Any]], metadata: Metadata) -> Any:
         """Open a stream in which both sides send encoded messages. Return the call, with `read` and `write`."""
-        return self._channel(address).stream_stream(api.path(kind))(metadata=metadata)
+        return self._channel(address).stream_stream(codec.path(kind))(metadata=metadata)
 
-    async def ask_holder(self, route: Route, request: api.HolderRequest[Reply], timeout_s: float) -> Reply:
+    async def ask_holder(self, route: Route, request: HolderRequest[Reply], timeout_s: float) -> Reply:
         """Send a request to a blob holder, or to a master that relays it. Raises TiflowError."""
         path, metadata = holder_call(route, type(request))
         call = self._channel(route.address, to_master=route.is_master).unary_unary(path)
         try:
-            reply = await call(api.encode(request), timeout=timeout_s, metadata=metadata)
+            reply = await call(codec.encode(request), timeout=timeout_s, metadata=metadata)
         except grpc.RpcError as failure:
             raise read_error(failure) from None
-        return api.decode_reply(type(request), reply)
+        return codec.decode_reply(type(request), reply)
 
     def executor(self, address: str) -> Any:
         """Return a stub for the methods of an executor. Raises InvalidArgument if a certificate cannot be read."""
@@ -159,7 +159,7 @@ class Masters:
         self.addresses = list(addresses)
         self._search = LeaderSearch([leader, *addresses], Backoff(0.0, 0.0))
 
-    async def call(self, request: api.Request[Reply], *, timeout_s: float = LEADER_CALL_S) -> Reply:
+    async def call(self, request: Request[Reply], *, timeout_s: float = LEADER_CALL_S) -> Reply:
         """Call the leader. Raises the error that the master returns. If the master does not reply, raises
         Unavailable, or OutcomeUnknown for a write."""
         search = self._search  # a late failure must not undo a `follow`

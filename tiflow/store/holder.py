@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import CopyBlobs, ExpectBlobs, ReadBlobs, ReportBlobs, WriteBlobs
 from tiflow.rpc.routes import through_masters
 from tiflow.rpc.to_peers import Channels
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, BlobPart, Key, Orders, ResultFile, Route
@@ -29,7 +29,7 @@ RETRY_S = 0.2
 IDLE_S = 3_600.0
 ELECTION_S_MAX = 10.0  #: how long a hand-over in progress waits for a new leader
 
-Report: TypeAlias = Callable[[api.ReportBlobs], Awaitable[Orders]]
+Report: TypeAlias = Callable[[ReportBlobs], Awaitable[Orders]]
 
 log = structlog.get_logger()
 
@@ -91,18 +91,18 @@ class Holder:
                 self._series = ""
                 await self.store.open()
 
-    async def expect_blobs(self, request: api.ExpectBlobs) -> None:
+    async def expect_blobs(self, request: ExpectBlobs) -> None:
         await self.expect(request.project, request.blobs)
         await self._reported()
 
-    async def write_blobs(self, request: api.WriteBlobs) -> int:
+    async def write_blobs(self, request: WriteBlobs) -> int:
         if not request.parts:
             return 0
         await self.store.write(request.project, request.parts)
         await self._reported()
         return self.store.offset(Key(request.project, request.parts[-1].blob))
 
-    async def read_blobs(self, request: api.ReadBlobs) -> Sequence[BlobPart]:
+    async def read_blobs(self, request: ReadBlobs) -> Sequence[BlobPart]:
         if not request.blobs:
             return ()
         await self.open()
@@ -110,7 +110,7 @@ class Holder:
             self.store.distrust(Key(request.project, request.blobs[0]))
         return await self.store.read(request.project, request.blobs, request.offset)
 
-    async def copy_blobs(self, request: api.CopyBlobs) -> None:
+    async def copy_blobs(self, request: CopyBlobs) -> None:
         missing = await self.expect(request.project, request.blobs)
         if missing and request.source is not None:
             await self.fetch(missing, request.source)
@@ -136,7 +136,7 @@ class Holder:
         project = keys[0].project
         while blobs := tuple(key.blob for key in keys if key not in self.store.blobs):
             offset = self.store.offset(Key(project, blobs[0]))
-            parts = await self._read(routes, api.ReadBlobs(source.holder, project, blobs, offset))
+            parts = await self._read(routes, ReadBlobs(source.holder, project, blobs, offset))
             if not parts or (parts[0].blob, parts[0].offset) != (blobs[0], offset):
                 raise Unavailable(f"{source.address} sent unexpected data")
             if not parts[0].data and blobs[0].size_bytes:
@@ -147,10 +147,10 @@ class Holder:
             except DamagedBlob:
                 for blob, _, _ in parts:  # the source removes a damaged file, and gets a new copy
                     with suppress(TiflowError):
-                        await self._read(routes, api.ReadBlobs(source.holder, project, (blob,), recheck=True))
+                        await self._read(routes, ReadBlobs(source.holder, project, (blob,), recheck=True))
                 raise Unavailable(f"the data from {source.address} is damaged") from None
 
-    async def _read(self, routes: list[Route], request: api.ReadBlobs) -> Sequence[BlobPart]:
+    async def _read(self, routes: list[Route], request: ReadBlobs) -> Sequence[BlobPart]:
         """Read through the first route that works. The routes that failed are removed from the list."""
         while True:
             try:
@@ -248,7 +248,7 @@ class Holder:
         keys = list(islice(store.changed, BLOBS_PER_REQUEST))
         for key in keys:
             del store.changed[key]
-        report = api.ReportBlobs(
+        report = ReportBlobs(
             holder=self.id,
             history=store.history,
             series=self._series,

@@ -245,7 +245,7 @@ class Store:
         return stamps
 
     async def read(self, project: str, blobs: Sequence[Blob], offset: int) -> list[BlobPart]:
-        """See `api.ReadBlobs`. Raises NotFound if the first blob is missing. A later missing blob ends the reply."""
+        """See `ReadBlobs`. Raises NotFound if the first blob is missing. A later missing blob ends the reply."""
         wanted: list[tuple[Key, int, int]] = []
         left = PART_BYTES
         for blob in blobs:

@@ -19,7 +19,12 @@ from tiflow.master.views.published import has_value, page_of, with_previews
 from tiflow.master.work import admission, outcomes, payloads, published, steps
 from tiflow.master.work.locations import running_call
 from tiflow.python.encoding import call_item, plain_arguments
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import GetArguments, JobArguments
+from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.jobs import CancelJob, GetJob, GetJobStory, JobEvents, ListJobs, RunNowJob, WaitJobs, WatchJob
+from tiflow.rpc.api.published import GetCheckpoint, Publish, WatchValues
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.workflows import SendSignal, WatchReply
 from tiflow.sched.actions import archive, jobs, workflows
 from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.actions.lookup import find_job
@@ -140,24 +145,24 @@ class EagerMasters:
 
     # ---- requests
 
-    def call(self, request: api.Request[Any], **_: Any) -> Any:
+    def call(self, request: Request[Any], **_: Any) -> Any:
         match request:
-            case api.WaitJobs():
+            case WaitJobs():
                 return self._wait(request)
-            case api.CancelJob():
+            case CancelJob():
                 cancel = jobs.cancellation(force=request.force, running=request.running)
                 self.executor.commit(partial(cancel, job_id=request.id, uid=request.uid))
                 with self.scheduler.lock:
                     return job_info(self._state, self._find(request.id, request.uid))
-            case api.RunNowJob():
+            case RunNowJob():
                 self.executor.commit(partial(run_now, job_id=request.id, uid=request.uid, token=request.token))
                 with self.scheduler.lock:
                     return job_info(self._state, self._find(request.id, request.uid))
-            case api.Publish():
+            case Publish():
                 with self.scheduler.lock:
                     batch = replace(request.batch, author=self._with_fence(request.batch.author))
                     return self.scheduler.commit(partial(published.take, batch=batch), None)
-            case api.SendSignal():
+            case SendSignal():
                 signal = request.token, request.name, steps.signal_value(request.data)
                 return self.executor.commit(
                     lambda state: workflows.send_signal(state, request.id, request.uid, *signal)
@@ -165,39 +170,39 @@ class EagerMasters:
         with self.scheduler.lock:
             return self._answer_read(self._state, request)
 
-    def _answer_read(self, state: State, request: api.Request[Any]) -> Any:
+    def _answer_read(self, state: State, request: Request[Any]) -> Any:
         match request:
-            case api.GetJob():
+            case GetJob():
                 job = self._look_at(request.id, request.uid)
                 spec = payloads.spec_of(state, job) if request.with_spec else None
                 info = with_previews(state, job, job_info(state, job))
                 return replace(info, error=full_error(state, job), spec=spec)
-            case api.GetCheckpoint():
+            case GetCheckpoint():
                 return published.checkpoint_of(state, self._with_fence(request.author))
-            case api.ListTasks():
+            case ListTasks():
                 job = self._look_at(request.id, request.uid)
                 infos = tasks.task_infos(state, job, request.start, request.limit, request.states)
                 return tuple(filter(None, infos))
-            case api.GetArguments():
+            case GetArguments():
                 return self._arguments(self._find(request.id, request.uid))
-            case api.GetJobStory():
+            case GetJobStory():
                 return history.job_story(state, self._find(request.id, request.uid), request.index)
-            case api.JobEvents():
+            case JobEvents():
                 after = (request.after_revision, request.after_seq)
                 return history.event_page(state, self._find(request.id, request.uid), after, request.limit)
-            case api.ListJobs():
+            case ListJobs():
                 return self._list(request)
         raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
 
-    def stream(self, make: Callable[[], api.Request[Any]], **_: Any) -> Iterator[Any]:
+    def stream(self, make: Callable[[], Request[Any]], **_: Any) -> Iterator[Any]:
         request = make()
-        if isinstance(request, api.WatchReply):
+        if isinstance(request, WatchReply):
             yield self._wait_for_reply(request)
             return
-        if isinstance(request, api.WatchValues):
+        if isinstance(request, WatchValues):
             yield from self._values(request)
             return
-        if not isinstance(request, api.WatchJob):
+        if not isinstance(request, WatchJob):
             raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
         self._finish(self._find(request.id, request.uid))
         row = request.from_row
@@ -210,7 +215,7 @@ class EagerMasters:
             if row >= update.job.result_rows:
                 return
 
-    def _values(self, request: api.WatchValues) -> Iterator[ValuePage]:
+    def _values(self, request: WatchValues) -> Iterator[ValuePage]:
         """A reader that waits skips time, but only until the next value."""
         start = request.start
         while True:
@@ -248,15 +253,15 @@ class EagerMasters:
             self._read.add(job.uid)
         return job
 
-    def _arguments(self, job: Call) -> api.JobArguments:
+    def _arguments(self, job: Call) -> JobArguments:
         payloads.check_has_arguments(self._state, job)
         if job.kind is not Kind.CALL or inputs_of(self._state, job.uid):
             raise FailedPrecondition(f"the input of a workflow, or of a call that takes jobs, {NEEDS_CLUSTER}")
         pickled = self.executor.work[job.uid].arguments[0]
         item = plain_arguments(*pickle.loads(pickled)) or call_item(0, pickled)
-        return api.JobArguments(encode_arguments(Arguments((msgpack.encode([item]),))), job.request.project)
+        return JobArguments(encode_arguments(Arguments((msgpack.encode([item]),))), job.request.project)
 
-    def _wait(self, request: api.WaitJobs) -> tuple[JobInfo, ...]:
+    def _wait(self, request: WaitJobs) -> tuple[JobInfo, ...]:
         """A wait with a timeout of 0 only looks at the jobs. Any other wait skips time."""
         state = self._state
         uids = [uid for uid in request.uids if uid in state.calls]
@@ -266,7 +271,7 @@ class EagerMasters:
         with self.scheduler.lock:
             return tuple(job_info(state, state.calls[uid]) for uid in uids if state.calls[uid].outcome is not None)
 
-    def _wait_for_reply(self, request: api.WatchReply) -> bytes:
+    def _wait_for_reply(self, request: WatchReply) -> bytes:
         def find_reply() -> bytes:
             with self.scheduler.lock:
                 return workflows.find_reply(self._state, self._find(request.id, request.uid), request.token)
@@ -275,7 +280,7 @@ class EagerMasters:
             self._finish(self._find(request.id, request.uid), lambda: bool(find_reply()), " to answer")
         return find_reply()
 
-    def _list(self, request: api.ListJobs) -> JobPage:
+    def _list(self, request: ListJobs) -> JobPage:
         if request.filter.arguments:
             raise FailedPrecondition(f"the filter `arguments` {NEEDS_CLUSTER}")
         matches = request.filter.matcher()

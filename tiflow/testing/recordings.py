@@ -18,7 +18,7 @@ from tiflow.python.signatures import from_json
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay.check import CheckedHistory
 from tiflow.replay.entry import check_job
-from tiflow.rpc import api
+from tiflow.rpc.api.workflows import ListSteps
 from tiflow.spec import names
 from tiflow.spec.model import Blob, Python, TaskSpec
 from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, StepSpec, Verdict
@@ -96,11 +96,11 @@ def record(job: Job[Any]) -> bytes:
         PermissionDenied: The caller does not have the submitter role.
     """
     client = job._client
-    page = client._masters.call(api.ListSteps(job.id, job.uid, with_input=True))
+    page = client._masters.call(ListSteps(job.id, job.uid, with_input=True))
     input, steps = page.input, list(page.steps)
     assert input is not None
     while page.next:
-        page = client._masters.call(api.ListSteps(job.id, job.uid, page.next))
+        page = client._masters.call(ListSteps(job.id, job.uid, page.next))
         steps += page.steps
     project = job.info().project
     store = client._new_upload(project).blobs

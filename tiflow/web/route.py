@@ -24,7 +24,12 @@ from tiflow.base.counting import TOO_DEEP, VALUES_MAX, has_too_many_values, is_t
 from tiflow.base.values import suggest
 from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import CloneJob
+from tiflow.rpc.api.request import Request as ApiRequest
+from tiflow.rpc.api.request import outcome_unknown
+from tiflow.rpc.api.schedules import TriggerSchedule
+from tiflow.rpc.api.starts import StartCall, SubmitJob
+from tiflow.rpc.api.workflows import SendSignal
 from tiflow.security.principal import UNVERIFIED, Caller
 from tiflow.security.rights import RIGHTS
 from tiflow.web.errors import TooLarge, error_response, request_id
@@ -40,7 +45,7 @@ ANSWER_S_MAX = 45.0
 CONSISTENCIES = ("strong", "available", "stale")
 LEADER_S_MAX = 1.0  #: how long `consistency=available` waits for the leader
 #: the requests whose repeat with the same idempotency key has no further effect
-_RECOGNIZED_BY_KEY = api.SubmitJob, api.StartCall, api.CloneJob, api.TriggerSchedule, api.SendSignal
+_RECOGNIZED_BY_KEY = SubmitJob, StartCall, CloneJob, TriggerSchedule, SendSignal
 
 log = structlog.get_logger()
 
@@ -48,9 +53,9 @@ log = structlog.get_logger()
 class MasterApi(Protocol):
     """The parts of a master that routes can use. Their requests follow the same path as gRPC requests."""
 
-    async def ask(self, request: api.Request[T], by: Caller) -> T: ...
+    async def ask(self, request: ApiRequest[T], by: Caller) -> T: ...
 
-    def stream(self, request: api.Request[T], by: Caller) -> AsyncGenerator[T, None]: ...
+    def stream(self, request: ApiRequest[T], by: Caller) -> AsyncGenerator[T, None]: ...
 
     def allow_stale(self, allowed: bool) -> None:
         """Set whether this master answers the current request from its own copy of the state."""
@@ -119,13 +124,13 @@ class RouteRequest(Struct):
     without_leader: bool = False  #: whether a follower is answering; it knows no sessions
     may_be_stale: bool = False  #: whether the follower answers if the leader does not
     raw_body: bytes = b""
-    write: api.Request[Any] | None = None  #: the newest request that may have changed something
+    write: ApiRequest[Any] | None = None  #: the newest request that may have changed something
 
     @property
     def key(self) -> str:
         return self.headers.get("idempotency-key", "")
 
-    async def ask(self, request: api.Request[T]) -> T:
+    async def ask(self, request: ApiRequest[T]) -> T:
         if not request.reads:
             self.write = request
         try:
@@ -141,12 +146,12 @@ class RouteRequest(Struct):
         except OverflowError:  # JSON has larger numbers than msgpack
             raise InvalidArgument("body: has a number that is too large; use one below 2^53") from None
 
-    def outcome_unknown(self, cause: object, request: api.Request[Any]) -> OutcomeUnknown:
+    def outcome_unknown(self, cause: object, request: ApiRequest[Any]) -> OutcomeUnknown:
         """Return the error for a request that has not been answered."""
         advice = request.advice()
         if self.key and isinstance(request, _RECOGNIZED_BY_KEY):
             advice = f"it is safe to repeat the request with the idempotency key {self.key[:200]}"
-        return api.outcome_unknown(cause, advice)
+        return outcome_unknown(cause, advice)
 
     def token(self) -> str:
         """Return an idempotency token that is the same for requests with the same key, path and caller.

@@ -8,7 +8,29 @@ from msgspec import NODEFAULT, defstruct
 from msgspec.structs import asdict, fields
 
 from tiflow.base.clock import SystemClock
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.access import ListSecrets, ListTokens, RevokeToken
+from tiflow.rpc.api.apps import GetApp, GetFunction, ListApps, PauseApp, ResumeApp, RollbackApp
+from tiflow.rpc.api.attempts import GetErrors, GetStack, GetTimeline
+from tiflow.rpc.api.cluster import RaftSnapshot, RaftTransfer
+from tiflow.rpc.api.executors import DrainExecutor, UndrainExecutor
+from tiflow.rpc.api.jobs import CancelJob, CloneJob, PauseJob, ResumeJob, RunNowJob
+from tiflow.rpc.api.limits import ListLimits, SetLimit
+from tiflow.rpc.api.overview import Acknowledge, AcknowledgeAll, AcknowledgeExecutor
+from tiflow.rpc.api.projects import DeleteProject, ListProjects, SetProject
+from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
+from tiflow.rpc.api.schedules import (
+    DeleteSchedule,
+    GetSchedule,
+    GetScheduleGrid,
+    ListSchedules,
+    PauseSchedule,
+    ResumeSchedule,
+    StartBackfill,
+    StopBackfill,
+    TriggerSchedule,
+)
+from tiflow.rpc.api.workflows import GetSignalTypes
 from tiflow.spec.job_file import JobFile
 from tiflow.views.attempts import TaskAttempts
 from tiflow.views.bulk import BulkSlice
@@ -67,7 +89,7 @@ def direct(
         if one.name not in (*own, "waiter", "uid", "returns_check") and f"{{{one.name}}}" not in path
     ]
     parameters = defstruct(kind.__name__, given, bases=(Parameters,), frozen=True) if given else None
-    answer, view = _VIEWS.get(api.reply_type(kind), (api.reply_type(kind), lambda reply: reply))
+    answer, view = _VIEWS.get(codec.reply_type(kind), (codec.reply_type(kind), lambda reply: reply))
     if key:
         answer = view = _under_key(key, answer)
 
@@ -99,15 +121,15 @@ ROUTES = (
               ignored=engine.TENANT_FIELDS),
     RestRoute("DELETE", "jobs/{id}", "Delete a job that has ended", jobs.delete_job, Empty, jobs.DeleteQuery,
               errors=(409, 429), ignored=engine.TENANT_FIELDS),
-    direct("POST", "jobs/{id}/cancel", "Cancel a job", api.CancelJob,
+    direct("POST", "jobs/{id}/cancel", "Cancel a job", CancelJob,
            ignored=("id", *engine.TENANT_FIELDS)),  # the engine's clients repeat the id in the body
-    direct("POST", "jobs/{id}/pause", "Pause a job, so that it starts no new tasks", api.PauseJob),
-    direct("POST", "jobs/{id}/resume", "Resume a paused job", api.ResumeJob),
-    direct("POST", "jobs/{id}/run-now", "End the backoff or the delay of a job", api.RunNowJob),
-    direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
-    direct("POST", "jobs/{id}/upgrade", "Move a waiting workflow to the current version", api.UpgradeJob, (409, 429)),
-    direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
-    direct("GET", "jobs/{id}/signal-types", "List the typed signals of a workflow", api.GetSignalTypes),
+    direct("POST", "jobs/{id}/pause", "Pause a job, so that it starts no new tasks", PauseJob),
+    direct("POST", "jobs/{id}/resume", "Resume a paused job", ResumeJob),
+    direct("POST", "jobs/{id}/run-now", "End the backoff or the delay of a job", RunNowJob),
+    direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", RetryJob, (409, 429)),
+    direct("POST", "jobs/{id}/upgrade", "Move a waiting workflow to the current version", UpgradeJob, (409, 429)),
+    direct("POST", "jobs/{id}/clone", "Submit a job again under another id", CloneJob, (409, 429)),
+    direct("GET", "jobs/{id}/signal-types", "List the typed signals of a workflow", GetSignalTypes),
     RestRoute("POST", "jobs/{id}/signal", "Send a signal to a workflow", workflows.send_signal, Empty,
               body=workflows.NewSignal, errors=(409, 429), takes_key=True),
     RestRoute("POST", "jobs/{id}/ask", "Send a request to a workflow, and wait for its reply", workflows.ask,
@@ -117,13 +139,13 @@ ROUTES = (
     RestRoute("GET", "jobs/{id}/tasks", "List tasks", jobs.list_tasks, jobs.TaskList, jobs.TaskFilter),
     RestRoute("GET", "jobs/{id}/tasks/{index}", "Get a task and its attempts", attempts.get_task,
               TaskAttempts),
-    direct("GET", "jobs/{id}/errors", "Group failed tasks by their errors", api.GetErrors),
-    direct("GET", "jobs/{id}/timeline", "List attempts by time; merges them if there are many", api.GetTimeline),
+    direct("GET", "jobs/{id}/errors", "Group failed tasks by their errors", GetErrors),
+    direct("GET", "jobs/{id}/timeline", "List attempts by time; merges them if there are many", GetTimeline),
     RestRoute("GET", "jobs/{id}/events", "List the history of a job", jobs.list_events, jobs.Events, Paging),
     RestRoute("GET", "jobs/{id}/grid", "Get the states of all tasks of a job", grid.get_grid, (grid.GRID,)),
     RestRoute("GET", "jobs/{id}/logs", "Read the output of a task", logs.get_logs,
               (downloads.TEXT, logs.EVENTS), logs.LogQuery, errors=(410,)),
-    direct("GET", "jobs/{id}/stack", "Get the stack of a running Python task", api.GetStack, (409,)),
+    direct("GET", "jobs/{id}/stack", "Get the stack of a running Python task", GetStack, (409,)),
     RestRoute("GET", "jobs/{id}/result", "Get a job with its result, or wait for it", functions.get_result,
               functions.JobWithResult, jobs.Wait),
     RestRoute("GET", "jobs/{id}/results", "Read results", results.get_results, (results.LINES,),
@@ -140,34 +162,34 @@ ROUTES = (
               functions.start_function, functions.JobWithResult, jobs.Wait, functions.Start, (409, 429),
               takes_key=True),
 
-    direct("GET", "apps", "List apps", api.ListApps, key="apps"),
-    direct("GET", "apps/{name}", "Get an app with its functions, deploys and changes", api.GetApp),
-    direct("POST", "apps/{name}/rollback", "Make an earlier version current", api.RollbackApp, (409, 429)),
-    direct("POST", "apps/{name}/pause", "Pause an app, so that its new and waiting calls do not run", api.PauseApp),
-    direct("POST", "apps/{name}/resume", "Resume a paused app", api.ResumeApp),
+    direct("GET", "apps", "List apps", ListApps, key="apps"),
+    direct("GET", "apps/{name}", "Get an app with its functions, deploys and changes", GetApp),
+    direct("POST", "apps/{name}/rollback", "Make an earlier version current", RollbackApp, (409, 429)),
+    direct("POST", "apps/{name}/pause", "Pause an app, so that its new and waiting calls do not run", PauseApp),
+    direct("POST", "apps/{name}/resume", "Resume a paused app", ResumeApp),
     direct("GET", "apps/{name}/functions/{function}", "Get a function with its recent calls and failures",
-           api.GetFunction),
-    direct("GET", "schedules", "List schedules", api.ListSchedules, key="schedules"),
+           GetFunction),
+    direct("GET", "schedules", "List schedules", ListSchedules, key="schedules"),
     RestRoute("POST", "schedules", "Create a schedule", jobs.put_schedule, ScheduleInfo,
               body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),
-    direct("GET", "schedules/{name}", "Get a schedule and its next times", api.GetSchedule),
-    direct("GET", "schedules/{name}/grid", "Get the step states of a schedule's runs", api.GetScheduleGrid),
+    direct("GET", "schedules/{name}", "Get a schedule and its next times", GetSchedule),
+    direct("GET", "schedules/{name}/grid", "Get the step states of a schedule's runs", GetScheduleGrid),
     RestRoute("PUT", "schedules/{name}", "Create or replace a schedule, keeping its runs", jobs.put_schedule,
               ScheduleInfo, body=jobs.ScheduleSettings, errors=(409, 429), converts_body=True),
-    direct("DELETE", "schedules/{name}", "Delete a schedule; runs that have started continue", api.DeleteSchedule),
-    direct("POST", "schedules/{name}/pause", "Pause a schedule", api.PauseSchedule),
-    direct("POST", "schedules/{name}/resume", "Resume a schedule", api.ResumeSchedule),
-    direct("POST", "schedules/{name}/trigger", "Start a run now", api.TriggerSchedule, (409, 429)),
-    direct("POST", "schedules/{name}/backfill", "Run a schedule for past dates", api.StartBackfill, (409,)),
-    direct("DELETE", "schedules/{name}/backfill", "Stop a backfill, but not its runs", api.StopBackfill),
+    direct("DELETE", "schedules/{name}", "Delete a schedule; runs that have started continue", DeleteSchedule),
+    direct("POST", "schedules/{name}/pause", "Pause a schedule", PauseSchedule),
+    direct("POST", "schedules/{name}/resume", "Resume a schedule", ResumeSchedule),
+    direct("POST", "schedules/{name}/trigger", "Start a run now", TriggerSchedule, (409, 429)),
+    direct("POST", "schedules/{name}/backfill", "Run a schedule for past dates", StartBackfill, (409,)),
+    direct("DELETE", "schedules/{name}/backfill", "Stop a backfill, but not its runs", StopBackfill),
 
-    direct("GET", "limits", "List limits and their usage", api.ListLimits, key="limits"),
-    direct("POST", "limits", "Change, pause, resume or reset a limit", api.SetLimit, (404, 429)),
+    direct("GET", "limits", "List limits and their usage", ListLimits, key="limits"),
+    direct("POST", "limits", "Change, pause, resume or reset a limit", SetLimit, (404, 429)),
 
-    direct("GET", "projects", "List projects", api.ListProjects, key="projects"),
+    direct("GET", "projects", "List projects", ListProjects, key="projects"),
     RestRoute("GET", "projects/{name}", "Get the quotas of a project", cluster.get_project, ProjectInfo),
-    direct("PUT", "projects/{name}", "Create or change a project", api.SetProject, (429,)),
-    direct("DELETE", "projects/{name}", "Delete a project and everything in it", api.DeleteProject, (409,)),
+    direct("PUT", "projects/{name}", "Create or change a project", SetProject, (429,)),
+    direct("DELETE", "projects/{name}", "Delete a project and everything in it", DeleteProject, (409,)),
 
     RestRoute("GET", "executors", "List executors", cluster.list_executors, cluster.ExecutorList,
               cluster.ExecutorFilter),
@@ -178,32 +200,32 @@ ROUTES = (
               attempts.PlacedTasks, Paging),
     RestRoute("GET", "executors/{name}/log", "Read the end of an executor's log", downloads.executor_log,
               (downloads.TEXT,), errors=(409, 410)),
-    direct("POST", "executors/{name}/drain", "Drain an executor", api.DrainExecutor, (429,)),
-    direct("POST", "executors/{name}/undrain", "End a drain", api.UndrainExecutor),
-    direct("POST", "executors/{name}/acknowledge", "Acknowledge a lost executor", api.AcknowledgeExecutor, (409,),
+    direct("POST", "executors/{name}/drain", "Drain an executor", DrainExecutor, (429,)),
+    direct("POST", "executors/{name}/undrain", "End a drain", UndrainExecutor),
+    direct("POST", "executors/{name}/acknowledge", "Acknowledge a lost executor", AcknowledgeExecutor, (409,),
            key="problems"),
 
     RestRoute("GET", "masters", "List masters, even without a leader", cluster.list_masters, cluster.MasterList),
     RestRoute("GET", "leader", "Get the leader", cluster.get_leader, cluster.LeaderInfo),
-    direct("POST", "leader/resign", "Make another master the leader", api.RaftTransfer, (409,)),
+    direct("POST", "leader/resign", "Make another master the leader", RaftTransfer, (409,)),
     RestRoute(
 "GET", "whoami", "Get the name, role and projects of the caller", cluster.get_caller, cluster.CallerInfo),
     RestRoute("GET", "raft", "Get the masters' health, even without a leader", cluster.get_raft, cluster.Raft),
-    direct("POST", "raft/snapshot", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
+    direct("POST", "raft/snapshot", "Compact the log of this master", RaftSnapshot, (409,), key="index"),
     RestRoute("GET", "overview", "Summarize the cluster and its problems", overview.get_overview, overview.Summary,
               overview.Scope),
-    direct("POST", "overview/acknowledge", "Acknowledge the failure of a job or a schedule", api.Acknowledge,
+    direct("POST", "overview/acknowledge", "Acknowledge the failure of a job or a schedule", Acknowledge,
            (404, 409), key="problems"),
-    direct("POST", "overview/acknowledge-all", "Acknowledge all failures", api.AcknowledgeAll),
+    direct("POST", "overview/acknowledge-all", "Acknowledge all failures", AcknowledgeAll),
     RestRoute("GET", "search", "Find jobs, tasks, executors and schedules", overview.search, overview.Hits,
               overview.Search),
     RestRoute("GET", "cluster/backup", "Download a complete backup", downloads.backup, (downloads.ZIP,)),
 
-    direct("GET", "tokens", "List tokens", api.ListTokens, key="tokens"),
+    direct("GET", "tokens", "List tokens", ListTokens, key="tokens"),
     RestRoute("POST", "tokens", "Create a token", access.create_token, access.NewToken, body=access.TokenSettings,
               errors=(404, 409, 429)),
-    direct("POST", "tokens/{id}/revoke", "Revoke a token", api.RevokeToken, (409, 429)),
-    direct("GET", "secrets", "List secrets, without their values", api.ListSecrets, key="secrets"),
+    direct("POST", "tokens/{id}/revoke", "Revoke a token", RevokeToken, (409, 429)),
+    direct("GET", "secrets", "List secrets, without their values", ListSecrets, key="secrets"),
     RestRoute("PUT", "secrets/{project}/{name}", "Create or replace a secret", access.put_secret, SecretInfo,
               body=access.SecretValue, errors=(409, 429)),
     RestRoute("DELETE", "secrets/{project}/{name}", "Delete a secret", access.delete_secret, Empty, errors=(409,)),

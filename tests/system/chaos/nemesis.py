@@ -24,7 +24,7 @@ from tests.support.volumes import MIB, PowerCut
 from tests.system.chaos.patience import KEEP_S, PATIENCE_S, UNANSWERED
 from tests.system.chaos.record import LONG_LEASE_S, Freeze, Outage
 from tiflow.client.job import Job
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.rpc.to_masters import MasterChannel
 
 EXECUTORS = ["e1", "e2"]
@@ -135,7 +135,7 @@ class Nemesis:
 
         for address in self._cluster.addresses.values():
             with MasterChannel([address], PATIENCE_S) as master:
-                master.call(api.RaftStatus())
+                master.call(RaftStatus())
         eventually(are_executors_connected, PATIENCE_S, every_s=0.2, retry=UNANSWERED)
 
     def heal(self) -> None:

@@ -13,7 +13,7 @@ TASK = TaskSpec(Command(("true",)))
 LOG_FAILED_READS = """
 import sys
 from tiflow.master.server.duplex import DuplexServer
-from tiflow.rpc import api
+from tiflow.rpc.api.request import STREAM_IDLE_S
 
 async def read(*arguments, read=DuplexServer._read):
     try:
@@ -22,7 +22,7 @@ async def read(*arguments, read=DuplexServer._read):
         print("read has ended:", sys.exc_info()[0], file=sys.stderr, flush=True)
 
 DuplexServer._read = read
-api.STREAM_IDLE_S = 1
+STREAM_IDLE_S = 1
 """
 
 

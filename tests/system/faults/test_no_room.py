@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
 from tests.system.faults import test_blob_faults
 from tests.system.faults.test_blob_faults import FULL_DISK, LONG_S, MIB
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import KeepBlobs
 from tiflow.spec.model import Blob
 
 #: If the lease of an executor ran out on a busy machine, its steps would run twice.
@@ -169,10 +169,10 @@ def test_the_lease_of_a_lost_client_is_no_way_around_the_quota(new_cluster: NewC
     (client := cluster.client()).projects.set("default", data_max="1MiB")
     blobs = (Blob(hashlib.sha256(bytes(2 * MIB)).hexdigest(), 2 * MIB),)
     with suppress(tiflow.errors.ResourceExhausted):  # only a new leader grants it
-        client._masters.call(api.KeepBlobs("a" * 32, "default", blobs, only_lease=True))
+        client._masters.call(KeepBlobs("a" * 32, "default", blobs, only_lease=True))
 
     with pytest.raises(tiflow.errors.ResourceExhausted, match="--data-max"):
-        client._masters.call(api.KeepBlobs("a" * 32, "default", blobs))
+        client._masters.call(KeepBlobs("a" * 32, "default", blobs))
 
 
 def test_workflows_that_hold_the_data_end_while_others_wait_for_it(new_cluster: NewCluster, tmp_path):

@@ -11,7 +11,7 @@ from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.client.admin.bulk import slices
 from tiflow.errors import InvalidArgument
-from tiflow.rpc.api import ChangeJobs
+from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.views.job_filter import JobFilter
 
 PATCH = "from tiflow.master.api.bulk import search; search.JOBS_MAX, search.SEARCHED_MAX, search.RUNS_MAX = 100, 3, 2"

@@ -8,7 +8,7 @@ import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import ResourceExhausted
-from tiflow.rpc import api
+from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions.quotas import RESERVE_MIN
 
 LONG_S = 120
@@ -40,7 +40,7 @@ def test_a_client_cannot_claim_the_reserve_of_a_running_task(cluster: Cluster, m
         client.projects.set("claims", jobs=1)
         job = start_command(client, ["sleep", "600"], project="claims")
         eventually(lambda: job.info().running)
-        claim = api.CallingTask(client.admin.overview().cluster_id, job.uid, 0, 1)
+        claim = CallingTask(client.admin.overview().cluster_id, job.uid, 0, 1)
         monkeypatch.setattr(client, "_waiter", lambda: claim)
 
         with pytest.raises(ResourceExhausted):

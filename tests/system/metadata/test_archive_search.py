@@ -8,7 +8,7 @@ from tests.system.metadata.masters import Master
 from tiflow.master.api import job_list
 from tiflow.master.views.job_index import JobIndex
 from tiflow.meta.archive_schema import PERIOD_MS
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.state.calls import Code
 from tiflow.views.job_filter import JobFilter
 
@@ -31,7 +31,7 @@ async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path,
         context: Any = SimpleNamespace(state=master.state, job_index=index, archive=archive)
 
         async def found(**fields: Any) -> dict[str, str]:
-            page = await job_list.list_jobs(context, api.ListJobs(filter=JobFilter(**fields)))
+            page = await job_list.list_jobs(context, ListJobs(filter=JobFilter(**fields)))
             assert not page.next, "the search has ended early"
             return {job.id: job.error for job in page.jobs}
 

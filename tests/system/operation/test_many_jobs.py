@@ -16,7 +16,91 @@ from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.many_jobs import COPIES, ROWS
 from tests.system.security import probe
-from tiflow.rpc import api
+from tiflow.rpc.api.access import (
+    CloseJoining,
+    CreateToken,
+    DeleteSecret,
+    GetCaller,
+    GetTicket,
+    ListSecrets,
+    ListTokens,
+    PutSecret,
+    RevokeToken,
+    RotateSecretKey,
+)
+from tiflow.rpc.api.apps import (
+    DeleteApp,
+    DeployApp,
+    GetApp,
+    GetCatalog,
+    GetFunction,
+    ListApps,
+    PauseApp,
+    ResumeApp,
+    RollbackApp,
+)
+from tiflow.rpc.api.arguments import EncodedArguments, GetArguments, GetLongPreview, JsonArguments
+from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetTimeline, ListExecutorTasks, ListTasks
+from tiflow.rpc.api.blobs import FindBlobs, IsHolderDown, KeepBlobs, ReadBlobs, RenewLeases, WriteBlobs
+from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.call_streams import CallsPart, Cancellation, OpenCalls, SubmitCalls
+from tiflow.rpc.api.cluster import (
+    BackupCluster,
+    FinalizeUpgrade,
+    GetResultStore,
+    HoldCluster,
+    InspectExecutors,
+    InspectMaster,
+    RaftSnapshot,
+    RaftStatus,
+    ReportExecutor,
+    ReportMaster,
+    ResumeCluster,
+)
+from tiflow.rpc.api.executors import DrainExecutor, ListExecutors, UndrainExecutor
+from tiflow.rpc.api.jobs import (
+    ENDED_JOBS_MAX,
+    WAITED_JOBS_MAX,
+    CancelJob,
+    CheckJob,
+    CloneJob,
+    DeleteJob,
+    GetGrid,
+    GetJob,
+    GetJobStory,
+    GetResults,
+    JobEvents,
+    ListJobs,
+    PauseJob,
+    RerunLost,
+    ResumeJob,
+    RunNowJob,
+    WaitJobs,
+    WatchJob,
+)
+from tiflow.rpc.api.limits import ListLimits, SetLimit
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.overview import Acknowledge, AcknowledgeAll, GetOverview
+from tiflow.rpc.api.projects import DeleteProject, ListProjects, SetProject
+from tiflow.rpc.api.published import WatchValues
+from tiflow.rpc.api.read_relay import ReadExecutor, ReadKeptLog
+from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.schedules import (
+    CreateSchedule,
+    DeleteSchedule,
+    GetSchedule,
+    GetScheduleGrid,
+    ListSchedules,
+    PauseSchedule,
+    ResumeSchedule,
+    StartBackfill,
+    StopBackfill,
+    TriggerSchedule,
+)
+from tiflow.rpc.api.starts import StartCall, StartJobs, SubmitJob
+from tiflow.rpc.api.status import GetStatus, WatchEvents
+from tiflow.rpc.api.workflows import GetSignalTypes, ListSteps, SendSignal, WatchReply
 from tiflow.spec.data.blobs import BlobPart
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
@@ -38,7 +122,7 @@ NOT_SENT |= {"GetStack", "Publish", "GetCheckpoint"}  # these need a running tas
 NOT_SENT |= {"AcknowledgeExecutor"}  # it needs a lost executor
 NOWHERE = TaskSpec(Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
-Ask = Callable[[api.Request[Any]], Any]
+Ask = Callable[[Request[Any]], Any]
 
 
 @pytest.mark.parametrize(
@@ -63,9 +147,9 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
         steps_s[name][round] = max(steps_s[name].get(round, 0), probe.take(cluster.directory / "step"))
         return reply
 
-    def ask(request: api.Request[Any]) -> Any:
+    def ask(request: Request[Any]) -> Any:
         if request.streams:
-            replies = islice(client._masters.stream(lambda: request), 1 if type(request) is api.WatchEvents else 30)
+            replies = islice(client._masters.stream(lambda: request), 1 if type(request) is WatchEvents else 30)
             return measured(type(request).__name__, lambda: list(replies))
         return measured(type(request).__name__, lambda: client._masters.call(request))
 
@@ -92,7 +176,7 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
 
     for name in sorted(best_s, key=best_s.get):
         print(f"{name:20} {best_s[name] * 1_000:5.1f} ms")
-    assert api.METHODS.keys() - steps_s.keys() == NOT_SENT
+    assert METHODS.keys() - steps_s.keys() == NOT_SENT
     assert {name: step_s for name, step_s in best_s.items() if step_s > step_s_max} == {}
 
 
@@ -102,57 +186,57 @@ def token() -> tuple[str, int]:
 
 def read(ask: Ask) -> None:
     def ids(**fields: Any) -> list[str]:
-        return [job.id for job in ask(api.ListJobs(**fields)).jobs]
+        return [job.id for job in ask(ListJobs(**fields)).jobs]
 
     assert ids(limit=1_000, filter=JobFilter(state=("waiting",))) == [
         f"waiting-{COPIES - back}" for back in range(1, 1_001)
     ]
-    assert ids(before_uid=ask(api.GetJob("fill")).uid) == ["waiting", "large", "ended", "failed"]
+    assert ids(before_uid=ask(GetJob("fill")).uid) == ["waiting", "large", "ended", "failed"]
     assert ids(filter=JobFilter(state=("failed",))) == ["failed"]
     assert ids(filter=JobFilter(q="rare")) == []
-    assert ask(api.GetOverview()).jobs["waiting"] == COPIES + 2
+    assert ask(GetOverview()).jobs["waiting"] == COPIES + 2
     for id in ("large", f"waiting-{COPIES - 1}"):
-        for kind in (api.GetJob, api.JobEvents, api.GetJobStory, api.GetGrid):
+        for kind in (GetJob, JobEvents, GetJobStory, GetGrid):
             ask(kind(id))
-        ask(api.ListTasks(id, limit=1_000))
-        ask(api.ListTasks(id, states=("failed",)))
-        for request in (api.GetErrors(id), api.GetSignalTypes(id), api.GetTimeline(id), api.GetAttempts(id, 0)):
+        ask(ListTasks(id, limit=1_000))
+        ask(ListTasks(id, states=("failed",)))
+        for request in (GetErrors(id), GetSignalTypes(id), GetTimeline(id), GetAttempts(id, 0)):
             ask(request)
-    ask(api.GetOverview())
-    ask(api.GetStatus())
-    ask(api.WatchEvents(tail=100))
-    ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
-    assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
-    assert ask(api.WatchJob("large"))[-1].rows
-    ask(api.GetResults(tuple(range(api.ENDED_JOBS_MAX))))
-    assert ask(api.WaitJobs(tuple(range(api.WAITED_JOBS_MAX))))
+    ask(GetOverview())
+    ask(GetStatus())
+    ask(WatchEvents(tail=100))
+    ask(ListExecutorTasks(ask(ListExecutors())[0].name))
+    assert ask(ReadExecutor(ask(ListExecutors())[0].uid, "OwnLog"))
+    assert ask(WatchJob("large"))[-1].rows
+    ask(GetResults(tuple(range(ENDED_JOBS_MAX))))
+    assert ask(WaitJobs(tuple(range(WAITED_JOBS_MAX))))
 
 
 def change_jobs(ask: Ask) -> None:
-    bulk = api.ChangeJobs("cancel", JobFilter(state=("waiting",)), dry_run=True)
+    bulk = ChangeJobs("cancel", JobFilter(state=("waiting",)), dry_run=True)
     assert ask(replace(bulk, cutoff=ask(bulk).cutoff)).jobs
-    ask(api.CheckJob(JobSpec("new", NOWHERE)))
-    ask(api.SubmitJob(JobSpec("new", NOWHERE, delay_ms=3_600_000), *token()))
-    ask(api.RunNowJob("new", token()[0]))
-    for kind in (api.PauseJob, api.ResumeJob, api.CancelJob, api.DeleteJob):
+    ask(CheckJob(JobSpec("new", NOWHERE)))
+    ask(SubmitJob(JobSpec("new", NOWHERE, delay_ms=3_600_000), *token()))
+    ask(RunNowJob("new", token()[0]))
+    for kind in (PauseJob, ResumeJob, CancelJob, DeleteJob):
         ask(kind("new"))
-    for request in (api.CloneJob("waiting", "new", *token()), api.CancelJob("new"), api.DeleteJob("new")):
+    for request in (CloneJob("waiting", "new", *token()), CancelJob("new"), DeleteJob("new")):
         ask(request)
-    uid = ask(api.RetryJob("large", token()[0])).uid
-    ask(api.RerunLost("large", uid, row=1, index=0, others_from=0))  # row 0 is the cancellation
-    ask(api.CancelJob("large"))
+    uid = ask(RetryJob("large", token()[0])).uid
+    ask(RerunLost("large", uid, row=1, index=0, others_from=0))  # row 0 is the cancellation
+    ask(CancelJob("large"))
 
 
 def use_durable(ask: Ask) -> None:
     items = items_encode([{}])
     master = replace(NOWHERE, work=Python("a:b", runs_as="workflow"), items=items)
-    ask(api.SubmitJob(JobSpec("durable", master, open=True), *token()))
-    ask(api.SendSignal("durable", "go", b"\xc0", "signal"))
-    ask(api.WatchReply("durable", "signal"))
-    ask(api.WatchValues("durable", "progress"))
-    ask(api.ReadKeptLog("durable"))
-    assert ask(api.ListSteps("durable")).signals == {"go": 1}
-    for request in (api.CancelJob("durable"), api.DeleteJob("durable")):
+    ask(SubmitJob(JobSpec("durable", master, open=True), *token()))
+    ask(SendSignal("durable", "go", b"\xc0", "signal"))
+    ask(WatchReply("durable", "signal"))
+    ask(WatchValues("durable", "progress"))
+    ask(ReadKeptLog("durable"))
+    assert ask(ListSteps("durable")).signals == {"go": 1}
+    for request in (CancelJob("durable"), DeleteJob("durable")):
         ask(request)
 
 
@@ -162,87 +246,87 @@ def use_app(ask: Ask) -> None:
     workflow = JobSpec("", replace(master, items=items_encode([{}])), open=True)
     functions = {"f": AppFunction("a:f", job), "w": AppFunction("a:w", workflow)}
     version = AppVersion("a" * 12, TaskSpec(Python("")), functions)
-    ask(api.DeployApp("shop", version, token()[0]))
-    ask(api.StartCall("shop/f", api.JsonArguments(b"[[], {}]"), "call", *token()))
-    ask(api.GetArguments("call"))
-    ask(api.GetLongPreview("call"))
-    ask(api.GetCatalog("shop"))
-    ask(api.GetFunction("shop", "f"))
-    ask(api.StartCall("shop/w", api.JsonArguments(b"[[], {}]"), "run", *token()))
-    for request in (api.UpgradeJob("run"), api.CancelJob("run"), api.DeleteJob("run")):
+    ask(DeployApp("shop", version, token()[0]))
+    ask(StartCall("shop/f", JsonArguments(b"[[], {}]"), "call", *token()))
+    ask(GetArguments("call"))
+    ask(GetLongPreview("call"))
+    ask(GetCatalog("shop"))
+    ask(GetFunction("shop", "f"))
+    ask(StartCall("shop/w", JsonArguments(b"[[], {}]"), "run", *token()))
+    for request in (UpgradeJob("run"), CancelJob("run"), DeleteJob("run")):
         ask(request)
-    ask(api.DeployApp("shop", replace(version, id="b" * 12), token()[0], ask(api.GetApp("shop")).revision))
-    ask(api.RollbackApp("shop", version.id, token()[0], ask(api.GetApp("shop")).revision))
+    ask(DeployApp("shop", replace(version, id="b" * 12), token()[0], ask(GetApp("shop")).revision))
+    ask(RollbackApp("shop", version.id, token()[0], ask(GetApp("shop")).revision))
     for request in (
-        api.PauseApp("shop"),
-        api.ResumeApp("shop"),
-        api.CancelJob("call"),
-        api.DeleteJob("call"),
-        api.SetLimit("mail", concurrency=1),
-        api.ListLimits(),
+        PauseApp("shop"),
+        ResumeApp("shop"),
+        CancelJob("call"),
+        DeleteJob("call"),
+        SetLimit("mail", concurrency=1),
+        ListLimits(),
     ):
         ask(request)
-    ask(api.DeleteApp("shop", ask(api.ListApps())[0].revision))
+    ask(DeleteApp("shop", ask(ListApps())[0].revision))
 
 
 def use_pool(ask: Ask) -> None:
     calls, client = TaskSpec(Python("m:f", attached=True), 0, selectors=NOWHERE.selectors), "1" * 32
-    uid = ask(api.OpenCalls(JobSpec("pool", calls), client, 60_000, *token())).uid
-    part = api.CallsPart(uid, 0, calls, api.EncodedArguments(items_encode([0, 1]), 0, map_count=2))
-    ask(api.SubmitCalls(client, follow=(uid,), parts=(part,)))
-    ask(api.SubmitCalls(client, cancel=(api.Cancellation(uid, 0, 0, 2, False),)))
-    ask(api.SubmitCalls(client, close=(uid,)))
-    ask(api.StartJobs((api.SubmitJob(JobSpec("streamed", NOWHERE), *token()),)))
-    for kind in (api.CancelJob, api.DeleteJob):
+    uid = ask(OpenCalls(JobSpec("pool", calls), client, 60_000, *token())).uid
+    part = CallsPart(uid, 0, calls, EncodedArguments(items_encode([0, 1]), 0, map_count=2))
+    ask(SubmitCalls(client, follow=(uid,), parts=(part,)))
+    ask(SubmitCalls(client, cancel=(Cancellation(uid, 0, 0, 2, False),)))
+    ask(SubmitCalls(client, close=(uid,)))
+    ask(StartJobs((SubmitJob(JobSpec("streamed", NOWHERE), *token()),)))
+    for kind in (CancelJob, DeleteJob):
         ask(kind("streamed"))
-    ask(api.DeleteJob("pool"))
+    ask(DeleteJob("pool"))
 
 
 def use_schedule(ask: Ask) -> None:
-    ask(api.CreateSchedule("s", JobSpec("", NOWHERE), "0 0 29 2 *", "UTC", "skip", "skip", token()[0]))
-    run = ask(api.TriggerSchedule("s", *token())).id
-    ask(api.StartBackfill("s", "2020-01-01", "2024-12-31", token()[0]))
-    ask(api.ListSchedules())
-    ask(api.GetScheduleGrid("s"))
-    for kind in (api.StopBackfill, api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
+    ask(CreateSchedule("s", JobSpec("", NOWHERE), "0 0 29 2 *", "UTC", "skip", "skip", token()[0]))
+    run = ask(TriggerSchedule("s", *token())).id
+    ask(StartBackfill("s", "2020-01-01", "2024-12-31", token()[0]))
+    ask(ListSchedules())
+    ask(GetScheduleGrid("s"))
+    for kind in (StopBackfill, GetSchedule, PauseSchedule, ResumeSchedule, DeleteSchedule):
         ask(kind("s"))
-    ask(api.CancelJob(run))
-    ask(api.DeleteJob(run))
+    ask(CancelJob(run))
+    ask(DeleteJob(run))
 
 
 def use_blobs(ask: Ask) -> None:
     data = token()[0].encode()
     blob = Blob(sha256(data).hexdigest(), len(data))
-    keep = api.KeepBlobs(token()[0], "default", (blob,))
+    keep = KeepBlobs(token()[0], "default", (blob,))
     holder = eventually(lambda: ask(keep).target).holder
-    ask(api.WriteBlobs(holder, "default", (BlobPart(blob, 0, data),)))
+    ask(WriteBlobs(holder, "default", (BlobPart(blob, 0, data),)))
     eventually(lambda: ask(keep).is_safe)
-    ask(api.FindBlobs("default", (blob,)))
-    ask(api.IsHolderDown("default", "nobody"))
-    ask(api.ReadBlobs(holder, "default", (blob,)))
-    ask(api.RenewLeases(end=(keep.lease,)))
+    ask(FindBlobs("default", (blob,)))
+    ask(IsHolderDown("default", "nobody"))
+    ask(ReadBlobs(holder, "default", (blob,)))
+    ask(RenewLeases(end=(keep.lease,)))
 
 
 def manage(ask: Ask) -> None:
-    ask(api.Acknowledge("failed"))
-    ask(api.AcknowledgeAll())
-    for kind in (api.ListProjects, api.ListExecutors, api.GetResultStore, api.RaftStatus, api.FinalizeUpgrade):
+    ask(Acknowledge("failed"))
+    ask(AcknowledgeAll())
+    for kind in (ListProjects, ListExecutors, GetResultStore, RaftStatus, FinalizeUpgrade):
         ask(kind())
-    for request in (api.SetProject("p"), api.DeleteProject("p"), api.DrainExecutor("e1"), api.UndrainExecutor("e1")):
+    for request in (SetProject("p"), DeleteProject("p"), DrainExecutor("e1"), UndrainExecutor("e1")):
         ask(request)
-    for request in (api.HoldCluster(1_000), api.ResumeCluster(), api.BackupCluster(), api.RaftSnapshot()):
+    for request in (HoldCluster(1_000), ResumeCluster(), BackupCluster(), RaftSnapshot()):
         ask(request)
-    for request in (api.CreateToken(id := uuid4().hex[:12], bytes(32), "t", "viewer"), api.RevokeToken(id)):
+    for request in (CreateToken(id := uuid4().hex[:12], bytes(32), "t", "viewer"), RevokeToken(id)):
         ask(request)
-    for request in (api.PutSecret("default/s", "s"), api.DeleteSecret("default/s"), api.GetTicket(1, "e")):
+    for request in (PutSecret("default/s", "s"), DeleteSecret("default/s"), GetTicket(1, "e")):
         ask(request)
     for kind in (
-        api.GetCaller,
-        api.ListTokens,
-        api.ListSecrets,
-        api.RotateSecretKey,
-        api.CloseJoining,
+        GetCaller,
+        ListTokens,
+        ListSecrets,
+        RotateSecretKey,
+        CloseJoining,
     ):
         ask(kind())
-    for request in (api.InspectMaster(), api.InspectExecutors(), api.ReportMaster(), api.ReportExecutor("e1")):
+    for request in (InspectMaster(), InspectExecutors(), ReportMaster(), ReportExecutor("e1")):
         ask(request)

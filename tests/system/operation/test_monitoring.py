@@ -11,7 +11,7 @@ from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.metrics import samples
 from tests.support.ports import free_port
 from tests.system.deploy.tools import ENGINE, run, tool
-from tiflow.rpc import api
+from tiflow.rpc.api.access import CreateToken
 from tiflow.security.tokens import new_token, parse
 
 PATCH = "from tiflow.master.monitoring import refusals; refusals.INTERVAL_S = 0.05"
@@ -67,7 +67,7 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     configs = {"executor_config": {"http-addr": executor}, "master_config": {"executor-groups": {"a": {"slots": 1}}}}
     cluster = new_cluster(executors=1, slots=2, patches=patches, metadata_url=f"sqlite:///{tmp_path}/db", **configs)
     client, http = cluster.client(), cluster.http_addresses
-    client._masters.call(api.CreateToken(*parse(TOKEN), "prometheus", "metrics"))
+    client._masters.call(CreateToken(*parse(TOKEN), "prometheus", "metrics"))
     start_command(client, ["true"], count=5, id="done").wait()
     client.job("done").delete()
     start_command(client, ["true"], count=3, selectors=["nowhere"])
@@ -118,7 +118,7 @@ HOLD_SHARING = """
 import os
 from tiflow.errors import Unavailable
 from tiflow.master.server.requests import RequestRouter
-from tiflow.rpc.api import ShareToken
+from tiflow.rpc.api.access import ShareToken
 ask = RequestRouter.ask
 async def ask_unless_held(self, request, caller):
     if isinstance(request, ShareToken) and not os.path.exists({gate!r}):

@@ -13,7 +13,7 @@ from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.cli.main import main
 from tiflow.client.admin.events import EventReader
-from tiflow.rpc import api
+from tiflow.rpc.api.access import ListTokens
 
 
 @pytest.mark.tier(3)
@@ -91,7 +91,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     assert "--stale" in error
     client._masters.stale_address = cluster.addresses[last]
     with pytest.raises(tiflow.errors.Unavailable):  # only the methods that show the state
-        client._masters.call(api.ListTokens(), timeout_s=0.2)
+        client._masters.call(ListTokens(), timeout_s=0.2)
     client._masters.stale_address = ""
     shows("events", 0, "job b submitted", f"leader {leader} lost")
     eventually(lambda: f"{leader} lost" in followed("leader"))

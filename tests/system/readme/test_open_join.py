@@ -17,12 +17,13 @@ AT_MASTER = "--master-addrs ${ip0}:10240"
 IMPOSTOR = """
 import os, sys
 from tiflow.errors import TiflowError
-from tiflow.rpc import api, to_masters
+from tiflow.rpc.api.access import AdmitMaster
+from tiflow.rpc import to_masters
 from tiflow.security import tls
 master, peer = sys.argv[1:]
 try:
     masters = to_masters.MasterChannel([master], tls=tls.trust_on_first_use([master]), anonymous=True)
-    print(masters.call(api.AdmitMaster(peer, os.urandom(32))).authority_key)
+    print(masters.call(AdmitMaster(peer, os.urandom(32))).authority_key)
 except TiflowError as error:
     print(error)
 """

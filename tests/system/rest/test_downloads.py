@@ -15,7 +15,7 @@ from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.master.archive import backup as backup_file
-from tiflow.rpc import api
+from tiflow.rpc.api.read_relay import ReadExecutor
 from tiflow.rpc.executor_calls import REPLIES, call_executor
 
 SSE = {"accept": "text/event-stream"}
@@ -78,7 +78,7 @@ def test_a_reader_that_pauses_does_not_fill_the_memory_of_the_master(cluster):
 
 def test_a_client_that_reaches_the_executor_reads_directly(cluster, monkeypatch):
     monkeypatch.setattr("tiflow.rpc.routes.PROBE_WAIT_S", 30)
-    monkeypatch.delattr(api, "ReadExecutor")
+    monkeypatch.delattr("tiflow.rpc.to_executors.ReadExecutor")
     assert list(start_map(cluster.client(), "builtins:bytes", [999]).results()) == [bytes(999)]
 
 
@@ -86,9 +86,9 @@ def test_only_reads_are_relayed_and_only_to_the_registered_executor(cluster):
     client = cluster.client()
     (executor,) = client.admin.executors()
     with pytest.raises(InvalidArgument, match="is not relayed"):
-        next(client._masters.stream(lambda: api.ReadExecutor(executor.uid, "ReadItems")))
+        next(client._masters.stream(lambda: ReadExecutor(executor.uid, "ReadItems")))
     with pytest.raises(Unavailable, match="is gone"):
-        next(cluster.client(timeout=0.1)._masters.stream(lambda: api.ReadExecutor(executor.address, "OwnLog")))
+        next(cluster.client(timeout=0.1)._masters.stream(lambda: ReadExecutor(executor.address, "OwnLog")))
     with closing(grpc.insecure_channel(executor.address)) as channel:
         for method in REPLIES:
             with pytest.raises(grpc.RpcError, match="leads to another executor"):

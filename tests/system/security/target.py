@@ -10,7 +10,9 @@ import grpc
 from tests.support.cluster import SLOWDOWN, Cluster
 from tests.support.principals import named
 from tests.system.security import probe
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.request import Request
 from tiflow.security import certificates
 from tiflow.security.tls import Tls, open_channel
 
@@ -37,7 +39,7 @@ class Target:
     def send(self, path: str, *messages: bytes, to: str = "") -> str:
         """Call a method of any kind, by default on the leader. Return the error, or "accepted". Methods that
         are not for users are called with the certificate of a master."""
-        kind = api.METHODS.get(path.rpartition("/")[2].removesuffix(api.METHOD_SUFFIX))
+        kind = METHODS.get(path.rpartition("/")[2].removesuffix(codec.METHOD_SUFFIX))
         is_user = kind is not None and bool(kind.right.role)
         try:
             list(self._channels[to or self.leader, is_user].stream_stream(path)(iter(messages), timeout=TIMEOUT_S))
@@ -45,8 +47,8 @@ class Target:
             return f"{error.code().name}: {error.details()}"
         return "accepted"
 
-    def ask(self, request: api.Request[Any], to: str = "") -> str:
-        return self.send(api.path(type(request)), api.encode(request), to=to)
+    def ask(self, request: Request[Any], to: str = "") -> str:
+        return self.send(codec.path(type(request)), codec.encode(request), to=to)
 
     def connect(self, port: int) -> socket.socket:
         return self._stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT_S, (HOST, 0)))

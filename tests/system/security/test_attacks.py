@@ -18,8 +18,17 @@ from tests.support.cluster import eventually
 from tests.system.security.probe import HARD_FILES
 from tests.system.security.target import TIMEOUT_S, Target
 from tiflow.raft.wire import raft_pb2
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.call_streams import SubmitCalls
+from tiflow.rpc.api.cluster import RaftSnapshot, RaftStatus
+from tiflow.rpc.api.jobs import CancelJob
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.repairs import RetryJob
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.schedules import CreateSchedule, GetSchedule
+from tiflow.rpc.api.starts import SubmitJob
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, JobSpec, Python, Selector, TaskSpec
 
@@ -41,22 +50,22 @@ def check(request: pytest.FixtureRequest, target: Target) -> Check:
 
 
 def array(value: Any, count: int) -> Any:
-    return Raw(b"\xdd" + count.to_bytes(4, "big") + api.encode(value) * count)
+    return Raw(b"\xdd" + count.to_bytes(4, "big") + codec.encode(value) * count)
 
 
 def task(work: Any = TRUE, **fields: Any) -> TaskSpec:
     return TaskSpec(work, **{"selectors": NOWHERE} | fields)
 
 
-def submit(spec: Any, id: str = "") -> api.SubmitJob:
-    return api.SubmitJob(JobSpec(id or uuid4().hex, spec), uuid4().hex, int(time.time() * 1_000))
+def submit(spec: Any, id: str = "") -> SubmitJob:
+    return SubmitJob(JobSpec(id or uuid4().hex, spec), uuid4().hex, int(time.time() * 1_000))
 
 
 def regexes(pattern: str, count: int) -> list[Selector]:
     return [Selector("k", "regex", (uuid4().hex[:4] + pattern,)) for _ in range(count)]
 
 
-REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
+REQUESTS: dict[str, tuple[Callable[[], Request[Any]], str]] = {
     "tasks": (lambda: submit(array(TaskSpec(TRUE), 50_000)), TOO_MANY),
     "fewer tasks": (lambda: submit(array(TaskSpec(TRUE), 4_500)), "spec.task"),
     "selectors": (lambda: submit(task(selectors=array(Selector("k"), 300_000))), TOO_MANY),
@@ -71,8 +80,8 @@ REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
     "allowed regexes": (lambda: submit(task(selectors=regexes("a{0,140}", 16))), "accepted"),
     "repetitions": (lambda: submit(task(selectors=regexes("a{0,1000}" * 28, 1))), "300 instructions"),
     "classes": (lambda: submit(task(selectors=regexes("(?i)" + r"\PL{0}" * 40, 16))), "Unicode classes"),
-    "follow": (lambda: api.SubmitCalls(follow=array(1, 40_000)), "length <= 10000"),
-    "ranges": (lambda: api.RetryJob("j", "t", tasks=array((0, 1), 700_000)), TOO_MANY),
+    "follow": (lambda: SubmitCalls(follow=array(1, 40_000)), "length <= 10000"),
+    "ranges": (lambda: RetryJob("j", "t", tasks=array((0, 1), 700_000)), TOO_MANY),
 }
 
 
@@ -83,26 +92,26 @@ def test_an_expensive_request_does_not_stall_a_master(target: Target, check: Che
 
 
 def test_every_method_counts_values_before_it_decodes_them(target: Target):
-    data = api.encode({"spec": array([], 60_000)})
-    for kind in api.METHODS.values():
+    data = codec.encode({"spec": array([], 60_000)})
+    for kind in METHODS.values():
         is_small = kind.streams and not kind.is_duplex
-        assert ("must have at most 32768 bytes" if is_small else TOO_MANY) in target.send(api.path(kind), data)
+        assert ("must have at most 32768 bytes" if is_small else TOO_MANY) in target.send(codec.path(kind), data)
 
 
 def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(target: Target, check: Check):
     large_id, rare_name, many_id = (f"{word}-{uuid4().hex}" for word in ("large", "rare", "many"))
     items = items_encode([array([], 10_000)] * 50)
     job = submit(task(Python("a:b"), items=items, count=50), large_id)
-    rare = api.CreateSchedule(rare_name, submit(task()).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", "t")
+    rare = CreateSchedule(rare_name, submit(task()).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", "t")
     for request in job, rare, submit(task(count=1_000_000), many_id):
         assert target.ask(request) == "accepted"
 
     def retry() -> str:
-        target.ask(api.CancelJob(many_id))
-        return target.ask(api.RetryJob(many_id, uuid4().hex, tasks=((0, 1_000_000),) * 1_000))
+        target.ask(CancelJob(many_id))
+        return target.ask(RetryJob(many_id, uuid4().hex, tasks=((0, 1_000_000),) * 1_000))
 
-    check(lambda: target.ask(api.ListTasks(large_id)), "accepted")
-    check(lambda: target.ask(api.GetSchedule(rare_name, times=100)), "accepted")
+    check(lambda: target.ask(ListTasks(large_id)), "accepted")
+    check(lambda: target.ask(GetSchedule(rare_name, times=100)), "accepted")
     check(retry, "accepted")
 
 
@@ -116,7 +125,7 @@ def test_huge_messages_of_executors_and_masters_do_not_stall_a_master(target: Ta
     # protobuf merges messages that follow each other
     events = executor_message(events=pb.Events(events=[pb.TaskEvent()] * 1_000)) * 1_000
     batch = raft_pb2.Batch(messages=[raft_pb2.Message()]).SerializeToString() * 2_000_000
-    results = executor_message(events={"events": [{"stop": 1, "results": api.encode(array([0, ""], 700_000))}]})
+    results = executor_message(events={"events": [{"stop": 1, "results": codec.encode(array([0, ""], 700_000))}]})
     kept = executor_message(kept=pb.Kept(job_uids=range(500_000)))
 
     def session() -> str:
@@ -196,7 +205,7 @@ def many_files():
 def test_idle_connections_on_all_ports_are_limited_and_closed(target: Target):
     cluster, pid = target.cluster, target.cluster.pid(target.leader)
     assert resource.prlimit(pid, resource.RLIMIT_NOFILE) == (HARD_FILES, HARD_FILES)
-    assert target.ask(api.RaftStatus()) == "accepted"
+    assert target.ask(RaftStatus()) == "accepted"
     ports = listening_ports(pid)
     assert len(ports) == 3, "gRPC, HTTP and Raft"
 
@@ -204,7 +213,7 @@ def test_idle_connections_on_all_ports_are_limited_and_closed(target: Target):
     slow = https(target)
     slow.sendall(b"GET /healthz HTTP/1.1\r\n")
 
-    assert target.ask(api.RaftSnapshot()) == "accepted"
+    assert target.ask(RaftSnapshot()) == "accepted"
     opener = build_opener(ProxyHandler({}), HTTPSHandler(context=cluster.tls.context(server_side=False)))
     with opener.open(f"https://{cluster.http_addresses[target.leader]}/healthz", timeout=TIMEOUT_S) as response:
         assert response.status == 200
@@ -215,12 +224,12 @@ def test_idle_connections_on_all_ports_are_limited_and_closed(target: Target):
 
 def test_a_snapshot_that_cannot_open_its_file_is_repeated(target: Target):
     follower, pid = target.follower, target.cluster.pid(target.follower)
-    assert target.ask(api.RaftStatus(), to=follower) == "accepted"
+    assert target.ask(RaftStatus(), to=follower) == "accepted"
     before = eventually(lambda: target.cluster.status().get(follower)).snapshot_index
 
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, HARD_FILES))
     try:
-        assert "Too many open files" in target.ask(api.RaftSnapshot(), to=follower)
+        assert "Too many open files" in target.ask(RaftSnapshot(), to=follower)
     finally:
         resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
 

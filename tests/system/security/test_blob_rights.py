@@ -14,7 +14,10 @@ from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tests.support.principals import named
 from tests.system.security.test_rights import Callers
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.access import GetTicket
+from tiflow.rpc.api.blobs import ExpectBlobs, FindBlobs, IsHolderDown, KeepBlobs, ReadBlobs, ReportBlobs, WriteBlobs
+from tiflow.rpc.api.request import Request
 from tiflow.rpc.executor_calls import holder_call
 from tiflow.security.tls import open_channel
 from tiflow.spec.data.blobs import BlobPart, Route
@@ -30,11 +33,11 @@ def callers() -> Iterator[Callers]:
         yield callers
 
 
-def at_executor(callers: Callers, route: Route, request: api.Request[Any]) -> str:
+def at_executor(callers: Callers, route: Route, request: Request[Any]) -> str:
     path, metadata = holder_call(route, type(request))
     with open_channel(route.address, callers.guest, [], to_master=False) as channel:
         try:
-            channel.unary_unary(path)(api.encode(request), timeout=60, metadata=metadata)
+            channel.unary_unary(path)(codec.encode(request), timeout=60, metadata=metadata)
         except grpc.RpcError as error:
             return error.code().name
     return "OK"
@@ -44,16 +47,16 @@ def test_only_submitters_of_its_project_reach_a_blob(callers: Callers):
     red, blue = (callers.client(callers.token("submitter", name)) for name in ("red", "blue"))
     theirs, own = red.put(os.urandom(100_000)), blue.put(os.urandom(100_000))
     (blob,), (own_blob,) = theirs._package.blobs(), own._package.blobs()
-    route = blue._masters.call(api.FindBlobs("blue", (own_blob,))).routes[0]
-    read = api.ReadBlobs(route.holder, "red", (blob,))
+    route = blue._masters.call(FindBlobs("blue", (own_blob,))).routes[0]
+    read = ReadBlobs(route.holder, "red", (blob,))
     requests = (
         read,
-        api.KeepBlobs("lease", "red", (blob,)),
-        api.FindBlobs("red", (blob,)),
-        api.IsHolderDown("red", route.holder),
-        api.WriteBlobs(route.holder, "red", ()),
+        KeepBlobs("lease", "red", (blob,)),
+        FindBlobs("red", (blob,)),
+        IsHolderDown("red", route.holder),
+        WriteBlobs(route.holder, "red", ()),
     )
-    bodies = {type(one).__name__: api.encode(one) for one in requests}
+    bodies = {type(one).__name__: codec.encode(one) for one in requests}
 
     for proof, code in (
         (callers.token("submitter", "blue"), "PERMISSION_DENIED"),
@@ -61,22 +64,22 @@ def test_only_submitters_of_its_project_reach_a_blob(callers: Callers):
         (callers.token("submitter", "red"), "OK"),
     ):
         assert callers.walk(proof, callers.follower, bodies) == dict.fromkeys(bodies, code)
-    assert blue._masters.call(api.FindBlobs("blue", (blob,))).holders == ((),), "knowing its SHA-256 is not enough"
+    assert blue._masters.call(FindBlobs("blue", (blob,))).holders == ((),), "knowing its SHA-256 is not enough"
 
-    for_job = red._masters.call(api.GetTicket(start_command(red, ["true"]).uid, route.holder))
-    assert at_executor(callers, route, api.ReadBlobs(route.holder, "blue", (own_blob,))) == "OK"
+    for_job = red._masters.call(GetTicket(start_command(red, ["true"]).uid, route.holder))
+    assert at_executor(callers, route, ReadBlobs(route.holder, "blue", (own_blob,))) == "OK"
     assert at_executor(callers, route, read) == "PERMISSION_DENIED"
     assert at_executor(callers, Route(route.holder, route.address, for_job), read) == "PERMISSION_DENIED"
     assert at_executor(callers, Route(route.holder, route.address), read) == "UNAUTHENTICATED"
-    assert at_executor(callers, route, api.ExpectBlobs(route.holder, "blue", (blob,))) == "PERMISSION_DENIED"
+    assert at_executor(callers, route, ExpectBlobs(route.holder, "blue", (blob,))) == "PERMISSION_DENIED"
 
 
 def test_a_holder_takes_only_expected_blobs_with_the_right_content(callers: Callers):
     blue, blob = callers.client(callers.token("submitter", "blue")), Blob(hashlib.sha256(b"right").hexdigest(), 5)
-    route = blue._masters.call(api.KeepBlobs("poison", "blue", (blob,))).target
+    route = blue._masters.call(KeepBlobs("poison", "blue", (blob,))).target
 
     def write(project: str, *parts: BlobPart) -> str:
-        return at_executor(callers, route, api.WriteBlobs(route.holder, project, parts))
+        return at_executor(callers, route, WriteBlobs(route.holder, project, parts))
 
     assert write("blue", BlobPart(Blob(hashlib.sha256(b"x").hexdigest(), 1), 0, b"x")) == "NOT_FOUND"
     assert write("blue/..", BlobPart(blob, 0, b"right")) == "INVALID_ARGUMENT"
@@ -87,7 +90,7 @@ def test_a_holder_takes_only_expected_blobs_with_the_right_content(callers: Call
 def test_an_executor_reports_only_its_own_store(callers: Callers):
     uids = {one.name: one.uid for one in callers.admin.admin.executors()}
     for holder in (uids["e1"], callers.leader):
-        body = {"ReportBlobs": api.encode(api.ReportBlobs(holder, "history", "series", is_first=True))}
+        body = {"ReportBlobs": codec.encode(ReportBlobs(holder, "history", "series", is_first=True))}
         assert callers.walk(callers.certificate(named("e2")), callers.follower, body) == {
             "ReportBlobs": "PERMISSION_DENIED"
         }

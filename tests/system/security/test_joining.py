@@ -18,7 +18,8 @@ from tests.support.calls import start, start_command
 from tests.support.cluster import Cluster, eventually
 from tests.support.ports import free_port
 from tests.support.principals import named
-from tiflow.rpc import api
+from tiflow.rpc.api.access import GetCaller, IssueCertificate
+from tiflow.rpc.api.request import Request
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import certificates
 from tiflow.security.certificates import public_key_of
@@ -80,17 +81,17 @@ def test_a_token_of_the_settings_is_reusable_except_for_revoked_names(cluster: C
     addresses = list(cluster.addresses.values())
     with MasterChannel(addresses, tls=Tls(cluster.tls.ca_path), token=token) as masters:
         for name in ("fleet-1", "fleet-2"):
-            (tmp_path / "cert.pem").write_bytes(masters.call(api.IssueCertificate(name, "node", key))[1])
+            (tmp_path / "cert.pem").write_bytes(masters.call(IssueCertificate(name, "node", key))[1])
         cluster.client().admin.revoke_certificates("fleet-1")
         for name, host in (("fleet-1", "node"), ("m1", "node"), ("fleet-3", "master.tiflow.invalid"), ("", "a")):
             with pytest.raises((tiflow.errors.PermissionDenied, tiflow.errors.InvalidArgument)):
-                masters.call(api.IssueCertificate(name, host, key))
+                masters.call(IssueCertificate(name, host, key))
     tls = Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem")
     with (
         MasterChannel(addresses, tls=tls) as masters,
         pytest.raises(tiflow.errors.PermissionDenied, match="for fleet-2"),
     ):
-        masters.call(api.IssueCertificate("fleet-3", "node", key))
+        masters.call(IssueCertificate("fleet-3", "node", key))
 
 
 def test_a_token_in_the_environment_comes_before_a_certificate_there(
@@ -112,7 +113,7 @@ def test_a_renewal_never_expires_earlier(cluster: Cluster):
     tls = Tls(*certificates.issue(cluster.certificates, named("e5"), ["h"], days=9))
     before_ms = tls.own()[1].expires_at_ms
     with MasterChannel(list(cluster.addresses.values()), tls=tls) as masters:
-        _, renewed = masters.call(api.IssueCertificate("", "h", public_key_of(Path(tls.key_path))))
+        _, renewed = masters.call(IssueCertificate("", "h", public_key_of(Path(tls.key_path))))
     assert certificates.principal_of(load_pem_x509_certificate(renewed))[1].expires_at_ms >= before_ms
 
 
@@ -120,7 +121,7 @@ def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
     admin, addresses, key = cluster.client(), list(cluster.addresses.values()), public_key_of(tmp_path / "key.pem")
     tls, request = (
         Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem"),
-        api.IssueCertificate("", "h", key),
+        IssueCertificate("", "h", key),
     )
 
     def renew_until_revoked(masters: MasterChannel) -> None:
@@ -164,7 +165,7 @@ def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_pat
         def has_expired(name: str) -> bool:
             return load_pem_x509_certificate(paths(name)[0].read_bytes()).not_valid_after_utc < datetime.now(UTC)
 
-        def call(proof: bytes, request: api.Request[object]) -> None:
+        def call(proof: bytes, request: Request[object]) -> None:
             addresses = list(cluster.addresses.values())
             with MasterChannel(addresses, tls=Tls(cluster.tls.ca_path), anonymous=True, renewal=proof) as masters:
                 masters.call(request)
@@ -184,7 +185,7 @@ def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_pat
 
         # an earlier executor with the name of a living one, but with another key
         earlier = certificates.issue(cluster.certificates, Principal(EXECUTOR, "running"), ["h"], days=-1)
-        request = api.IssueCertificate("", "h", public_key_of(tmp_path / "key.pem"))
+        request = IssueCertificate("", "h", public_key_of(tmp_path / "key.pem"))
         for files, reason in (
             (paths("removed"), "away for longer"),
             (paths("revoked"), "was revoked"),
@@ -194,7 +195,7 @@ def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_pat
             with pytest.raises(tiflow.errors.Unauthenticated, match=reason):
                 call(certificates.prove_renewal(*files), request)
         with pytest.raises(tiflow.errors.Unauthenticated):
-            call(certificates.prove_renewal(*paths("running")), api.GetCaller())
+            call(certificates.prove_renewal(*paths("running")), GetCaller())
 
 
 def try_to_join(cluster: Cluster, token_file: Path, *options: str) -> str:

@@ -20,9 +20,10 @@ from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow import Client, Job
 from tiflow.raft.wire import raft_pb2 as raft
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.methods import METHODS
 from tiflow.spec.model import TaskSpec
 
 decode_task_spec = msgpack.Decoder(TaskSpec).decode
@@ -132,7 +133,7 @@ def methods() -> list[tuple[str, bool, bool]]:
         for service in file.services_by_name.values()
         for method in service.methods
     ]
-    return internal + [(api.path(kind), False, kind.streams) for kind in api.METHODS.values()]
+    return internal + [(codec.path(kind), False, kind.streams) for kind in METHODS.values()]
 
 
 def call(channel: grpc.Channel, method: tuple[str, bool, bool], bodies: list[bytes]) -> grpc.StatusCode | None:

@@ -19,7 +19,19 @@ from tests.support.calls import start_command, start_workflow, steps_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
 from tiflow.raft.wire import raft_pb2
-from tiflow.rpc import api, tiflow_pb2
+from tiflow.rpc import tiflow_pb2
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.access import GetCaller
+from tiflow.rpc.api.attempts import GetAttempts, ListExecutorTasks, ListTasks
+from tiflow.rpc.api.blobs import HolderRequest, KeepBlobs, RenewLeases
+from tiflow.rpc.api.jobs import GetJob, ListJobs, WaitJobs, WatchJob
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.overview import GetOverview
+from tiflow.rpc.api.read_relay import ReadExecutor
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.schedules import CreateSchedule, ListSchedules
+from tiflow.rpc.api.status import WatchEvents
+from tiflow.rpc.api.workflows import ListSteps
 from tiflow.rpc.metadata import FORWARDED, ON_BEHALF
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import certificates
@@ -35,7 +47,7 @@ pytestmark = pytest.mark.tier(1)
 
 SERVICES = raft_pb2.DESCRIPTOR.services_by_name["Raft"], tiflow_pb2.DESCRIPTOR.services_by_name["Sessions"]
 SERVICES += (*public.DESCRIPTOR.services_by_name.values(), *reflection_pb2.DESCRIPTOR.services_by_name.values())
-PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
+PATHS = {name: codec.path(kind) for name, kind in METHODS.items()} | {
     f"{one.name}/{method.name}": f"/{one.full_name}/{method.name}" for one in SERVICES for method in one.methods
 }
 #: Written independently of the rights in the code, so that a slip there fails.
@@ -61,7 +73,7 @@ ALLOWED = {
     "master": ".*",
 }
 #: claims that only a master is believed
-FORGED = (FORWARDED, "m1"), (ON_BEHALF, api.encode((named("m1"), "127.0.0.1")))
+FORGED = (FORWARDED, "m1"), (ON_BEHALF, codec.encode((named("m1"), "127.0.0.1")))
 TASK = TaskSpec(Command(("true",)), env={"PASSWORD": "hunter2"})
 
 
@@ -120,10 +132,10 @@ def callers() -> Iterator[Callers]:
 
 
 def test_each_protobuf_method_has_a_row():
-    assert PATHS.keys() - api.METHODS.keys() <= RIGHTS.keys()
+    assert PATHS.keys() - METHODS.keys() <= RIGHTS.keys()
 
 
-@pytest.mark.parametrize("base", [api.Request[None], api.HolderRequest[None], api.GetCaller])
+@pytest.mark.parametrize("base", [Request[None], HolderRequest[None], GetCaller])
 def test_a_request_class_without_its_own_right_cannot_be_defined(base: Any):
     with pytest.raises(TypeError, match="Forgotten: must declare who may call it"):
 
@@ -184,17 +196,17 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     job = start_command(admin, ["true"], id=f"theirs-{archived}-{home}", project="red", selectors=["never"])
     own = start_command(admin, ["true"], project=home, selectors=["never"])
     admin._masters.call(schedule("theirs", "red"))
-    admin._masters.call(api.KeepBlobs("lease", "red", (Blob("0" * 64, 1),), only_lease=True))
+    admin._masters.call(KeepBlobs("lease", "red", (Blob("0" * 64, 1),), only_lease=True))
     calls = admin._masters.call(foreign_objects.open_calls("red"))
     if archived:
         job.cancel()
-        eventually(lambda: not admin._masters.call(api.WaitJobs((job.uid,)))[0].id)
+        eventually(lambda: not admin._masters.call(WaitJobs((job.uid,)))[0].id)
     scene = foreign_objects.Scene(home, own.id, job.id, job.uid, calls.uid)
     token = callers.token("operator", home)
 
     def their_objects() -> object:
-        jobs = [admin._masters.call(api.GetJob(id)) for id in (job.id, calls.id)]
-        lost_leases = admin._masters.call(api.RenewLeases(("lease",)))
+        jobs = [admin._masters.call(GetJob(id)) for id in (job.id, calls.id)]
+        lost_leases = admin._masters.call(RenewLeases(("lease",)))
         return [(one.state, one.total) for one in jobs], admin.schedules.get("red:theirs"), lost_leases
 
     before, wrong = their_objects(), []
@@ -216,7 +228,7 @@ def test_the_owner_of_an_object_is_not_refused(callers: Callers):
     owner = callers.client(callers.token("operator", "red"))._masters
 
     for attack in foreign_objects.generated_attacks(scene):
-        if not isinstance(attack.request, api.ReadExecutor | api.HolderRequest):  # these need a real executor
+        if not isinstance(attack.request, ReadExecutor | HolderRequest):  # these need a real executor
             assert "PermissionDenied" not in foreign_objects.answer_to(owner, attack.request), attack
 
 
@@ -262,7 +274,7 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     assert [job.id for job in seen if job.id != "pool"] == [long.id, first.id]
     assert viewer.jobs(project="red") == viewer.jobs(project=["red", "green"], search="hidden") == ()
     assert [project.name for project in viewer.projects.list()] == ["green"]
-    for request in (api.ListJobs(), api.ListSchedules(), api.GetOverview(), api.ListExecutorTasks("e1")):
+    for request in (ListJobs(), ListSchedules(), GetOverview(), ListExecutorTasks("e1")):
         assert ["hidden" in repr(one._masters.call(request)) for one in (admin, viewer)] == [True, False], request
     for read in (
         lambda client: eventually(client.admin.overview, retry=(tiflow.errors.Unavailable,)),  # it waits only briefly
@@ -270,10 +282,10 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     ):
         assert ["hidden" in repr(read(one)) for one in (admin, viewer)] == [True, False], read
     inputs = (
-        api.GetJob(first.id, True),
-        api.GetJob(long.id, True),
-        api.ListTasks(first.id),
-        api.GetAttempts(first.id, 0),
+        GetJob(first.id, True),
+        GetJob(long.id, True),
+        ListTasks(first.id),
+        GetAttempts(first.id, 0),
     )
     for request in inputs:
         assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
@@ -290,13 +302,13 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
     job.signal("word", "hunter2")
     job.result()
 
-    for request in (api.ListSteps(job.id), api.ListTasks(job.id), api.GetJob(job.id, True), api.ListJobs()):
+    for request in (ListSteps(job.id), ListTasks(job.id), GetJob(job.id, True), ListJobs()):
         assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
-    search = api.ListSteps(job.id, filter=StepFilter(text="hunter"))  # it must not confirm a guess
+    search = ListSteps(job.id, filter=StepFilter(text="hunter"))  # it must not confirm a guess
     assert [len(one._masters.call(search).steps) for one in (submitter, viewer)] == [1, 0]
     assert "hunter2" not in repr(viewer.job(job.id).wait())
-    assert not [task for task in submitter._masters.call(api.ListTasks(job.id)) if "pickled" in repr(task)]
-    digests = [one._masters.call(api.ListSteps(job.id)).steps[1].spec.digest for one in (submitter, viewer)]
+    assert not [task for task in submitter._masters.call(ListTasks(job.id)) if "pickled" in repr(task)]
+    digests = [one._masters.call(ListSteps(job.id)).steps[1].spec.digest for one in (submitter, viewer)]
     assert list(map(bool, digests)) == [True, False]
     assert [step.result for step in steps_of(viewer.job(job.id)).steps] == ["", "7"]
 
@@ -331,7 +343,7 @@ def test_deleting_a_project_ends_its_certificates_and_the_streams_that_see_it(ca
     admin.projects.set("gone")
     certificate = callers.certificate(user)
     proofs = certificate, callers.token("viewer", "gone"), callers.token("viewer", "gone", "red")
-    streams = [callers.client(proof)._masters.stream(api.WatchEvents, limit_s=None) for proof in proofs]
+    streams = [callers.client(proof)._masters.stream(WatchEvents, limit_s=None) for proof in proofs]
     for stream in streams:
         next(stream)
 
@@ -348,7 +360,7 @@ def test_deleting_a_project_ends_its_certificates_and_the_streams_that_see_it(ca
 def test_a_revocation_ends_open_streams(callers: Callers):
     job, token = start_command(callers.admin, ["true"], selectors=["never"]), callers.token("viewer")
     certificate = callers.certificate(Principal("user", "reader", "viewer"))
-    request = partial(api.WatchJob, job.id)
+    request = partial(WatchJob, job.id)
     streams = [callers.client(proof)._masters.stream(request, limit_s=None) for proof in (token, certificate)]
     for stream in streams:
         next(stream)
@@ -404,6 +416,6 @@ def is_refused(client: tiflow.Client) -> bool:
         return True
 
 
-def schedule(name: str, project: str) -> api.CreateSchedule:
+def schedule(name: str, project: str) -> CreateSchedule:
     spec = JobSpec(name, TASK, project=project)
-    return api.CreateSchedule(name, spec, "0 0 1 1 *", "UTC", "skip", "skip", new_token()[:20], True, True)
+    return CreateSchedule(name, spec, "0 0 1 1 *", "UTC", "skip", "skip", new_token()[:20], True, True)

@@ -19,7 +19,9 @@ import tiflow
 from tests.support.calls import start, start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.exec.data.layout import public_dir
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.access import GetCaller, RotateSecretKey
+from tiflow.rpc.api.status import WatchEvents
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import certificates
 from tiflow.security.principal import Principal
@@ -120,7 +122,7 @@ def refusal(cluster: Cluster, *args: str) -> str:
 
 
 def call(channel: Any, path: str) -> grpc.StatusCode:
-    request = b"" if path.endswith("/Identify") else api.encode_request(api.GetCaller())
+    request = b"" if path.endswith("/Identify") else codec.encode_request(GetCaller())
     try:
         channel.unary_unary(path)(request, timeout=WAIT_S)
     except grpc.RpcError as error:
@@ -213,12 +215,12 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
             (tmp_path / "both.pem").write_bytes((new / "ca.pem").read_bytes())
             thief = Tls(str(tmp_path / "both.pem"), stolen.cert_path, stolen.key_path)
             (executor,) = (one.address for one in admin.admin.executors() if one.state == "alive")
-            targets = dict.fromkeys(cluster.addresses.values(), api.path(api.GetCaller))
+            targets = dict.fromkeys(cluster.addresses.values(), codec.path(GetCaller))
             targets[executor] = "/tiflow.internal.Executor/Identify"
             channels = {address: open_channel(address, thief, (), to_master=False) for address in targets}
             assert {call(channels[address], path) for address, path in targets.items()} == {grpc.StatusCode.OK}
-            watch = channels[cluster.addresses["m2"]].unary_stream(api.path(api.WatchEvents))
-            events = watch(api.encode_request(api.WatchEvents()), timeout=WAIT_S)
+            watch = channels[cluster.addresses["m2"]].unary_stream(codec.path(WatchEvents))
+            events = watch(codec.encode_request(WatchEvents()), timeout=WAIT_S)
             next(events)
             connections = cluster.log("m2").count("raft_peer_connected")
 
@@ -244,7 +246,7 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
             assert fingerprints(Path(public_dir(str(tmp_path / "e1")), "ca.pem").read_bytes()) == (authority,)
             assert cluster.admin_token("m3").endswith(authority)
             with pytest.raises(tiflow.errors.Unauthenticated, match="may have been rotated"):
-                MasterChannel(list(cluster.addresses.values()), token=old_token).call(api.GetCaller())
+                MasterChannel(list(cluster.addresses.values()), token=old_token).call(GetCaller())
 
             # each client needs new connections, whose handshakes no longer have the cross-certificate
             for name in cluster.masters:
@@ -281,7 +283,7 @@ def test_the_key_of_the_secrets_is_rotated_while_jobs_run(tmp_path: Path):
             with pytest.raises(
                 tiflow.errors.FailedPrecondition, match=f"cannot be stored on {cluster.addresses[leader]}"
             ):
-                client._masters.call(api.RotateSecretKey())
+                client._masters.call(RotateSecretKey())
             workload.check_progress()
             cluster.restart(leader)
 

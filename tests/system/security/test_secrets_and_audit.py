@@ -15,7 +15,9 @@ import pytest
 import tiflow
 from tests.support.calls import failures, start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import JsonArguments
+from tiflow.rpc.api.jobs import CloneJob
+from tiflow.rpc.api.starts import StartCall
 
 PASSWORD = "hunter2-" + "9f3a"
 ONCE = {"project": "payroll", "retries": 0, "secrets": {"DB": "payroll/db"}}
@@ -135,7 +137,7 @@ def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: C
     token = admin.tokens.create("mallory", "submitter")
     with cluster.client(token=token) as mallory:
         start_command(mallory, ["true"], id="original", **ONCE).wait()
-        mallory._masters.call(api.CloneJob("payroll:original", "copy", "token of copy", time.time_ns() // 1_000_000))
+        mallory._masters.call(CloneJob("payroll:original", "copy", "token of copy", time.time_ns() // 1_000_000))
         admin.tokens.revoke(mallory.admin.whoami().proof_id)
 
         def is_named() -> bool:
@@ -150,9 +152,7 @@ def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: C
 
 
 def test_the_audit_log_names_the_function_of_a_call_that_has_its_own_id(cluster: Cluster):
-    call = api.StartCall(
-        "shop/order", api.JsonArguments(b"[[], {}]"), "order-1", "token", time.time_ns() // 1_000_000
-    )
+    call = StartCall("shop/order", JsonArguments(b"[[], {}]"), "order-1", "token", time.time_ns() // 1_000_000)
 
     with pytest.raises(tiflow.errors.NotFound):
         cluster.client()._masters.call(call)

@@ -17,7 +17,8 @@ from tests.support.apps import write_app
 from tests.support.calls import start_command, steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.rest import WAITS, Http
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import FindBlobs
+from tiflow.rpc.api.schedules import TriggerSchedule
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 LONG_S = 60 * SLOWDOWN
@@ -116,7 +117,7 @@ def test_a_submission_token_of_one_project_does_not_affect_another(projects: tup
     runs = []
     for client in map(tenant, projects):
         client.schedules.create("nightly", SPEC, "@yearly")
-        runs.append(client._masters.call(api.TriggerSchedule("nightly", "guessed", client._clock.now_ms())))
+        runs.append(client._masters.call(TriggerSchedule("nightly", "guessed", client._clock.now_ms())))
 
     assert tuple(run.project for run in runs) == projects
 
@@ -204,7 +205,7 @@ def test_a_new_project_inherits_nothing_from_a_deleted_one(
     for id in ("archived", "waiting"):
         start_command(new, ["true"], id=id, selectors=["never"])
     assert [both.job("archived").info().state, both.schedules.get("nightly").project] == ["succeeded", other]
-    blobs = api.FindBlobs(name, tuple(value._package.blobs()))
+    blobs = FindBlobs(name, tuple(value._package.blobs()))
     eventually(lambda: not any(new._masters.call(blobs).holders), within_s=60)
 
 

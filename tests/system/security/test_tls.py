@@ -20,7 +20,8 @@ from tiflow.errors import PermissionDenied, Unavailable
 from tiflow.raft.network.handshake import PROTOCOL
 from tiflow.raft.wire import raft_pb2 as raft
 from tiflow.raft.wire import raft_pb2_grpc
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.jobs import CancelJob
 from tiflow.rpc.metadata import FORWARDED, ON_BEHALF, USER
 from tiflow.sched.state.cluster import FORMAT
 from tiflow.security import certificates
@@ -99,14 +100,12 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
     follower = next(name for name in secure.masters if name != leader)
     assert leader_overview(secure.client()).format == FORMAT, "a new cluster has the newest format at once"
     ada, guest = (certificates.issue(secure.certificates, named(name), [], days=1) for name in ("ada", "guest"))
-    forged = ((FORWARDED, follower), (USER, b"ada"), (ON_BEHALF, api.encode((named("ada"), "::1"))))
+    forged = ((FORWARDED, follower), (USER, b"ada"), (ON_BEHALF, codec.encode((named("ada"), "::1"))))
 
     with tiflow.connect([secure.addresses[follower]], **ada._asdict()) as client:
         start_command(client, ["sleep", "600"], id="whose")
     with open_channel(secure.addresses[leader], Tls(*guest), []) as channel:
-        channel.unary_unary(api.path(api.CancelJob))(
-            api.encode(api.CancelJob(id="whose")), timeout=60, metadata=forged
-        )
+        channel.unary_unary(codec.path(CancelJob))(codec.encode(CancelJob(id="whose")), timeout=60, metadata=forged)
 
     history = {event.kind: event.by for event in secure.client().job("whose").history().events}
     assert (history["submitted"], history["canceling"]) == ("ada", "guest")

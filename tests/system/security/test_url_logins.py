@@ -8,7 +8,8 @@ import pytest
 import tiflow
 from tests.support.calls import failures, spec_of, start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import GetResultStore
+from tiflow.rpc.api.jobs import WatchJob
 
 SECRET = "S3CRET"
 LOGIN = f"ci:{SECRET}%40x@127.0.0.1:1"
@@ -48,10 +49,10 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
 
         seen = [
             shown.value,
-            list(viewer._masters.stream(lambda: api.WatchJob(id=raising.id))),
+            list(viewer._masters.stream(lambda: WatchJob(id=raising.id))),
             viewer.admin.overview(),
             list(viewer.admin.cluster_events()),
-            viewer._masters.call(api.GetResultStore()),
+            viewer._masters.call(GetResultStore()),
         ]
         seen += [cluster.log("m1"), cluster.log("e1"), cluster.get("m1"), cluster.cli("status", "-o", "wide").stdout]
         for job in (*viewer.jobs(), *viewer.jobs(type="notification")):

@@ -15,7 +15,7 @@ from tiflow.client import job as job_module
 from tiflow.client.client import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.master.archive import backup
-from tiflow.rpc import api
+from tiflow.rpc.api.starts import SubmitJob
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 #: Jobs are archived while a file exists. Archives have several parts, and the state soon forgets archived ids.
@@ -73,7 +73,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     script = f"test {{index}} = 0 -o -e {mended} && echo {{index}} >> {cluster.directory}/ran"
     bad = start_command(client, ["sh", "-c", script], count=2, id="bad", retries=0)
     large = start_map(client, "builtins:bytes", [20_000], id="large")
-    submission = api.SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
+    submission = SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
     repeated = client._masters.call(submission)
     client.schedules.create("s", JobSpec("", TRUE), cron="0 0 29 2 *")
     client.schedules.trigger("s")

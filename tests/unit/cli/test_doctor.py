@@ -13,7 +13,7 @@ from tiflow.client.doctor.connection import client_alerts
 from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.master.api.cluster.hosts import HostService
 from tiflow.master.api.cluster.masters import MasterService
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import InspectExecutors
 from tiflow.views.health import master_warnings, role_of
 from tiflow.views.hosts import HostInfo
 from tiflow.views.records import MasterInfo, PeerInfo
@@ -119,6 +119,6 @@ async def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypat
     monkeypatch.setattr("tiflow.master.api.cluster.hosts.REUSE_S", float("inf"))
     for _ in range(2):
         names = [""]
-        while page := await service.inspect_executors(api.InspectExecutors(names[-1]), None):
+        while page := await service.inspect_executors(InspectExecutors(names[-1]), None):
             names += [host.name for host in page]
         assert names[1:] == asked == executors

@@ -16,9 +16,27 @@ from msgspec.structs import replace
 from tests.support.masters import Methods
 from tiflow.client.client import Client
 from tiflow.errors import NotFound, TiflowError, Unavailable
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
+from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.blobs import KeepBlobs, RenewLeases
+from tiflow.rpc.api.cluster import RaftStatus
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import (
+    CancelJob,
+    DeleteJob,
+    GetJob,
+    GetResults,
+    ListJobs,
+    PauseJob,
+    RerunLost,
+    ResumeJob,
+    WaitJobs,
+    WatchJob,
+)
+from tiflow.rpc.api.read_relay import ReadExecutor, ReadKeptLog
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.starts import SubmitJob
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.data.blobs import BlobLeaseStatus
 from tiflow.spec.model import JobSpec
@@ -89,11 +107,11 @@ class FakeMaster:
         self.executors: list[ExecutorInfo] = []
         self.errors: list[Any] = []  #: errors of the next calls; a callable gets the context
         self.calls: list[str] = []
-        self.on_rerun: Callable[[api.RerunLost], None] | None = None
+        self.on_rerun: Callable[[RerunLost], None] | None = None
         self.break_stream_after = 0  #: number of rows after which the stream breaks once; 0: never
         self._changed = threading.Condition()
 
-    def enter(self, request: api.Request[Any], context: Any) -> None:
+    def enter(self, request: Request[Any], context: Any) -> None:
         self.calls.append(type(request).__name__)
         if self.errors:
             error = self.errors.pop(0)
@@ -122,7 +140,7 @@ class FakeMaster:
     def end(self, id: str, state: str = "succeeded", **counts: int) -> None:
         self.change(id, state=state, tasks=replace(self.jobs[id].tasks, **counts))
 
-    def submit_job(self, request: api.SubmitJob, context: Any) -> JobInfo:
+    def submit_job(self, request: SubmitJob, context: Any) -> JobInfo:
         id = request.spec.id
         if id not in self.jobs:
             self.specs[id], self.tokens[id] = request.spec, request.token
@@ -137,44 +155,44 @@ class FakeMaster:
             fail(context, NotFound(f"there is no job {id}"))
         return self.jobs[id]
 
-    def get_job(self, request: api.GetJob, context: Any) -> JobInfo:
+    def get_job(self, request: GetJob, context: Any) -> JobInfo:
         self.enter(request, context)
         return self._job(request.id, context)
 
-    def wait_jobs(self, request: api.WaitJobs, context: Any) -> list[JobInfo]:
+    def wait_jobs(self, request: WaitJobs, context: Any) -> list[JobInfo]:
         self.enter(request, context)
         return [job for job in self.jobs.values() if job.uid in request.uids and job.ended]
 
-    def get_results(self, request: api.GetResults, context: Any) -> dict[int, bytes]:
+    def get_results(self, request: GetResults, context: Any) -> dict[int, bytes]:
         return {}
 
-    def list_jobs(self, request: api.ListJobs, context: Any) -> JobPage:
+    def list_jobs(self, request: ListJobs, context: Any) -> JobPage:
         self.enter(request, context)
         jobs = [job for job in self.jobs.values() if not request.filter.state or job.state in request.filter.state]
         return JobPage(tuple(jobs[: request.limit]))
 
-    def cancel_job(self, request: api.CancelJob, context: Any) -> JobInfo:
+    def cancel_job(self, request: CancelJob, context: Any) -> JobInfo:
         self.enter(request, context)
         self._job(request.id, context)
         self.end(request.id, "canceled")
         return self.jobs[request.id]
 
-    def pause_job(self, request: api.PauseJob, context: Any) -> JobInfo:
+    def pause_job(self, request: PauseJob, context: Any) -> JobInfo:
         self.enter(request, context)
         self._job(request.id, context)
         return self.change(request.id, state="paused")
 
-    def resume_job(self, request: api.ResumeJob, context: Any) -> JobInfo:
+    def resume_job(self, request: ResumeJob, context: Any) -> JobInfo:
         self.enter(request, context)
         self._job(request.id, context)
         return self.change(request.id, state="running")
 
-    def delete_job(self, request: api.DeleteJob, context: Any) -> None:
+    def delete_job(self, request: DeleteJob, context: Any) -> None:
         self._job(request.id, context)
         del self.jobs[request.id]
         self.enter(request, context)
 
-    def watch_job(self, request: api.WatchJob, context: Any) -> Iterator[JobUpdate]:
+    def watch_job(self, request: WatchJob, context: Any) -> Iterator[JobUpdate]:
         self.enter(request, context)
         row = request.from_row
         yield JobUpdate(self._job(request.id, context))
@@ -197,32 +215,32 @@ class FakeMaster:
                 yield JobUpdate(job)
                 return
 
-    def list_tasks(self, request: api.ListTasks, context: Any) -> list[TaskInfo]:
+    def list_tasks(self, request: ListTasks, context: Any) -> list[TaskInfo]:
         tasks = self.tasks.get(request.id, [])
         return [task for task in tasks if task.index >= request.start][: request.limit]
 
-    def rerun_lost(self, request: api.RerunLost, context: Any) -> bool:
+    def rerun_lost(self, request: RerunLost, context: Any) -> bool:
         self.enter(request, context)
         if self.on_rerun is not None:
             self.on_rerun(request)
         return self.on_rerun is not None
 
-    def list_executors(self, request: api.ListExecutors, context: Any) -> list[ExecutorInfo]:
+    def list_executors(self, request: ListExecutors, context: Any) -> list[ExecutorInfo]:
         return self.executors
 
-    def keep_blobs(self, request: api.KeepBlobs, context: Any) -> BlobLeaseStatus:
+    def keep_blobs(self, request: KeepBlobs, context: Any) -> BlobLeaseStatus:
         return BlobLeaseStatus(request.project, lease_ms=60_000, is_safe=True)
 
-    def renew_leases(self, request: api.RenewLeases, context: Any) -> tuple[str, ...]:
+    def renew_leases(self, request: RenewLeases, context: Any) -> tuple[str, ...]:
         return ()
 
-    def read_kept_log(self, request: api.ReadKeptLog, context: Any) -> Iterator[bytes]:
+    def read_kept_log(self, request: ReadKeptLog, context: Any) -> Iterator[bytes]:
         yield from ()
 
-    def read_executor(self, request: api.ReadExecutor, context: Any) -> None:
+    def read_executor(self, request: ReadExecutor, context: Any) -> None:
         fail(context, Unavailable("the executor does not answer"))
 
-    def raft_status(self, request: api.RaftStatus, context: Any) -> list[MasterInfo]:
+    def raft_status(self, request: RaftStatus, context: Any) -> list[MasterInfo]:
         self.enter(request, context)
         follower = PeerInfo("m1", match_index=5, lag=1, connected=True, last_contact_ms=20)
         return [

@@ -14,7 +14,7 @@ from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.data import layout
 from tiflow.exec.reports.progress import ProgressReader
 from tiflow.python import progress, running
-from tiflow.rpc import api
+from tiflow.rpc.api.published import Publish
 from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.published import Author, ValueBatch
@@ -26,7 +26,7 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
     """The attempt does nothing after `publish`, as if it waited for a reaction to its value."""
     taken = Queue[ValueBatch]()
 
-    def call(request: api.Publish, wait: Wait) -> None:
+    def call(request: Publish, wait: Wait) -> None:
         assert wait is UNLIMITED
         taken.put(request.batch)
 

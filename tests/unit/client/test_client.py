@@ -37,8 +37,10 @@ from tiflow.errors import (
 from tiflow.python import calls, running
 from tiflow.python.encoding import call_parts
 from tiflow.python.pickling import script, versions
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.jobs import RerunLost
+from tiflow.rpc.api.starts import StartJobs, SubmitJob
 from tiflow.rpc.executor_calls import why_no_output
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.model import Command, JobSpec, RetryPolicy, Selector, TaskSpec, Ulimits
@@ -197,8 +199,7 @@ def test_a_value_that_equals_its_default_is_not_sent():
     spec = JobSpec("j", task, project="".join(["def", "ault"]))
 
     data = b"".join(
-        api.encode_request(request)
-        for request in (api.StartJobs((api.SubmitJob(spec, "t", 1),)), api.SubmitJob(spec, "t", 1))
+        codec.encode_request(request) for request in (StartJobs((SubmitJob(spec, "t", 1),)), SubmitJob(spec, "t", 1))
     )
 
     assert not any(name in data for name in (b"grace_ms", b"ulimits", b"project"))
@@ -687,7 +688,7 @@ def test_a_result_that_is_lost_with_its_executor_is_computed_again(
     master.end("a")
     master.executors.append(ExecutorInfo(uid="dead", name="e0", address="127.0.0.1:1", state="gone"))
 
-    def rerun(request: api.RerunLost) -> None:
+    def rerun(request: RerunLost) -> None:
         assert (request.id, request.uid, request.row, request.index) == ("a", 7, 0, 0)
         assert request.is_retry
         again = values(executor.keep(0, encode("again"), attempt=2))
@@ -757,7 +758,7 @@ def test_a_lost_result_that_cannot_be_computed_again_is_a_failure(client: Client
 
 
 def _refuse_rerun(request: Any, context: Any) -> None:
-    if isinstance(request, api.RerunLost):
+    if isinstance(request, RerunLost):
         context.set_trailing_metadata(trailing_metadata(ResourceExhausted()))
         context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many losses")
 

@@ -23,7 +23,9 @@ from tiflow.client.shipping.refs import of_outcome
 from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
 from tiflow.python import calls
 from tiflow.python.future import JobFuture
-from tiflow.rpc import api, outage
+from tiflow.rpc import outage
+from tiflow.rpc.api.blobs import FindBlobs
+from tiflow.rpc.api.cluster import HOLD_MS_MAX
 from tiflow.rpc.channel import Channel, ReplyStream
 from tiflow.rpc.patience import UNREACHED_S_MAX
 from tiflow.rpc.status import UNSENT, CallError, StatusCode, no_answer, trailing_metadata
@@ -181,7 +183,7 @@ def test_a_task_waits_only_for_its_own_cluster(master: Any, network: Network, mo
 
 
 def test_the_masters_remember_a_start_for_longer_than_a_task_outlasts_them():
-    assert api.HOLD_MS_MAX < 1_000 * UNREACHED_S_MAX < Bounds().repeat_window_ms
+    assert HOLD_MS_MAX < 1_000 * UNREACHED_S_MAX < Bounds().repeat_window_ms
 
 
 def test_no_start_is_sent_during_a_known_outage(client: Client, master: Any, network: Network):
@@ -224,7 +226,7 @@ def test_a_value_is_not_lost_because_a_new_leader_does_not_know_it_yet(monkeypat
 
     def answer_after_outage(request: object, wait: object = None) -> Sources | None:
         clock.monotonic = lambda: 600
-        return Sources((Route("e", "e:1"),), (holders.pop(0),), False) if isinstance(request, api.FindBlobs) else None
+        return Sources((Route("e", "e:1"),), (holders.pop(0),), False) if isinstance(request, FindBlobs) else None
 
     blobs = ClientBlobs(Mock(addresses=(), timeout_s=15, call=answer_after_outage), Mock())
     blobs.leases = blobs._read = Mock()

@@ -10,7 +10,7 @@ from tests.unit.exec.conftest import sandboxes_in
 from tiflow.client.client import Client
 from tiflow.errors import Unavailable
 from tiflow.exec.sandboxes.pool import SandboxPool
-from tiflow.rpc import api
+from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.status import CallError, StatusCode
 from tiflow.security import tokens
 
@@ -43,7 +43,7 @@ def tried_by(client: Client, sandboxes: SandboxPool) -> list[str]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(client._masters, "channel", refuse)
         with pytest.raises(Unavailable):
-            client._masters.call(api.ListExecutors())
+            client._masters.call(ListExecutors())
     return tried
 
 

@@ -9,7 +9,7 @@ from tiflow.errors import Unavailable
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.starts import archived_holder
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import ListJobs
 from tiflow.security.principal import Caller, Principal
 
 
@@ -24,7 +24,7 @@ def service() -> JobService:
 
 async def test_a_list_is_not_empty_because_the_leader_has_stopped(service: JobService):
     with pytest.raises(Unavailable):
-        await service.list_jobs(api.ListJobs(), Caller(Principal("user", "", "admin")))
+        await service.list_jobs(ListJobs(), Caller(Principal("user", "", "admin")))
 
 
 async def test_an_id_is_not_free_because_the_archive_is_slow(service: JobService):

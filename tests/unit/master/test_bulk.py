@@ -14,7 +14,8 @@ from tiflow.errors import InvalidArgument, NotLeader, PermissionDenied
 from tiflow.master.api.bulk import search, service
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.repairs import RepairService
-from tiflow.rpc.api import ChangeJobs, ListJobs
+from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions import jobs, retries
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.security.principal import USER, Caller, Principal

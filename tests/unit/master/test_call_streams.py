@@ -46,8 +46,11 @@ from tiflow.master.work.outcomes import encode_result
 from tiflow.python import calls
 from tiflow.python.encoding import CALL, call_parts
 from tiflow.python.pickling import versions
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.call_streams import OpenCalls
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.starts import StartJobs, SubmitJob
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.to_peers import Channels
@@ -136,8 +139,8 @@ class Master:
             return ()
 
         handlers = {
-            api.OpenCalls: SubmissionService(context, jobs).open_calls,
-            api.ListExecutors: nothing,
+            OpenCalls: SubmissionService(context, jobs).open_calls,
+            ListExecutors: nothing,
         }
         self.server = grpc.aio.server()
         router = RequestRouter(context, context, handlers)  # type: ignore[arg-type]
@@ -396,9 +399,9 @@ def test_a_stream_beyond_the_limit_is_not_read_any_further(servers: Servers, cli
     monkeypatch.setattr("tiflow.rpc.server.SPARE_STREAMS_MAX", 0)
     masters = client._masters
 
-    def start(job_id: str) -> api.StartJobs:
+    def start(job_id: str) -> StartJobs:
         spec = JobSpec(job_id, TaskSpec(Command(("true",))))
-        return api.StartJobs((api.SubmitJob(spec, job_id, SystemClock().now_ms()),))
+        return StartJobs((SubmitJob(spec, job_id, SystemClock().now_ms()),))
 
     servers.leader.proposer.is_running = False
     kept, _, _ = masters.open_duplex(start("a"))
@@ -406,9 +409,9 @@ def test_a_stream_beyond_the_limit_is_not_read_any_further(servers: Servers, cli
     assert (kept.messages_left, hostile.messages_left) == (math.inf, 0)
 
     hostile.messages_left = 1
-    hostile.send(api.encode_request(start("unread")), LONG_S)
+    hostile.send(codec.encode_request(start("unread")), LONG_S)
     for job_id in "cd":
-        kept.send(api.encode_request(start(job_id)), LONG_S)
+        kept.send(codec.encode_request(start(job_id)), LONG_S)
         assert kept.receive(LONG_S)
 
     assert set(servers.masters.state.index.jobs) == set("abcd")
@@ -423,9 +426,9 @@ def _started_arguments(servers: Servers) -> dict[str, Any]:
     return found
 
 
-def _command(job_id: str, project: str = "default") -> api.SubmitJob:
+def _command(job_id: str, project: str = "default") -> SubmitJob:
     spec = JobSpec(job_id, TaskSpec(Command(("true",))), project=project)
-    return api.SubmitJob(spec, job_id, SystemClock().now_ms())
+    return SubmitJob(spec, job_id, SystemClock().now_ms())
 
 
 def _fail_proposals(servers: Servers, monkeypatch, fails: Callable[[int], Exception | None]) -> None:
@@ -501,7 +504,7 @@ def test_a_refused_item_does_not_hide_the_other_jobs_of_its_batch(servers: Serve
 
 
 def test_large_arguments_are_divided_among_messages(servers: Servers, client: Client, monkeypatch):
-    monkeypatch.setattr("tiflow.rpc.api.REQUEST_BYTES_MAX", 600_000)
+    monkeypatch.setattr("tiflow.rpc.api.codec.REQUEST_BYTES_MAX", 600_000)
     servers.leader.proposer.is_running = False
 
     assert len(tiflow.task("builtins:len").start_many(["x" * 30_000] * 32)) == 32

@@ -20,9 +20,9 @@ from tiflow.master.sessions.task_events import record_event
 from tiflow.master.views import jobs
 from tiflow.master.views.jobs import first_error
 from tiflow.master.work import admission
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.api import decode_request
+from tiflow.rpc.api.codec import decode_request
+from tiflow.rpc.api.starts import SubmitJob
 from tiflow.sched.actions.jobs import Token
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, JobSpec, Python, Selector, TaskSpec
@@ -43,8 +43,8 @@ def test_a_job_is_refused_or_can_run(sent: Any):
     cluster = Cluster()
     cluster.join(slots=9, labels={"zone": "a"})
     try:
-        request = decode_request(api.SubmitJob, encode({"spec": sent, "token": "t", "token_at_ms": 1}))
-        assert isinstance(request, api.SubmitJob)
+        request = decode_request(SubmitJob, encode({"spec": sent, "token": "t", "token_at_ms": 1}))
+        assert isinstance(request, SubmitJob)
         uid = submit(cluster, request.spec)
     except Internal:
         raise

@@ -11,7 +11,7 @@ from tiflow.master.api.limits import LimitService
 from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.limits import READS_MAX, LimitViews
 from tiflow.master.work import admission
-from tiflow.rpc.api import ListLimits
+from tiflow.rpc.api.limits import ListLimits
 from tiflow.sched.actions import jobs
 from tiflow.security.principal import Principal
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate

@@ -6,7 +6,7 @@ from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.api.lost_results import is_replaced, rerun
 from tiflow.master.work.outcomes import encode_result
-from tiflow.rpc.api import RerunLost
+from tiflow.rpc.api.jobs import RerunLost
 from tiflow.sched.actions import jobs
 from tiflow.sched.state.calls import Phase
 from tiflow.spec.model import KeptResult

@@ -6,7 +6,7 @@ from typing import Any
 from tests.unit.sched.support import Cluster
 from tiflow.master.api.jobs import JobService
 from tiflow.master.work import admission
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import PauseJob
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Command, JobSpec, TaskSpec
@@ -32,4 +32,4 @@ async def test_a_job_that_is_submitted_during_the_request_is_never_returned_unch
     )
     caller: Any = SimpleNamespace(name="ada")
 
-    assert (await JobService(context).pause_job(api.PauseJob("j"), caller)).state == "paused"
+    assert (await JobService(context).pause_job(PauseJob("j"), caller)).state == "paused"

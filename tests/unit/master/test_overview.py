@@ -15,7 +15,9 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.wait_reasons import WaitReasons
 from tiflow.master.views.item_pages import Pages
 from tiflow.master.views.problems import ALL_PROJECTS, subject_of
-from tiflow.rpc import api
+from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetTimeline, ListExecutorTasks, ListTasks
+from tiflow.rpc.api.jobs import ListJobs
+from tiflow.rpc.api.overview import GetOverview
 from tiflow.sched.actions.admin.cluster import acknowledge
 from tiflow.sched.state.calls import Code
 from tiflow.security.principal import USER, Principal
@@ -44,13 +46,13 @@ async def test_pages_of_jobs_are_filtered_and_counted(cluster: Viewed, context: 
     for name in ("running", "a", "b", "c"):
         cluster.start(id=name)
 
-    first = await list_jobs(context, api.ListJobs(limit=3))
-    second = await list_jobs(context, api.ListJobs(limit=3, before_uid=first.next))
+    first = await list_jobs(context, ListJobs(limit=3))
+    second = await list_jobs(context, ListJobs(limit=3, before_uid=first.next))
     assert [job.id for job in first.jobs + second.jobs] == ["c", "b", "a", "running", "failed"]
     assert (second.next, first.counts) == (0, {"failed": 1, "running": 1, "waiting": 3})
     wanted = JobFilter(state=("failed", "running"), function="f", q="ail")
-    assert [job.id for job in (await list_jobs(context, api.ListJobs(filter=wanted))).jobs] == ["failed"]
-    assert not (await list_jobs(context, api.ListJobs(), projects=("other",))).jobs
+    assert [job.id for job in (await list_jobs(context, ListJobs(filter=wanted))).jobs] == ["failed"]
+    assert not (await list_jobs(context, ListJobs(), projects=("other",))).jobs
 
 
 def explaining_service(cluster: Viewed, context: Context) -> OverviewService:
@@ -66,7 +68,7 @@ async def test_a_job_in_its_backoff_is_listed_once(cluster: Viewed, context: Con
     cluster.join()
     cluster.report(cluster.start(cluster.function("flaky", retries=1), id="flaky"), Code.RAISED)
 
-    overview = await service.get_overview(api.GetOverview(), CALLER)
+    overview = await service.get_overview(GetOverview(), CALLER)
 
     assert [(one.name, one.state) for one in overview.problems] == [("flaky", "retrying")]
 
@@ -81,7 +83,7 @@ async def test_the_overview_shows_failures_until_they_are_acknowledged(cluster: 
     cluster.join("e1", slots=0)
     cluster.lose("e1")
 
-    overview = await service.get_overview(api.GetOverview(), CALLER)
+    overview = await service.get_overview(GetOverview(), CALLER)
     assert [(one.name, one.state, one.reason) for one in overview.problems] == [
         ("e1", "gone", "its lease expired"),
         ("failed", "failed", "KeyError"),
@@ -91,7 +93,7 @@ async def test_the_overview_shows_failures_until_they_are_acknowledged(cluster: 
     assert (overview.tasks_waiting, overview.slots["used"], overview.executors["gone"]) == (2, 1, 1)
     for problem in overview.problems[:3]:
         cluster.run(acknowledge, subject_of(problem), problem.revision)
-    assert [one.name for one in (await service.get_overview(api.GetOverview(), CALLER)).problems] == ["large"]
+    assert [one.name for one in (await service.get_overview(GetOverview(), CALLER)).problems] == ["large"]
 
 
 async def test_failures_are_counted_by_function_and_error(
@@ -110,7 +112,7 @@ async def test_failures_are_counted_by_function_and_error(
         cluster.report(cluster.start(*function, id=id), Code.RAISED, message=error)
 
     async def problems() -> list[Problem]:
-        found = (await service.get_overview(api.GetOverview(), CALLER)).problems
+        found = (await service.get_overview(GetOverview(), CALLER)).problems
         return [one for one in found if one.state == "failed"]
 
     async def counts() -> list[tuple[str, int, bool]]:
@@ -143,17 +145,17 @@ async def test_attempts_are_known_although_their_executor_is_gone(cluster: Viewe
     cluster.join()
     cluster.start(id="j", items=3)
     cluster.report(cluster.running()[0], Code.RAISED, exit_code=3)
-    (placed,) = await service.list_executor_tasks(api.ListExecutorTasks("e0", limit=9), CALLER)
+    (placed,) = await service.list_executor_tasks(ListExecutorTasks("e0", limit=9), CALLER)
     assert (placed.job_id, placed.index, placed.state) == ("j", 1, "placed")
     cluster.lose()
 
-    found = await service.get_attempts(api.GetAttempts("j", 0), CALLER)
+    found = await service.get_attempts(GetAttempts("j", 0), CALLER)
     assert [(one.executor, one.reason) for one in found.attempts] == [("e0", "exit code 3")]
     assert found.task.missing == "executor e0 is gone"
-    tasks = await service.list_tasks(api.ListTasks("j"), CALLER)
+    tasks = await service.list_tasks(ListTasks("j"), CALLER)
     assert [(task.state, task.attempt) for task in tasks] == [("failed", 1), ("waiting", 2), ("waiting", 1)]
-    assert [bar.outcome for bar in (await service.get_timeline(api.GetTimeline("j"), CALLER)).bars] == [
+    assert [bar.outcome for bar in (await service.get_timeline(GetTimeline("j"), CALLER)).bars] == [
         "failed",
         "lost",
     ]
-    assert [one.count for one in (await service.get_errors(api.GetErrors("j"), CALLER)).errors] == [1]
+    assert [one.count for one in (await service.get_errors(GetErrors("j"), CALLER)).errors] == [1]

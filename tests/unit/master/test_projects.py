@@ -8,7 +8,7 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tiflow.errors import InvalidArgument
 from tiflow.master.api.projects import ProjectService
-from tiflow.rpc import api
+from tiflow.rpc.api.projects import DeleteProject, SetProject
 
 
 def service_of(cluster: Cluster) -> ProjectService:
@@ -27,14 +27,14 @@ def service_of(cluster: Cluster) -> ProjectService:
 )
 async def test_an_invalid_project_is_rejected(fields: dict[str, Any], message: str):
     with pytest.raises(InvalidArgument, match=message):
-        await service_of(Cluster()).set_project(api.SetProject(**{"name": "p", **fields}), Mock())
+        await service_of(Cluster()).set_project(SetProject(**{"name": "p", **fields}), Mock())
 
 
 async def test_a_request_changes_only_the_settings_that_it_has():
     service = service_of(Cluster())
-    await service.set_project(api.SetProject("p", slots_max=3, weight=2), Mock())
+    await service.set_project(SetProject("p", slots_max=3, weight=2), Mock())
 
-    info = await service.set_project(api.SetProject("p", slots_max=0), Mock())
+    info = await service.set_project(SetProject("p", slots_max=0), Mock())
 
     assert (info.slots_max, info.weight) == (0, 2)
 
@@ -42,14 +42,14 @@ async def test_a_request_changes_only_the_settings_that_it_has():
 async def test_a_deletion_removes_the_jobs_of_its_project_and_frees_the_name():
     cluster = Cluster(slice_rows=2)
     service = service_of(cluster)
-    await service.set_project(api.SetProject("p"), Mock())
+    await service.set_project(SetProject("p"), Mock())
     cluster.join()
     for name in "abc":
         cluster.start(cluster.function(f"p:{name}", project="p"), id=f"p:{name}", project="p", items=2)
     cluster.start(cluster.function(), id="other")
     cluster.drain_work()
 
-    await service.delete_project(api.DeleteProject("p"), Mock())
+    await service.delete_project(DeleteProject("p"), Mock())
 
     assert list(cluster.state.index.jobs) == ["other"]
-    assert (await service.set_project(api.SetProject("p"), Mock())).memory_bytes == 0
+    assert (await service.set_project(SetProject("p"), Mock())).memory_bytes == 0

@@ -13,7 +13,7 @@ from tiflow.master.api import jobs as handlers
 from tiflow.master.archive import mirror_source
 from tiflow.master.work import admission, named_calls
 from tiflow.meta.records import Position
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import CheckJob
 from tiflow.sched.actions.jobs import Token
 from tiflow.spec.model import JobSpec
 
@@ -51,7 +51,7 @@ async def test_a_dry_run_names_the_archived_job_that_has_done_its_work(monkeypat
     context = Mock(state=cluster.state, read=AsyncMock(), archive=Mock(with_id=AsyncMock(return_value=archived)))
     context.proposer = SimpleNamespace(dry_run=cluster.run, wall_ms=lambda: cluster.clock.wall_ms)
 
-    info = await handlers.JobService(context).check_job(api.CheckJob(JobSpec("order")), Mock())
+    info = await handlers.JobService(context).check_job(CheckJob(JobSpec("order")), Mock())
 
     assert (info.id, info.waiting) == ("order", ())
 

@@ -15,7 +15,11 @@ from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.handlers import Services
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.server.requests import RequestRouter
-from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, CallingTask, GetJob, Request, SubmitJob, decode_request
+from tiflow.rpc.api.codec import REQUEST_BYTES_MAX, decode_request
+from tiflow.rpc.api.jobs import GetJob
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.request import CallingTask, Request
+from tiflow.rpc.api.starts import SubmitJob
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.state.cluster import Project
 from tiflow.security.principal import Caller, Principal

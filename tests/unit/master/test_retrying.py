@@ -9,7 +9,7 @@ from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.retrying_jobs import RetryingJobs
 from tiflow.master.views.jobs import listed_info
 from tiflow.master.views.step_pages import capture, step_page
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions import jobs
 from tiflow.sched.actions.repairs.run_now import run_now
 from tiflow.sched.state.calls import Code, Phase
@@ -41,7 +41,7 @@ def shown(master: Master, uid: int) -> JobInfo:
 
 
 async def found(master: Master, **filters) -> list[str]:
-    page = await list_jobs(master.context, api.ListJobs(filter=JobFilter(**filters)))
+    page = await list_jobs(master.context, ListJobs(filter=JobFilter(**filters)))
     return [job.id for job in page.jobs]
 
 

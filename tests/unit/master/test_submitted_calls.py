@@ -27,7 +27,8 @@ from tiflow.master.work import admission, payloads
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import encode_result
 from tiflow.python.encoding import call_parts
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.call_streams import CallsNews, CallsOfJob, OpenCalls, ReadParts, SubmitCalls
 from tiflow.sched.actions import jobs, submissions
 from tiflow.sched.state.calls import Code, Kind, Phase
 from tiflow.sched.state.cluster import Project
@@ -90,8 +91,8 @@ class Stream:
         self.feed = Feed(lambda _: None)
         self.submitter: Submitter | None = None
 
-    def take(self, data: bytes) -> api.CallsNews:
-        message: Any = api.decode_request(api.SubmitCalls, data)
+    def take(self, data: bytes) -> CallsNews:
+        message: Any = codec.decode_request(SubmitCalls, data)
         if self.submitter is None:
             self.submitter = Submitter(message.client, self.principal)
             self.clients.connect(message.client, message.connection, self.feed)
@@ -112,10 +113,8 @@ class Stream:
             raise changed.error or added.error  # type: ignore[misc]
         return replace(self.news(added.value), spared=changed.value)
 
-    def news(self, answers: Any = None) -> api.CallsNews:
-        return api.decode_reply(
-            api.SubmitCalls, api.encode(api.CallsNews(self.feed.news(self.masters.state), answers))
-        )
+    def news(self, answers: Any = None) -> CallsNews:
+        return codec.decode_reply(SubmitCalls, codec.encode(CallsNews(self.feed.news(self.masters.state), answers)))
 
 
 class Client:
@@ -125,7 +124,7 @@ class Client:
         self.masters = masters
         self.conversation = Conversation(TTL_S, "reader", lambda: None)
         self.outcomes: dict[CallFuture, Any] = {}
-        self.messages: list[api.SubmitCalls] = []
+        self.messages: list[SubmitCalls] = []
         self.is_drained = False
         self.holds_large_results = False
         self.job = self.open("calls", **job_options)
@@ -135,7 +134,7 @@ class Client:
         call = PendingCall(b"function", b"", None, PLAIN, ())
         job = CallsJob(self.conversation, CallGroup(JobSpec(""), "f"), job_id, call)
         spec = JobSpec(job_id, self.conversation.parts.template_of(call).task_spec, **options)
-        request = api.OpenCalls(spec, self.conversation.client, int(TTL_S * 1_000), "token", 1)
+        request = OpenCalls(spec, self.conversation.client, int(TTL_S * 1_000), "token", 1)
         token = admission.token_of(request.token, self.masters.now_ms, job_id)
         job.uid = self.masters.run(admission.start, actions.admit_job(request, "ada"), token).uid
         self.conversation.add(job)
@@ -143,7 +142,7 @@ class Client:
 
     def connect(self, principal: Principal = ADA) -> None:
         self.stream = Stream(self.masters, principal)
-        self.receive(self.stream.take(api.encode(self.conversation.hello())), is_hello=True)
+        self.receive(self.stream.take(codec.encode(self.conversation.hello())), is_hello=True)
 
     def submit(self, argument: bytes, of: ClientTemplate = PLAIN, function: bytes = b"function") -> CallFuture:
         future = CallFuture(None, self.job.group, "f")
@@ -157,9 +156,9 @@ class Client:
         if message is None:
             return None
         self.messages.append(message)
-        return api.encode(message)
+        return codec.encode(message)
 
-    def receive(self, news: api.CallsNews, *, is_hello: bool = False) -> None:
+    def receive(self, news: CallsNews, *, is_hello: bool = False) -> None:
         received: Received = self.conversation.take(news, self.masters.now_ms / 1_000, is_hello=is_hello)
         for futures, error in received.refusals:
             for future in futures:
@@ -388,7 +387,7 @@ def test_the_client_reports_the_large_results_that_it_no_longer_needs(masters: M
 
     client.wait()
 
-    assert client.messages[-1].read == (api.ReadParts(client.job.uid, 1, (0,), ((0, 1, "e0"),)),)
+    assert client.messages[-1].read == (ReadParts(client.job.uid, 1, (0,), ((0, 1, "e0"),)),)
 
 
 def test_the_calls_of_a_canceled_job_end_with_its_error(masters: Masters):
@@ -468,7 +467,7 @@ def test_a_job_that_its_client_has_given_up_expires_although_the_client_has_othe
 
 def test_a_stream_that_was_replaced_has_no_effect(masters: Masters):
     client = Client(masters)
-    old, delayed_hello = client.stream, api.encode(client.conversation.hello())
+    old, delayed_hello = client.stream, codec.encode(client.conversation.hello())
     client.submit(b"")
     message = client.next_message()
     client.connect()
@@ -485,14 +484,14 @@ def test_nobody_else_can_read_or_change_the_calls_of_a_client(masters: Masters, 
     client.submit(b"secret")
     client.run_all()
     uid, part = client.job.uid, replace(client.messages[0].parts[0], position=7)
-    message = api.SubmitCalls("1" * 32, 9, (uid,), (part,), abort=(uid,), close=(uid,))
+    message = SubmitCalls("1" * 32, 9, (uid,), (part,), abort=(uid,), close=(uid,))
     stranger = ADA
     if has_name:
         message, stranger = replace(message, client=client.conversation.client), replace(ADA, projects=("other",))
 
-    news = Stream(masters, stranger).take(api.encode(message))
+    news = Stream(masters, stranger).take(codec.encode(message))
 
-    assert news == api.CallsNews((api.CallsOfJob(uid, state="gone"),), ("",))
+    assert news == CallsNews((CallsOfJob(uid, state="gone"),), ("",))
     assert (masters[uid].phase, masters.state.maps[uid].count) == (Phase.OPEN, 1)
 
 
@@ -522,7 +521,7 @@ def test_no_call_is_lost_or_doubled_although_connections_break_and_leaders_chang
     futures: dict[CallFuture, bytes] = {}
     forced: set[CallFuture] = set()
     upward: deque[bytes] = deque()
-    downward: deque[api.CallsNews] = deque()
+    downward: deque[CallsNews] = deque()
 
     def reconnect() -> None:
         downward.clear()
@@ -533,7 +532,7 @@ def test_no_call_is_lost_or_doubled_although_connections_break_and_leaders_chang
             masters.elect()
         client.connect()
         if client.conversation.unanswered is not None:
-            upward.append(api.encode(client.conversation.unanswered))
+            upward.append(codec.encode(client.conversation.unanswered))
 
     for _ in range(300):
         choice, open_futures = rng.random(), [future for future in client.job.sent.values() if not future.is_answered]

@@ -12,7 +12,7 @@ from tiflow.master.leader import waits
 from tiflow.master.leader.gpu_deadlocks import INDIRECT_DEADLOCK_S
 from tiflow.master.leader.refusals import AVOIDED_S, Refusals
 from tiflow.master.leader.waits import Waits
-from tiflow.rpc.api import CallingTask
+from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions import attempts, submissions
 from tiflow.sched.state.calls import CallRequest, Phase
 from tiflow.spec.limits import LimitSpec

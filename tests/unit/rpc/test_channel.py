@@ -19,8 +19,10 @@ from hyperframe.frame import DataFrame, GoAwayFrame, HeadersFrame, PingFrame, Se
 from tests.support.cluster import SLOWDOWN
 from tests.support.masters import Methods
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
-from tiflow.rpc import api, options
+from tiflow.rpc import options
 from tiflow.rpc import to_masters as channel
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import GetJob, WatchJob
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.status import ERROR_KEY, CallError, StatusCode
 from tiflow.views.records import JobInfo, JobUpdate
@@ -108,12 +110,12 @@ def test_a_connection_that_was_dropped_silently_is_replaced_and_the_call_succeed
     """Only the pings can detect it, because neither the attempt of the call nor the stream times out earlier."""
     monkeypatch.setattr(channel, "ATTEMPT_S_MAX", 600.0)
     with channel.MasterChannel([firewall.address], timeout_s=60.0) as masters:
-        updates = masters.stream(lambda: api.WatchJob(id="j"), limit_s=600.0)
+        updates = masters.stream(lambda: WatchJob(id="j"), limit_s=600.0)
         next(updates)
-        masters.call(api.ListExecutors())
+        masters.call(ListExecutors())
         firewall.forget()
 
-        masters.call(api.ListExecutors())
+        masters.call(ListExecutors())
         next(updates)
 
         assert firewall.connections == 3
@@ -121,8 +123,8 @@ def test_a_connection_that_was_dropped_silently_is_replaced_and_the_call_succeed
 
 def test_an_idle_connection_is_reused(firewall: Firewall):
     with channel.MasterChannel([firewall.address]) as masters:
-        masters.call(api.ListExecutors())
-        masters.call(api.ListExecutors())
+        masters.call(ListExecutors())
+        masters.call(ListExecutors())
 
         assert firewall.connections == 1
 
@@ -138,7 +140,7 @@ def test_an_error_of_a_master_keeps_no_variable_of_the_caller_alive(
     def call(masters: channel.MasterChannel) -> weakref.ref[threading.Event]:
         variable = threading.Event()
         with suppress(kind):
-            masters.call(api.GetJob(kind.__name__))
+            masters.call(GetJob(kind.__name__))
         return weakref.ref(variable)
 
     gc.disable()

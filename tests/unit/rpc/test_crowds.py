@@ -17,7 +17,10 @@ from tests.support.cluster import eventually
 from tiflow.client.start_streams import TURNS, StartStreams
 from tiflow.errors import PermissionDenied, Unavailable
 from tiflow.master.server.grpc_server import ClientServer, ServerCounts
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.starts import StartAnswer, StartCall, StartJobs, StartNews
+from tiflow.rpc.api.status import GetStatus
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.patience import Patience
@@ -34,14 +37,14 @@ class Crowd:
         self.streams = StartStreams(self.masters, is_on_executor=False)
         self._threads = threads
 
-    def _answer(self, message: api.StartJobs, **_: object) -> tuple[Any, str, api.StartNews]:
+    def _answer(self, message: StartJobs, **_: object) -> tuple[Any, str, StartNews]:
         (start,) = message.starts
         self.sent.append(start.new_id)
         assert self.answers.acquire(timeout=60)
-        return mock.Mock(is_reusable=lambda: False), "", api.StartNews((api.StartAnswer(id=start.new_id),))
+        return mock.Mock(is_reusable=lambda: False), "", StartNews((StartAnswer(id=start.new_id),))
 
     def start(self, name: str) -> str:
-        message = api.StartJobs((api.StartCall("app/f", mock.Mock(), name, name, 0),))
+        message = StartJobs((StartCall("app/f", mock.Mock(), name, name, 0),))
         return self.streams.start(message, mock.Mock())[0].id
 
     def join(self, name: str) -> Future[str]:
@@ -128,9 +131,9 @@ def test_a_crowd_with_one_token_borrows_the_spare_streams_but_not_those_of_other
     assert spare.count == 0
 
 
-def _deliver(channel: Channel, kind: type[api.Request[Any]]) -> Duplex:
+def _deliver(channel: Channel, kind: type[Request[Any]]) -> Duplex:
     """Open a call, and return when gRPC has received it. This needs no event loop on the server."""
-    stream = channel.duplex(api.path(kind), 60, ())
+    stream = channel.duplex(codec.path(kind), 60, ())
     stream.ping()
     while not stream.answered_pings:
         stream.receive(0.001)
@@ -150,7 +153,7 @@ async def test_a_master_accepts_other_calls_before_a_backlog_of_starts():
     await server.start()
 
     # The event loop is blocked meanwhile, like that of a busy leader.
-    streams = [_deliver(channel, kind) for kind in [*[api.StartJobs] * 40, api.GetStatus]]
+    streams = [_deliver(channel, kind) for kind in [*[StartJobs] * 40, GetStatus]]
     async with asyncio.timeout(60):
         while len(accepted) < len(streams):  # noqa: ASYNC110
             await asyncio.sleep(0.001)

@@ -15,7 +15,11 @@ from tests.support.foreign_objects import Scene, own_request
 from tiflow import Job
 from tiflow.client.client import Client
 from tiflow.errors import OutcomeUnknown, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import HolderRequest
+from tiflow.rpc.api.jobs import PauseJob
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.request import SAFE
+from tiflow.rpc.api.request import Request as ApiRequest
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.status import no_answer
 from tiflow.security.principal import Caller, Principal
@@ -40,17 +44,17 @@ def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
         yield client
 
 
-@pytest.mark.parametrize("base", [api.Request[None], api.HolderRequest[None], api.PauseJob])
+@pytest.mark.parametrize("base", [ApiRequest[None], HolderRequest[None], PauseJob])
 def test_a_write_cannot_inherit_its_advice(base: Any):
     with pytest.raises(TypeError, match="Forgotten: must declare `if_unanswered`"):
 
         class Forgotten(base, frozen=True):
-            right = api.PauseJob.right
+            right = PauseJob.right
 
 
 def test_each_write_has_its_own_advice(client: Client):
     reference = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text()
-    for name, kind in api.METHODS.items():
+    for name, kind in METHODS.items():
         if kind.reads:
             continue
         request = own_request(kind, Scene())
@@ -58,7 +62,7 @@ def test_each_write_has_its_own_advice(client: Client):
             client._masters.call(request)
 
         assert str(caught.value).endswith(request.advice())
-        assert not (re.fullmatch(UNSAFE, name) and api.SAFE in str(caught.value)), name
+        assert not (re.fullmatch(UNSAFE, name) and SAFE in str(caught.value)), name
         for command in re.findall(r"`tiflow (\w+(?: \w+)?)", request.advice()):
             assert f"# tiflow {command}\n" in reference
 
@@ -112,7 +116,7 @@ async def post(path: str, body: object, key: str, failure: Exception | None) -> 
         ("schedules/{name}/trigger", "", "can start a second run"),
         ("schedules/{name}/trigger", "k", "with the idempotency key k"),
         ("leader/resign", "k", "can move the leadership again"),
-        ("jobs/{id}/pause", "", api.SAFE),
+        ("jobs/{id}/pause", "", SAFE),
     ],
 )
 async def test_rest_gives_the_advice_of_the_write(path: str, key: str, advice: str, failure: Exception):

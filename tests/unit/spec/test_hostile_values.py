@@ -6,7 +6,9 @@ from msgspec import Raw, msgpack
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls, texts
 from tiflow.python.encoding import ARGUMENTS, result_for_command
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.arguments import JsonArguments
+from tiflow.rpc.api.starts import StartCall
 from tiflow.spec.data.items import check_texts, items_encode
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.field_errors import InvalidField
@@ -18,10 +20,10 @@ REMEDY = "convert its keys to strings"
 
 
 def test_a_request_is_refused():
-    request = api.StartCall("app/f", api.JsonArguments(b"[[],{}]"), "id", "token", 0, {"labels": TUPLES})
+    request = StartCall("app/f", JsonArguments(b"[[],{}]"), "id", "token", 0, {"labels": TUPLES})
 
     with pytest.raises(InvalidArgument, match=REMEDY):
-        api.decode_request(api.StartCall, msgpack.encode(request))
+        codec.decode_request(StartCall, msgpack.encode(request))
 
 
 def test_previews_show_only_the_size():

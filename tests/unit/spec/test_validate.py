@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from msgspec.structs import fields, replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.rpc.api import SubmitJob, decode_request, encode
+from tiflow.rpc.api.codec import decode_request, encode
+from tiflow.rpc.api.starts import SubmitJob
 from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import parse_job

@@ -21,7 +21,7 @@ from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs.catalog import Catalog, CatalogEntry
 from tiflow.master.blobs.copies import CopyTarget, Places
 from tiflow.master.blobs.replicator import BlobReplicator
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import ExpectBlobs, KeepBlobs, ReportBlobs, WriteBlobs
 from tiflow.sched.machine import Machine
 from tiflow.sched.state.calls import Call, CallRequest, Kind
 from tiflow.sched.state.cluster import History
@@ -62,7 +62,7 @@ class World:
         self.has_ordered = asyncio.Event()
         self.loses_reply = False
 
-    async def _report(self, report: api.ReportBlobs) -> Orders:
+    async def _report(self, report: ReportBlobs) -> Orders:
         orders = self.replicator.take_report(report)
         if orders.remove:
             self.has_ordered.set()
@@ -73,8 +73,8 @@ class World:
 
     async def put(self, data: bytes, project: str = "p") -> Key:
         key = Key(project, key_of(data).blob)
-        await self.holder.expect_blobs(api.ExpectBlobs("m:1", project, (key.blob,)))
-        await self.holder.write_blobs(api.WriteBlobs("m:1", project, (BlobPart(key.blob, 0, data),)))
+        await self.holder.expect_blobs(ExpectBlobs("m:1", project, (key.blob,)))
+        await self.holder.write_blobs(WriteBlobs("m:1", project, (BlobPart(key.blob, 0, data),)))
         await self.holder._report()
         return key
 
@@ -182,7 +182,7 @@ async def test_released_blobs_are_leased_again_only_within_the_quota(
     world.replicator._settled_s = math.inf if is_leader_new else 0
 
     with nullcontext() if is_leader_new else pytest.raises(ResourceExhausted):
-        await service.keep_blobs(api.KeepBlobs("b" * 32, "default", (released.blob,), only_lease=True), Mock())
+        await service.keep_blobs(KeepBlobs("b" * 32, "default", (released.blob,), only_lease=True), Mock())
 
     assert catalog.needed_bytes["default"] == (16 if is_leader_new else 8)
 

@@ -18,7 +18,8 @@ from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.replica.replica import Replica
 from tiflow.raft.api import Member, PeerStatus
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.blobs import CopyBlobs, IsHolderDown, WriteBlobs
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.data.blobs import BlobPart, Key, Route, Sources
 from tiflow.spec.model import Blob
@@ -85,7 +86,7 @@ async def test_a_copy_continues_until_one_of_its_holders_is_down(kind: str, side
     leader = Leader()
     replicator, holder = leader.replicator, leader.holders[kind]
     source, target = (holder, "m3:1") if side == "source" else ("m3:1", holder)
-    replicator._begin_copy(api.CopyBlobs(target, "p", (KEY.blob,), replicator.route(source)))
+    replicator._begin_copy(CopyBlobs(target, "p", (KEY.blob,), replicator.route(source)))
     await spin()
     assert len(leader.calls) == 1
 
@@ -113,12 +114,12 @@ async def test_the_leader_stops_reading_a_result_from_a_holder_that_is_down():
     service = BlobService(context, Mock(), Mock())
     reading = asyncio.create_task(service.read_part(KEY))
     await spin()
-    assert not await service.is_holder_down(api.IsHolderDown("p", "m2:1"), Mock())
+    assert not await service.is_holder_down(IsHolderDown("p", "m2:1"), Mock())
 
     leader.lose("follower")
     await spin()
 
-    assert await service.is_holder_down(api.IsHolderDown("p", "m2:1"), Mock())
+    assert await service.is_holder_down(IsHolderDown("p", "m2:1"), Mock())
     assert isinstance(reading.exception(), Unavailable)
 
 
@@ -161,18 +162,18 @@ def test_a_client_waits_for_a_holder_until_the_leader_says_that_it_is_down(is_do
     reply: Future[bytes] = Future()
     answers = [False, Unavailable("no leader"), is_down]
 
-    def ask_leader(request: api.IsHolderDown, timeout_s: float) -> bool:
+    def ask_leader(request: IsHolderDown, timeout_s: float) -> bool:
         answer = answers.pop(0)
         if isinstance(answer, Unavailable):
             raise answer
         if not answers and not is_down:
-            reply.set_result(api.encode(4))
+            reply.set_result(codec.encode(4))
         return answer
 
     masters = Mock(call=ask_leader, addresses=("m1:1", "m2:1"))
     masters.channel().unary_unary().future.return_value = reply
     channels, route = ExecutorChannels(masters), Route("m2:1", "m2:1")
-    request = api.WriteBlobs("m2:1", "p", (BlobPart(KEY.blob, 0, b"data"),))
+    request = WriteBlobs("m2:1", "p", (BlobPart(KEY.blob, 0, b"data"),))
 
     if is_down:
         with pytest.raises(Unavailable, match="m2:1 does not answer"):

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 from tiflow.cli.common.output import echo
 from tiflow.cli.common.paths import hide_from_tasks
 from tiflow.errors import FailedPrecondition
-from tiflow.rpc import api
+from tiflow.rpc.api.access import GetAuthority, ListTokens, RotateSecretKey
+from tiflow.rpc.api.cluster import InspectExecutors, InspectMaster, RaftStatus
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.tls import fingerprints
 from tiflow.views.hosts import HostInfo
@@ -43,7 +44,7 @@ class Rotation:
             create_authority(directory, DAYS)
         new = Authority.in_directory(directory)
         hide_from_tasks(old_directory / "ca-key.pem", directory / "ca-key.pem")
-        used = self._masters.call(api.GetAuthority())
+        used = self._masters.call(GetAuthority())
         if new.fingerprint == old.fingerprint or used not in (old.fingerprint, new.fingerprint):
             raise FailedPrecondition(
                 f"--from = {old_directory}: must contain the CA that the masters use, and {directory} must not; copy "
@@ -83,7 +84,7 @@ class Rotation:
         self._wait(lambda: self._lagging(self._master_hosts(), lambda host: ""))
         key_id, is_complete = "", False
         while not is_complete:
-            key_id, is_complete = self._masters.call(api.RotateSecretKey(key_id))
+            key_id, is_complete = self._masters.call(RotateSecretKey(key_id))
 
         def problem(host: HostInfo) -> str:
             others = [f"secret-keys/{id}" for id in host.secret_keys if id != key_id]
@@ -107,19 +108,19 @@ class Rotation:
         tls = self._masters.tls
         if tls is not None and new.fingerprint not in tls.trusted():
             yield f"this command does not trust the new CA (use a new token, or --ca-path {new.path})"
-        for token in self._masters.call(api.ListTokens()):
+        for token in self._masters.call(ListTokens()):
             is_old = token.state == "valid" and token.authority not in ("", new.fingerprint)
             if is_old and not self._is_ignored(token.name):
                 yield f"token {token.id} of {token.name} names the old CA (replace it, and revoke it)"
 
     def _master_hosts(self) -> Iterator[tuple[str, HostInfo]]:
-        for master in self._masters.call(api.RaftStatus(all=True)):
-            yield "master", self._masters.call(api.InspectMaster(master.address))
+        for master in self._masters.call(RaftStatus(all=True)):
+            yield "master", self._masters.call(InspectMaster(master.address))
 
     def _all_hosts(self) -> Iterator[tuple[str, HostInfo]]:
         yield from self._master_hosts()
         after = ""
-        while page := self._masters.call(api.InspectExecutors(after)):
+        while page := self._masters.call(InspectExecutors(after)):
             for host in page:
                 yield "executor", host
             after = page[-1].name

@@ -9,7 +9,7 @@ from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import DurationType
 from tiflow.cli.common.output import echo, print_data, print_fields, print_outcome, shows_data
-from tiflow.rpc.api import HOLD_MS_MAX, HOLD_MS_MIN
+from tiflow.rpc.api.cluster import HOLD_MS_MAX, HOLD_MS_MIN
 from tiflow.views.alerts import describe_hold
 from tiflow.views.overview import RebuildReport
 

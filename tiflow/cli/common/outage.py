@@ -19,7 +19,7 @@ def explain_outages(client: "Client", has_stale: bool) -> None:
     masters, is_told = client._masters, given().quiet or given().watch
 
     def why() -> str:
-        from tiflow.rpc.api import RaftStatus
+        from tiflow.rpc.api.cluster import RaftStatus
         from tiflow.rpc.race import race
         from tiflow.views.health import diagnose, leader_of
 

@@ -12,7 +12,7 @@ from tiflow.cli.job.filters import scope
 from tiflow.cli.job.selection import SHOWN_MAX, Action, Extent, check_projects, check_usage, confirm, wanted_jobs
 from tiflow.client.job_list import job_filter
 from tiflow.errors import Rejected
-from tiflow.rpc import api
+from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.views.bulk import BulkResult
 
 
@@ -23,7 +23,7 @@ def is_bulk(options: dict[str, Any]) -> bool:
 
 def change_all(
     action: Action,
-    request: api.ChangeJobs,
+    request: ChangeJobs,
     ids: tuple[str, ...],
     by_filter: bool,
     yes: bool,

@@ -22,7 +22,7 @@ from tiflow.cli.job.selection import Action, JobSelection, ask, can_ask, read_id
 from tiflow.cli.job.text import input_verdict, verdict
 from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
-from tiflow.rpc.api import ChangeJobs
+from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.views.bulk import STATES_BY_ACTION, selected_states
 from tiflow.views.records import JobInfo
 

@@ -12,7 +12,7 @@ from tiflow.cli.common.output import print_outcome
 from tiflow.cli.job.records import AnsweredRequest, SentSignal
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.encoding import NoJson, decode_plain
-from tiflow.rpc import api
+from tiflow.rpc.api.workflows import GetSignalTypes
 from tiflow.views.apps import ParameterInfo
 
 _PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
@@ -40,7 +40,7 @@ def signal(job_id: str, name: str, text: str | None, key: str | None, ask: bool)
     job = client.job(job_id)
     value = None
     if text is not None:
-        types = client._masters.call(api.GetSignalTypes(job.id, job.uid))
+        types = client._masters.call(GetSignalTypes(job.id, job.uid))
         value = parse_value(text, next((one.value for one in types.signals if one.name == name), None))
     if not ask:
         job.signal(name, value, key=key)

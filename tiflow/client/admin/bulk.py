@@ -8,11 +8,11 @@ from tiflow.client.connection import Connection
 from tiflow.client.display.progress_bar import ProgressBar
 from tiflow.client.job_list import Filters, job_filter, several
 from tiflow.errors import InvalidArgument, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.views.bulk import BulkResult, BulkSlice, selected_states
 
 
-def change_jobs(client: Connection, request: api.ChangeJobs, filters: Filters, progress: bool) -> BulkResult:
+def change_jobs(client: Connection, request: ChangeJobs, filters: Filters, progress: bool) -> BulkResult:
     """Run an action with the filters that a user has passed to a method of the client."""
     if not filters:
         raise InvalidArgument(f'the action {request.action} needs a filter; pass project="*" if you mean all jobs')
@@ -32,7 +32,7 @@ def change_jobs(client: Connection, request: api.ChangeJobs, filters: Filters, p
 
 
 def slices(
-    client: Connection, request: api.ChangeJobs, *, progress: bool, total: int = 0
+    client: Connection, request: ChangeJobs, *, progress: bool, total: int = 0
 ) -> Generator[BulkSlice, None, None]:
     """Send the requests of an action, and yield their answers. `total` is the expected number of jobs, if known."""
     if request.action in ("retry", "delete") and client._starts is not None:

@@ -7,7 +7,23 @@ from contextlib import closing
 from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms, split_commas
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.rpc import api
+from tiflow.rpc.api.access import CloseJoining, GetCaller, RevokeCertificates
+from tiflow.rpc.api.attempts import ListExecutorTasks
+from tiflow.rpc.api.cluster import (
+    HOLD_MS_MAX,
+    HOLD_MS_MIN,
+    BackupCluster,
+    FinalizeUpgrade,
+    HoldCluster,
+    RaftSnapshot,
+    RaftStatus,
+    RaftTransfer,
+    ReportExecutor,
+    ResumeCluster,
+)
+from tiflow.rpc.api.executors import DrainExecutor, ListExecutors, UndrainExecutor
+from tiflow.rpc.api.overview import Acknowledge, AcknowledgeAll, AcknowledgeExecutor, GetOverview
+from tiflow.rpc.api.status import GetStatus
 from tiflow.rpc.race import race
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
@@ -32,7 +48,7 @@ class Admin:
 
     def whoami(self) -> Principal:
         """Return the name, the role and the projects of this client."""
-        return self._masters.call(api.GetCaller())
+        return self._masters.call(GetCaller())
 
     def revoke_certificates(self, name: str) -> int:
         """Revoke all certificates of the user or executor with this name.
@@ -40,11 +56,11 @@ class Admin:
         Returns:
             The number to pass to `tiflow cert issue --after-revocation` to issue a valid certificate again.
         """
-        return self._masters.call(api.RevokeCertificates(name))
+        return self._masters.call(RevokeCertificates(name))
 
     def close_joining(self) -> None:
         """Permanently end the first hour in which `open-join` lets executors join without a token."""
-        self._masters.call(api.CloseJoining())
+        self._masters.call(CloseJoining())
 
     def executors(
         self, *, state: str | Sequence[str] = (), labels: Mapping[str, str] | None = None
@@ -60,14 +76,14 @@ class Admin:
         states = split_commas(state)
         for wrong in set(states) - set(STATES):
             raise InvalidArgument(f"state = {wrong}: must be one of {', '.join(STATES)}")
-        return tuple(one for one in self._masters.call(api.ListExecutors()) if matches(one, states, labels or {}))
+        return tuple(one for one in self._masters.call(ListExecutors()) if matches(one, states, labels or {}))
 
     def executor_tasks(self, name: str) -> tuple[PlacedTask, ...]:
         """List the tasks of your projects that are placed on an executor, oldest first. Raises NotFound."""
-        tasks = page = self._masters.call(api.ListExecutorTasks(name, limit=TASKS_PER_PAGE))
+        tasks = page = self._masters.call(ListExecutorTasks(name, limit=TASKS_PER_PAGE))
         while len(page) == TASKS_PER_PAGE:
             start = page[-1].placement, page[-1].index + 1
-            tasks += (page := self._masters.call(api.ListExecutorTasks(name, start, TASKS_PER_PAGE)))
+            tasks += (page := self._masters.call(ListExecutorTasks(name, start, TASKS_PER_PAGE)))
         return tasks
 
     def executor_log(self, name: str) -> str:
@@ -77,7 +93,7 @@ class Admin:
             NotFound: The executor does not exist.
             FailedPrecondition: The executor is gone, or does not answer.
         """
-        host = self._masters.call(api.ReportExecutor(name))
+        host = self._masters.call(ReportExecutor(name))
         if host.error:
             raise FailedPrecondition(
                 f"cannot read the log of executor {name}: {host.error}; read it on its machine, {host.address}"
@@ -113,15 +129,15 @@ class Admin:
             NotFound: The executor does not exist.
         """
         deadline_ms = None if deadline is None else duration_ms(deadline, "deadline", 0, TIMEOUT_MS_MAX)
-        return self._masters.call(api.DrainExecutor(name=name, deadline_ms=deadline_ms))
+        return self._masters.call(DrainExecutor(name=name, deadline_ms=deadline_ms))
 
     def undrain(self, name: str) -> ExecutorInfo:
         """Resume placing tasks on a drained executor. Raises NotFound."""
-        return self._masters.call(api.UndrainExecutor(name=name))
+        return self._masters.call(UndrainExecutor(name=name))
 
     def raft_status(self) -> tuple[MasterInfo, ...]:
         """Return the state of each master."""
-        return race(self._masters, api.RaftStatus(all=True), lambda found: leader_of(found) is not None)
+        return race(self._masters, RaftStatus(all=True), lambda found: leader_of(found) is not None)
 
     def overview(self, *, project: str = "") -> ClusterOverview:
         """Return the state of the masters, the problems that need attention, and whether work is progressing.
@@ -135,7 +151,7 @@ class Admin:
         Raises:
             Unavailable: No master answers within 2.5 s.
         """
-        return race(self._masters, api.GetStatus(project), lambda found: not found.stale, OVERVIEW_S_MAX)
+        return race(self._masters, GetStatus(project), lambda found: not found.stale, OVERVIEW_S_MAX)
 
     def acknowledge(self, name: str) -> tuple[Problem, ...]:
         """Dismiss the failures of a job or schedule from the overview for all users, and return those failures.
@@ -148,15 +164,15 @@ class Admin:
             FailedPrecondition: There is no failure to acknowledge. A waiting job, for example, needs attention until
                 it runs.
         """
-        return self._masters.call(api.Acknowledge(name))
+        return self._masters.call(Acknowledge(name))
 
     def acknowledge_executor(self, name: str) -> tuple[Problem, ...]:
         """Like `acknowledge`, but for a lost executor. Requires the operator role."""
-        return self._masters.call(api.AcknowledgeExecutor(name))
+        return self._masters.call(AcknowledgeExecutor(name))
 
     def acknowledge_all(self) -> None:
         """Acknowledge all current failures in your projects. For operators, this includes lost executors."""
-        self._masters.call(api.AcknowledgeAll(self._masters.call(api.GetOverview()).revision or 0))
+        self._masters.call(AcknowledgeAll(self._masters.call(GetOverview()).revision or 0))
 
     def cluster_events(
         self, *, job: str | Sequence[str] = "", tail: int = 100, follow: bool = False
@@ -201,7 +217,7 @@ class Admin:
         Raises:
             FailedPrecondition: A master runs an older release or is unreachable. Nothing has changed.
         """
-        return self._masters.call(api.FinalizeUpgrade())
+        return self._masters.call(FinalizeUpgrade())
 
     def resume(self, *, limits: bool = False, dry_run: bool = False) -> RebuildReport:
         """Resume the cluster after a rebuild from the metadata database, and return what the rebuild has lost.
@@ -217,11 +233,11 @@ class Admin:
         """
         check_type("limits", limits, bool)
         check_type("dry_run", dry_run, bool)
-        return self._masters.call(api.ResumeCluster(limits, dry_run))
+        return self._masters.call(ResumeCluster(limits, dry_run))
 
     def backup(self) -> Iterator[bytes]:
         """Yield a backup of the masters' state in chunks. `tiflow cluster backup` writes them to a file."""
-        with closing(self._masters.stream(api.BackupCluster, limit_s=None)) as parts:
+        with closing(self._masters.stream(BackupCluster, limit_s=None)) as parts:
             yield from parts
 
     def hold(
@@ -240,12 +256,12 @@ class Admin:
         Raises:
             FailedPrecondition: The hold ended before all executors had confirmed it.
         """
-        hold_ms = duration_ms(duration, "duration", api.HOLD_MS_MIN, api.HOLD_MS_MAX)
+        hold_ms = duration_ms(duration, "duration", HOLD_MS_MIN, HOLD_MS_MAX)
         timeout_ms = duration_ms(timeout, "timeout")
-        self._masters.call(api.HoldCluster(hold_ms, tuple(split_commas(new_masters))))
+        self._masters.call(HoldCluster(hold_ms, tuple(split_commas(new_masters))))
         until_s = time.monotonic() + timeout_ms / 1_000
         while True:
-            hold = self._masters.call(api.GetOverview()).hold
+            hold = self._masters.call(GetOverview()).hold
             if hold is None:
                 break
             if not hold.unconfirmed or time.monotonic() >= until_s:
@@ -267,7 +283,7 @@ class Admin:
             for master in self.raft_status():
                 if to in (master.name, master.address):
                     to = master.address
-        return self._masters.call(api.RaftTransfer(to=to)).address
+        return self._masters.call(RaftTransfer(to=to)).address
 
     def raft_snapshot(self) -> dict[str, int]:
         """Make all reachable masters write a snapshot. Return each snapshot's last log index, by master address."""
@@ -275,5 +291,5 @@ class Admin:
         for master in self.raft_status():
             if master.role != "unreachable":
                 with self._masters.only(master.address, self._masters.timeout_s) as channel:
-                    indexes[master.address] = channel.call(api.RaftSnapshot())
+                    indexes[master.address] = channel.call(RaftSnapshot())
         return indexes

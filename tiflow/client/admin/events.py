@@ -6,7 +6,9 @@ from contextlib import suppress
 from heapq import merge
 
 from tiflow.errors import Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.cluster import RaftStatus
+from tiflow.rpc.api.status import WatchEvents
 from tiflow.rpc.race import race
 from tiflow.rpc.status import CallError, from_rpc_error
 from tiflow.rpc.to_masters import MasterChannel
@@ -40,7 +42,7 @@ class EventReader:
                 # the leader is never behind; a master that is cut off has no leader
                 (master,) = race(
                     self._masters,
-                    api.RaftStatus(),
+                    RaftStatus(),
                     lambda own: own[0].role == "leader" or (follow and bool(own[0].leader)),
                 )
             except Unavailable as error:
@@ -70,7 +72,7 @@ class EventReader:
         self._cluster_id = master.cluster_id or self._cluster_id
         if not self._jobs and not self._names.keys() >= {name for _, name, _ in master.leaders}:
             self._names = {name: name for _, name, _ in master.leaders}
-            self._names |= {one.address: one.name for one in self._masters.call(api.RaftStatus(all=True))}
+            self._names |= {one.address: one.name for one in self._masters.call(RaftStatus(all=True))}
         is_first = True
         for events, batch in self._batches():
             leaders = list(self._leader_events(master)) if is_first and not self._jobs else []
@@ -87,16 +89,16 @@ class EventReader:
 
     def _batches(self) -> Iterator[tuple[list[ClusterEvent], EventBatch]]:
         """Yield the events of each whole batch, and its last message."""
-        masters, kind = self._masters, api.WatchEvents
+        masters, kind = self._masters, WatchEvents
         events: list[ClusterEvent] = []
         address, request = masters.preferred, kind(self._revision, self._tail, next(iter(self._jobs), ""))
         if filters := len(self._jobs) > 1:  # a master can filter by only one job
             request = kind(self._revision, self._tail and TAIL_MAX)
-        method = masters.channel(address).unary_stream(api.path(kind))
-        call = method(api.encode_request(request), timeout=STREAM_S, metadata=masters.metadata(address))
+        method = masters.channel(address).unary_stream(codec.path(kind))
+        call = method(codec.encode_request(request), timeout=STREAM_S, metadata=masters.metadata(address))
         try:
             for message in call:
-                batch = api.decode_reply(kind, message)
+                batch = codec.decode_reply(kind, message)
                 events += (
                     one for one in batch.events if not filters or (one.kind == "job" and one.name in self._jobs)
                 )

@@ -3,7 +3,7 @@
 from tiflow.base.arguments import check_type
 from tiflow.base.values import parse_bytes
 from tiflow.errors import NotFound
-from tiflow.rpc import api
+from tiflow.rpc.api.projects import DeleteProject, ListProjects, SetProject
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.model import QUOTA_MAX
 from tiflow.spec.rules import Between
@@ -53,7 +53,7 @@ class Projects:
             check_type(key, value, int | None)
             if value is not None and key != "weight":  # the masters know the quotas by other names
                 Between(0, QUOTA_MAX).check(key, value)
-        request = api.SetProject(
+        request = SetProject(
             name=name,
             slots_max=slots,
             tasks_max=tasks,
@@ -66,7 +66,7 @@ class Projects:
 
     def list(self) -> tuple[ProjectInfo, ...]:
         """List all projects, sorted by name."""
-        return self._masters.call(api.ListProjects())
+        return self._masters.call(ListProjects())
 
     def get(self, name: str) -> ProjectInfo:
         """Return a project with its quotas and their usage. Raises NotFound."""
@@ -84,7 +84,7 @@ class Projects:
         Raises:
             FailedPrecondition: The project has unfinished jobs.
         """
-        self._masters.call(api.DeleteProject(name=name), done_if=NotFound)
+        self._masters.call(DeleteProject(name=name), done_if=NotFound)
 
 
 def _bytes(key: str, size: int | str | None) -> int | None:

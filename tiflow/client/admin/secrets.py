@@ -2,7 +2,7 @@
 
 from tiflow.base.arguments import check_type
 from tiflow.errors import InvalidArgument, NotFound
-from tiflow.rpc import api
+from tiflow.rpc.api.access import DeleteSecret, ListSecrets, PutSecret
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.secrets import checked_value
 from tiflow.views.records import SecretInfo
@@ -34,12 +34,12 @@ class Secrets:
         check_type("name", name, str)
         if not isinstance(value, str):  # the message must not show the value
             raise InvalidArgument(f"value: must be a string, got {type(value).__name__}")
-        return self._masters.call(api.PutSecret(name, checked_value(value, "value")))
+        return self._masters.call(PutSecret(name, checked_value(value, "value")))
 
     def list(self) -> tuple[SecretInfo, ...]:
         """List the secrets without their values, sorted by name."""
-        return self._masters.call(api.ListSecrets())
+        return self._masters.call(ListSecrets())
 
     def delete(self, name: str) -> None:
         """Delete a secret. Tasks that need it fail from now on. Raises NotFound."""
-        self._masters.call(api.DeleteSecret(name), done_if=NotFound)
+        self._masters.call(DeleteSecret(name), done_if=NotFound)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms
 from tiflow.errors import NotFound
-from tiflow.rpc import api
+from tiflow.rpc.api.access import TTL_MS_MAX, CreateToken, GetAuthority, ListTokens, RevokeToken
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import JOIN
 from tiflow.security.tokens import DEFAULT_TTL_S, ID, TokenInfo, new_token, parse
@@ -53,15 +53,15 @@ class Tokens:
         return self._create("tj", name, JOIN, (), ttl)
 
     def _create(self, prefix: str, name: str, role: str, projects: tuple[str, ...], ttl: Duration | None) -> str:
-        ttl_ms = 0 if ttl is None else duration_ms(ttl, "ttl", 1_000, api.TTL_MS_MAX)
-        authority = self._masters.call(api.GetAuthority(for_executor=prefix == "tj"))
+        ttl_ms = 0 if ttl is None else duration_ms(ttl, "ttl", 1_000, TTL_MS_MAX)
+        authority = self._masters.call(GetAuthority(for_executor=prefix == "tj"))
         token = new_token(authority, prefix=prefix)
-        self._masters.call(api.CreateToken(*parse(token), name, role, projects, ttl_ms))
+        self._masters.call(CreateToken(*parse(token), name, role, projects, ttl_ms))
         return token
 
     def list(self) -> tuple[TokenInfo, ...]:
         """List the tokens, sorted by name."""
-        return self._masters.call(api.ListTokens())
+        return self._masters.call(ListTokens())
 
     def revoke(self, id: str) -> TokenInfo:
         """Revoke a token and close its open streams. `id` is its id, or the token itself. Raises NotFound."""
@@ -73,4 +73,4 @@ class Tokens:
             if own:
                 remedy = f"the tokens with this name are {own}"
             raise NotFound(f"token not found: specify its 12-character id; {remedy}")
-        return self._masters.call(api.RevokeToken(id))
+        return self._masters.call(RevokeToken(id))

@@ -15,7 +15,9 @@ from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.python.discovery import Description
 from tiflow.python.encoding import ARGUMENTS
-from tiflow.rpc import api
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import DeleteJob, ListJobs
+from tiflow.rpc.api.starts import SubmitJob
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
@@ -66,14 +68,14 @@ def forget_refused(client: Connection, name: str) -> None:
     """
     wanted = JobFilter(state=("failed",), function=DESCRIBE_APP, label=(f"deploy={names.bare(name)}",))
     with suppress(TiflowError):  # the deploy has succeeded in any case
-        for job in client._masters.call(api.ListJobs(filter=wanted)).jobs:
+        for job in client._masters.call(ListJobs(filter=wanted)).jobs:
             if names.project_in(job.id, "") == names.project_in(name, ""):
-                client._masters.call(api.DeleteJob(job.id, job.uid))
+                client._masters.call(DeleteJob(job.id, job.uid))
 
 
 def _check_executors(client: Connection, app: str, version: AppVersion) -> None:
     selectors = tuple(filter(can_match, version.code.selectors))
-    alive = [one for one in client._masters.call(api.ListExecutors()) if one.state == "alive"]
+    alive = [one for one in client._masters.call(ListExecutors()) if one.state == "alive"]
     if any(matches(selectors, executor.labels) for executor in alive):
         return
     reason = "no executor matches its selectors" if alive else "no executor is running"
@@ -119,8 +121,8 @@ def _start(
         is_call=True,
     )
 
-    def request(id: str, token: str, at_ms: int) -> api.SubmitJob:
-        return api.SubmitJob(replace(spec, id=id), token, at_ms, own_task())
+    def request(id: str, token: str, at_ms: int) -> SubmitJob:
+        return SubmitJob(replace(spec, id=id), token, at_ms, own_task())
 
     try:
         return starting.submit(client, "", request, "deploy")

@@ -13,7 +13,8 @@ from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms
 from tiflow.client.connection import Connection
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
-from tiflow.rpc import api
+from tiflow.rpc.api.access import GetCaller
+from tiflow.rpc.api.apps import DeleteApp, DeployApp, GetApp, GetFunction, ListApps, PauseApp, ResumeApp, RollbackApp
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
@@ -28,7 +29,7 @@ def project_for(client: Connection, app: "AppSettings", chosen: str) -> str:
     """Return the project that a deploy changes. Raises InvalidArgument if the token leaves the choice open."""
     project = chosen or app.options.get("project") or client.project
     if not project:
-        project = client._masters.call(api.GetCaller()).default_project
+        project = client._masters.call(GetCaller()).default_project
     if not project:
         raise InvalidArgument(
             f"app {app.name}: names no project, and your token has several; pass --project, or set `project` in "
@@ -109,7 +110,7 @@ class Apps:
             upload.flush()
             replaces = known.revision if known else 0
             token = ids.new_uid(client._rng)
-            done = client._masters.call(api.DeployApp(name, version, token, replaces, dry_run, commit, checksums))
+            done = client._masters.call(DeployApp(name, version, token, replaces, dry_run, commit, checksums))
         if not dry_run:
             check.forget_refused(client, done.name)
         return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
@@ -132,7 +133,7 @@ class Apps:
         check_type("version", version, str)
         check_type("deploy", deploy, int)
         check_type("against", against, str)
-        return self._client._masters.call(api.GetApp(name, last, version, deploy, against))
+        return self._client._masters.call(GetApp(name, last, version, deploy, against))
 
     def function(self, name: str, *, last: Last = "hour") -> FunctionDetails:
         """Return a function with its parameters, its recent calls, and its failures grouped by error.
@@ -146,7 +147,7 @@ class Apps:
         """
         check_type("name", name, str)
         app, _, function = name.partition("/")
-        return self._client._masters.call(api.GetFunction(app, function, last))
+        return self._client._masters.call(GetFunction(app, function, last))
 
     def rollback(self, name: str, version: str = "", *, dry_run: bool = False) -> Deployment:
         """Make an earlier version current again, with its schedules and limits. Return what changed.
@@ -166,7 +167,7 @@ class Apps:
                 raise FailedPrecondition(f"app {name} has no earlier version")
             version = app.versions[1].id
         token = ids.new_uid(self._client._rng)
-        return self._client._masters.call(api.RollbackApp(name, version, token, app.revision, dry_run))
+        return self._client._masters.call(RollbackApp(name, version, token, app.revision, dry_run))
 
     def pause(self, name: str, *, wait: bool = False, timeout: float | str | timedelta | None = None) -> AppInfo:
         """Start no more calls of an app, for example during a database migration, and return the app.
@@ -191,7 +192,7 @@ class Apps:
                 raise InvalidArgument("timeout: has no effect without wait=True")
             timeout_s = duration_ms(timeout, "timeout", 0, DAY_MS) / 1_000
         until_s = time.monotonic() + timeout_s
-        app = self._client._masters.call(api.PauseApp(name))
+        app = self._client._masters.call(PauseApp(name))
         while wait and app.paused and app.running:
             if time.monotonic() >= until_s:
                 raise TimeoutError(
@@ -207,7 +208,7 @@ class Apps:
     def resume(self, name: str) -> AppInfo:
         """Let the calls of a paused app run again, and return the app. Raises NotFound."""
         check_type("name", name, str)
-        return self._client._masters.call(api.ResumeApp(name))
+        return self._client._masters.call(ResumeApp(name))
 
     def delete(self, name: str, *, force: bool = False) -> None:
         """Delete an app with its versions and schedules.
@@ -220,9 +221,9 @@ class Apps:
             FailedPrecondition: The app has jobs that have not ended.
         """
         check_type("force", force, bool)
-        self._client._masters.call(api.DeleteApp(name, self.get(name).revision, force))
+        self._client._masters.call(DeleteApp(name, self.get(name).revision, force))
 
     def list(self) -> builtins.list[AppInfo]:
         """Return the apps of all projects that the caller can see, ordered by name."""
-        apps = self._client._masters.call(api.ListApps())
+        apps = self._client._masters.call(ListApps())
         return list(apps)

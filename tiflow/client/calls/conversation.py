@@ -15,7 +15,8 @@ from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.job import Arrival, CallsJob, Draft
 from tiflow.client.calls.parts import Part, Parts
 from tiflow.errors import CLASSES, CallCanceled, Internal, ResourceExhausted, TiflowError, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.call_streams import CHANGES_MAX, CallsNews, Cancellation, SubmitCalls
+from tiflow.rpc.api.request import Refusal
 
 LATER_S = 0.1  #: time for which releases are collected, and after which a refused part is sent again
 RENEW_S_MAX = 2.0  #: the leader also learns from each message that a task still waits for its calls
@@ -47,7 +48,7 @@ class Conversation:
         self.client = os.urandom(16).hex()
         self.parts = Parts(reader)
         self.jobs: dict[int, CallsJob] = {}
-        self.unanswered: api.SubmitCalls | None = None
+        self.unanswered: SubmitCalls | None = None
         self.sent_parts: list[tuple[CallsJob, Part]] = []
         self._ttl_s, self._renew_s = ttl_s, min(ttl_s / 4, RENEW_S_MAX)
         self._wake = wake
@@ -84,11 +85,11 @@ class Conversation:
 
     # ---- messages
 
-    def hello(self) -> api.SubmitCalls:
+    def hello(self) -> SubmitCalls:
         """Return the first message of a new stream. Pass its reply to `take` with `is_hello`."""
         self._connection += 1
         self._unfollowed = []
-        return api.SubmitCalls(self.client, self._connection, tuple(self.jobs))
+        return SubmitCalls(self.client, self._connection, tuple(self.jobs))
 
     def renew_now(self) -> None:
         """Make `next_message` return a message even if there is nothing to say."""
@@ -102,7 +103,7 @@ class Conversation:
             return 0.0
         return min(self._later_at_s, self._renew_at_s)
 
-    def next_message(self, now_s: float, *, is_drained: bool) -> api.SubmitCalls | None:
+    def next_message(self, now_s: float, *, is_drained: bool) -> SubmitCalls | None:
         """Return the message to send now, if there is one. See `CallsJob.fill` for `is_drained`."""
         if self.unanswered is not None:
             return None
@@ -133,14 +134,14 @@ class Conversation:
                 break
         return draft
 
-    def _compose(self, draft: Draft, *, must_renew: bool) -> api.SubmitCalls | None:
-        if not (draft.parts or draft.room_changes < api.CHANGES_MAX or self._unfollowed or must_renew):
+    def _compose(self, draft: Draft, *, must_renew: bool) -> SubmitCalls | None:
+        if not (draft.parts or draft.room_changes < CHANGES_MAX or self._unfollowed or must_renew):
             return None
         follow, self._unfollowed = tuple(self._unfollowed), []
         self.sent_parts, parts = draft.parts, []
         for job, part in draft.parts:
             parts.append(part.message(job.uid))
-        return api.SubmitCalls(
+        return SubmitCalls(
             follow=follow,
             parts=tuple(parts),
             cancel=tuple(draft.cancel),
@@ -154,9 +155,9 @@ class Conversation:
         """Never send the newest message again. Its jobs must be abandoned."""
         self.unanswered, self.sent_parts = None, []
 
-    def take(self, news: api.CallsNews, now_s: float, *, is_hello: bool = False) -> Received:
+    def take(self, news: CallsNews, now_s: float, *, is_hello: bool = False) -> Received:
         received = Received()
-        cancellations: tuple[api.Cancellation, ...] = ()
+        cancellations: tuple[Cancellation, ...] = ()
         if is_hello:
             self._renew_at_s = min(self._renew_at_s, now_s + self._renew_s)
         elif news.answers is not None and self.unanswered is not None:
@@ -192,7 +193,7 @@ class Conversation:
             received.ended.append(self.jobs.pop(uid))
 
     def _take_refusal(
-        self, job: CallsJob, part: Part, answer: str | api.Refusal, now_s: float, received: Received
+        self, job: CallsJob, part: Part, answer: str | Refusal, now_s: float, received: Received
     ) -> None:
         if isinstance(answer, str):
             part.template.name = ""

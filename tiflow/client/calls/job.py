@@ -18,7 +18,15 @@ from tiflow.client.calls.parts import Part, Parts
 from tiflow.client.fetch import StoredResult
 from tiflow.client.outcomes import TaskOutcome, outcomes_in
 from tiflow.errors import CallCanceled, FailedPrecondition
-from tiflow.rpc import api
+from tiflow.rpc.api.call_streams import (
+    CHANGES_MAX,
+    PARTS_MAX,
+    RELEASED_MAX,
+    CallsOfJob,
+    Cancellation,
+    LostResult,
+    ReadParts,
+)
 from tiflow.spec.model import JobSpec
 
 MESSAGE_BYTES = 1 << 20  #: size at which a message takes no further calls
@@ -40,17 +48,17 @@ class CallGroup:
 
 
 class Draft(Struct):
-    """The next message. See `api.SubmitCalls` for the lists."""
+    """The next message. See `SubmitCalls` for the lists."""
 
     parts: list[tuple["CallsJob", Part]] = []
-    cancel: list[api.Cancellation] = []
-    lost: list[api.LostResult] = []
-    read: list[api.ReadParts] = []
+    cancel: list[Cancellation] = []
+    lost: list[LostResult] = []
+    read: list[ReadParts] = []
     close: list[int] = []
     abort: list[int] = []
     room_bytes: int = MESSAGE_BYTES
-    room_changes: int = api.CHANGES_MAX  #: of all lists except `parts` together
-    room_released: int = api.RELEASED_MAX
+    room_changes: int = CHANGES_MAX  #: of all lists except `parts` together
+    room_released: int = RELEASED_MAX
 
 
 class Sender(Protocol):
@@ -99,7 +107,7 @@ class CallsJob:
         #: one of them must be sent again, so that the calls keep their order.
         self._unaccepted: dict[int, Part] = {}
         self._to_cancel: dict[Part, dict[int, bool]] = {}  #: by the position of each call, whether by force
-        self._lost: list[api.LostResult] = []
+        self._lost: list[LostResult] = []
         self._to_release: dict[int, None] = {}  #: positions of parts
         self._read_files: list[tuple[int, int, str]] = []
         self._has_outcome = False  #: whether a call has succeeded or failed
@@ -131,7 +139,7 @@ class CallsJob:
         """Ask the leader to run a call again, because the result of this attempt is lost."""
         future.is_answered, future.lost_attempt, future.file = False, attempt, None
         future.is_canceling = False
-        self._lost.append(api.LostResult(self.uid, future.part.position, future.index, attempt))
+        self._lost.append(LostResult(self.uid, future.part.position, future.index, attempt))
         self._sender.send_soon(self)
 
     def forget(self, future: CallFuture) -> None:
@@ -204,7 +212,7 @@ class CallsJob:
                     if draft.room_changes <= 0:
                         return True
                     draft.room_changes -= 1
-                    draft.cancel.append(api.Cancellation(self.uid, part.position, start, stop, force))
+                    draft.cancel.append(Cancellation(self.uid, part.position, start, stop, force))
                     for index in range(start, stop):
                         del wanted[index]
             del self._to_cancel[part]
@@ -224,7 +232,7 @@ class CallsJob:
             del self._to_release[position]
         del self._read_files[: len(files)]
         if positions or files:
-            draft.read.append(api.ReadParts(self.uid, acknowledged, tuple(positions), tuple(files)))
+            draft.read.append(ReadParts(self.uid, acknowledged, tuple(positions), tuple(files)))
             draft.room_changes -= 1
             draft.room_released -= max(len(positions), len(files))
         if self._to_release:
@@ -235,7 +243,7 @@ class CallsJob:
         for part in list(self._unaccepted.values()):
             if not part.open:
                 self._give_up(part)
-            elif len(draft.parts) == api.PARTS_MAX or draft.room_bytes <= 0:
+            elif len(draft.parts) == PARTS_MAX or draft.room_bytes <= 0:
                 return True
             else:
                 draft.parts.append((self, part))
@@ -243,7 +251,7 @@ class CallsJob:
         return False
 
     def _fill_pending(self, draft: Draft, parts: Parts) -> bool:
-        for part in parts.take(self.pending, api.PARTS_MAX - len(draft.parts), draft.room_bytes):
+        for part in parts.take(self.pending, PARTS_MAX - len(draft.parts), draft.room_bytes):
             part.position = position = self._next_position
             self._next_position += len(part.calls)
             self._parts[position] = self._unaccepted[position] = part
@@ -287,14 +295,14 @@ class CallsJob:
             if future is not None:
                 future.is_started, future.is_canceling = True, False
 
-    def repeat_if_undecided(self, cancellation: api.Cancellation) -> None:
+    def repeat_if_undecided(self, cancellation: Cancellation) -> None:
         for index in range(cancellation.start, cancellation.stop):
             future = self.sent.get(index)
             if future is not None and future.is_canceling and not future.is_answered:
                 self._to_cancel.setdefault(future.part, {}).setdefault(index, False)
                 self._sender.send_later(self)
 
-    def take(self, news: api.CallsOfJob) -> list[Arrival]:
+    def take(self, news: CallsOfJob) -> list[Arrival]:
         """Return the outcomes that are new. A new stream repeats outcomes, and so does a call that has run twice."""
         sent = self.sent
         arrivals: list[Arrival] = []

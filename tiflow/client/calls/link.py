@@ -39,7 +39,10 @@ from tiflow.client.fetch import StoredResult
 from tiflow.client.submission import usable_slots
 from tiflow.client.threads import OnDemandThreads
 from tiflow.errors import CallCanceled, OutcomeUnknown, ResourceExhausted, TiflowError, Unauthenticated, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.call_streams import OPEN_JOBS_MAX, CallsNews, OpenCalls, SubmitCalls
+from tiflow.rpc.api.jobs import GetJob
+from tiflow.rpc.api.request import outcome_unknown
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.patience import Wait
@@ -59,7 +62,7 @@ DIRECT_BYTES_MAX = (
 )  #: a message of this size fits into the buffer of an idle socket, so its sender never waits
 
 _address_of = attrgetter("address")
-_decode = msgpack.Decoder(api.CallsNews).decode
+_decode = msgpack.Decoder(CallsNews).decode
 
 
 class Link:
@@ -265,7 +268,7 @@ class Link:
                     self._failed = self._address, failure
                 error = from_rpc_error(failure, write=True)
                 if isinstance(error, OutcomeUnknown):
-                    error = api.outcome_unknown(error, api.SubmitCalls.if_unanswered)
+                    error = outcome_unknown(error, SubmitCalls.if_unanswered)
                 self._recover(error, may_pass=isinstance(error, Unavailable | OutcomeUnknown | Unauthenticated))
             except TiflowError as error:
                 self._recover(error, may_pass=isinstance(error, Unavailable | OutcomeUnknown))
@@ -286,7 +289,7 @@ class Link:
         is_overdue = time.monotonic() - self._answered_s > self._ttl_s + self._masters.timeout_s
         if not may_pass or (is_overdue and not has_worked):
             if isinstance(error, Unavailable):  # it would promise that none of the calls has run
-                error = api.outcome_unknown(error, api.SubmitCalls.if_unanswered)
+                error = outcome_unknown(error, SubmitCalls.if_unanswered)
             with self._lock:
                 self.conversation.drop_unanswered()
                 self._give_up(list(self.conversation.jobs.values()), error)
@@ -319,7 +322,7 @@ class Link:
             if stream.messages_left <= 0:
                 self._greet_again(stream)
             self._send(stream, self._encode(message))
-        if self._unopened and len(conversation.jobs) < api.OPEN_JOBS_MAX:
+        if self._unopened and len(conversation.jobs) < OPEN_JOBS_MAX:
             due_s = min(due_s, self._open_at_s)
             if now_s >= self._open_at_s:
                 self._open_next()
@@ -389,7 +392,7 @@ class Link:
         """Begin a new call on the connection of a stream, because the master reads no more of the present call."""
         with self._lock:
             hello = self.conversation.hello()
-        stream.send(api.encode(hello), ATTEMPT_S_MAX)
+        stream.send(codec.encode(hello), ATTEMPT_S_MAX)
         data = stream.receive(ATTEMPT_S_MAX)
         if data is None:
             raise no_answer()
@@ -408,7 +411,7 @@ class Link:
         stream.send(data, ATTEMPT_S_MAX)
         self._reply_by_s = time.monotonic() + ATTEMPT_S_MAX
 
-    def _encode(self, message: api.SubmitCalls) -> bytes:
+    def _encode(self, message: SubmitCalls) -> bytes:
         """Encode the unanswered message, and note that it is being sent."""
         for job, part in self.conversation.sent_parts:
             template = part.calls[0].template
@@ -420,9 +423,9 @@ class Link:
         self._reply_by_s = time.monotonic() + ATTEMPT_S_MAX
         if self._client._is_on_executor:
             message = replace(message, waiter=own_task())
-        return api.encode(message)
+        return codec.encode(message)
 
-    def _take(self, news: api.CallsNews, now_s: float, *, is_hello: bool = False) -> None:
+    def _take(self, news: CallsNews, now_s: float, *, is_hello: bool = False) -> None:
         with self._lock:
             received = self.conversation.take(news, now_s, is_hello=is_hello)
             if self._cancellers:
@@ -476,9 +479,9 @@ class Link:
         spec = replace(job.group.spec, task=task, open=False)
         spec = replace(spec, labels=spec.labels | own.get("labels", {}))  # lists can find only jobs, and not calls
 
-        def request(id: str, token: str, at_ms: int) -> api.OpenCalls:
+        def request(id: str, token: str, at_ms: int) -> OpenCalls:
             ttl_ms = round(self._ttl_s * 1_000)
-            return api.OpenCalls(replace(spec, id=id), conversation.client, ttl_ms, token, at_ms, own_task())
+            return OpenCalls(replace(spec, id=id), conversation.client, ttl_ms, token, at_ms, own_task())
 
         opened = starting.submit(
             self._client, job.id, request, _identifier(job.group.name), self.stopped, self._for_calls
@@ -521,7 +524,7 @@ class Link:
 
     def _show_why_calls_wait(self, job: CallsJob, is_stuck: bool) -> None:
         with suppress(TiflowError):
-            info = self._masters.call(api.GetJob(job.id, uid=job.uid), timeout_s=REASON_S_MAX, stop=self.stopped)
+            info = self._masters.call(GetJob(job.id, uid=job.uid), timeout_s=REASON_S_MAX, stop=self.stopped)
             lines = list(info.preparing)
             if is_stuck:
                 lines += [f"calls wait: {reason}" for reason in info.waiting[:1]]

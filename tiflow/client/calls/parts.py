@@ -15,7 +15,9 @@ from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.templates import ClientTemplate
 from tiflow.client.shipping.refs import Attachments
 from tiflow.python.encoding import call_item
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.arguments import EncodedArguments
+from tiflow.rpc.api.call_streams import PART_CALLS_MAX, CallsPart
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import InputJob, Python, TaskSpec
 from tiflow.spec.record import share_defaults
@@ -45,7 +47,7 @@ def _sent_template(call: PendingCall, reader: str) -> SentTemplate:
         work = replace(work, reader=reader)
     task = replace(template.task_spec, work=work, count=0)
     share_defaults(task)
-    return SentTemplate(task, call.function, len(api.encode(task)))
+    return SentTemplate(task, call.function, len(codec.encode(task)))
 
 
 class Part(Struct, eq=False):
@@ -87,13 +89,13 @@ class Part(Struct, eq=False):
         return size_bytes
 
     def has_room_for(self, call: PendingCall) -> bool:
-        if len(self.calls) >= api.PART_CALLS_MAX or self.size_bytes >= PART_BYTES:
+        if len(self.calls) >= PART_CALLS_MAX or self.size_bytes >= PART_BYTES:
             return False
         return not call.blobs or self._blobs + len(call.blobs) <= PART_BLOBS
 
-    def message(self, job_uid: int) -> api.CallsPart:
+    def message(self, job_uid: int) -> CallsPart:
         calls, template = self.calls, self.template
-        arguments = api.EncodedArguments(items_encode(self.items), 0)
+        arguments = EncodedArguments(items_encode(self.items), 0)
         if len(calls) > 1:
             arguments = replace(arguments, map_count=len(calls))
         if tuple(self._functions) != (template.function,):
@@ -111,7 +113,7 @@ class Part(Struct, eq=False):
         if calls[0].job_uids:
             arguments = replace(arguments, input_jobs=tuple(map(InputJob, calls[0].job_uids)))
         options = msgpack.decode(calls[0].options) if calls[0].options else {}
-        return api.CallsPart(job_uid, self.position, template.name or template.task_spec, arguments, options)
+        return CallsPart(job_uid, self.position, template.name or template.task_spec, arguments, options)
 
 
 class Parts:

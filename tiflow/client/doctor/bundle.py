@@ -15,7 +15,9 @@ from msgspec.structs import replace
 from tiflow.base.masking import masked, masked_text
 from tiflow.client.doctor.facts import Facts, ask, at_once
 from tiflow.errors import MASK, FailedPrecondition, PermissionDenied, TiflowError
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import InspectExecutors, ReportExecutor, ReportMaster
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import ListJobs
 from tiflow.rpc.host import host_info
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.files import write_output
@@ -80,18 +82,18 @@ def _parts(masters: MasterChannel | None, facts: Facts, alerts: tuple[Alert, ...
     if overview.stale:
         yield "jobs.json and executors.json", TiflowError("the leader does not answer")
     else:
-        calls["jobs.json"] = partial(via, api.ListJobs())
-        calls["executors.json"] = partial(via, api.ListExecutors())
+        calls["jobs.json"] = partial(via, ListJobs())
+        calls["executors.json"] = partial(via, ListExecutors())
     for master in overview.masters:
         to = direct.get(master.address, any_master)
-        calls[f"masters/{_file(master.name)}"] = partial(ask, masters, to, api.ReportMaster(master.address))
+        calls[f"masters/{_file(master.name)}"] = partial(ask, masters, to, ReportMaster(master.address))
     names = [one.name for one in overview.problems if one.state == "unhealthy"]
-    hosts = via(api.InspectExecutors())  # unlike the list of executors, this needs no leader
+    hosts = via(InspectExecutors())  # unlike the list of executors, this needs no leader
     if isinstance(hosts, TiflowError):
         yield "executors/", hosts
     else:
         names += [host.name for host in hosts if host.name not in names]
-    calls |= {f"executors/{_file(name)}": partial(via, api.ReportExecutor(name)) for name in names[:EXECUTORS_MAX]}
+    calls |= {f"executors/{_file(name)}": partial(via, ReportExecutor(name)) for name in names[:EXECUTORS_MAX]}
     for name, reply in at_once(calls).items():
         if not isinstance(reply, HostInfo):
             yield name, _without_task_output(reply)

@@ -11,7 +11,9 @@ from msgspec import Struct
 
 from tiflow.base.clock import proven_offset_ms
 from tiflow.errors import PermissionDenied, TiflowError, Unauthenticated
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import RaftStatus
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.status import GetStatus
 from tiflow.rpc.race import race
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.overview import ClusterOverview
@@ -62,7 +64,7 @@ def gather(masters: MasterChannel) -> Facts:
         return facts
     tried = {one.address for one in facts.contacts}
     try:
-        facts.overview = race(masters, api.GetStatus(), lambda found: not found.stale, ANSWER_S)
+        facts.overview = race(masters, GetStatus(), lambda found: not found.stale, ANSWER_S)
     except TiflowError as error:
         facts.overview_error = str(error)
         return facts
@@ -71,9 +73,7 @@ def gather(masters: MasterChannel) -> Facts:
     return facts
 
 
-def ask(
-    masters: MasterChannel, address: str, request: api.Request[T], timeout_s: float = ANSWER_S
-) -> T | TiflowError:
+def ask(masters: MasterChannel, address: str, request: Request[T], timeout_s: float = ANSWER_S) -> T | TiflowError:
     """Return the reply of one master, or its error."""
     try:
         with masters.only(address, timeout_s) as channel:
@@ -113,7 +113,7 @@ def _contact_all(masters: MasterChannel, addresses: Iterable[str]) -> tuple[Cont
 
 def _contact(masters: MasterChannel, address: str) -> Contact:
     asked_ms = time.time() * 1_000
-    reply = ask(masters, address, api.RaftStatus(), CONTACT_S)
+    reply = ask(masters, address, RaftStatus(), CONTACT_S)
     answered_ms = time.time() * 1_000
     if isinstance(reply, TiflowError):
         # without the address and the advice, so that equal reasons are equal texts

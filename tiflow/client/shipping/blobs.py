@@ -25,7 +25,8 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
-from tiflow.rpc import api
+from tiflow.rpc.api.access import GetCaller
+from tiflow.rpc.api.blobs import FindBlobs, KeepBlobs, ReadBlobs, WriteBlobs
 from tiflow.rpc.patience import Wait
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
@@ -63,7 +64,7 @@ class ClientBlobs:
         """Return the project that the masters actually use, because a token may replace the default project."""
         if project == DEFAULT_PROJECT and not self._default_project:
             self._masters.refuse_in_outage(wait)
-            self._default_project = self._masters.call(api.GetCaller(), wait=wait).default_project or project
+            self._default_project = self._masters.call(GetCaller(), wait=wait).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
 
     def store(self, project: str, blobs: Mapping[Blob, Read], name: str, wait: Wait | None = None) -> HeldLease:
@@ -84,7 +85,7 @@ class ClientBlobs:
             with ExitStack() as stack:
                 is_shown = size_bytes > PART_BYTES and _has_terminal()
                 bar = stack.enter_context(ProgressBar()) if is_shown else ProgressBar()
-                self._store(lease, api.KeepBlobs(lease.id, project, tuple(blobs)), blobs, bar, name, wait)
+                self._store(lease, KeepBlobs(lease.id, project, tuple(blobs)), blobs, bar, name, wait)
         except BaseException as error:
             self.leases.end(lease.id)
             if isinstance(error, OutcomeUnknown):  # the job that needs the blobs was certainly not sent
@@ -97,7 +98,7 @@ class ClientBlobs:
     def _store(
         self,
         lease: HeldLease,
-        request: api.KeepBlobs,
+        request: KeepBlobs,
         blobs: Mapping[Blob, Read],
         bar: ProgressBar,
         name: str,
@@ -138,7 +139,7 @@ class ClientBlobs:
         while self.leases.may_have_expired(lease):
             self._masters.refuse_in_outage(wait)
             self._masters.call(request, wait=wait)
-            if all(self._masters.call(api.FindBlobs(request.project, request.blobs), wait=wait).holders):
+            if all(self._masters.call(FindBlobs(request.project, request.blobs), wait=wait).holders):
                 lease.was_interrupted = False
                 break
             until_s = min(until_s, time.monotonic() + REPORTED_S)  # counted from the first answer
@@ -150,7 +151,7 @@ class ClientBlobs:
     def adopt(self, project: str, blob: Blob, result: ResultFile) -> HeldLease | None:
         """Turn a result into a blob without passing it through this process. Return None if that fails."""
         lease = HeldLease()
-        request = api.KeepBlobs(lease.id, project, (blob,), result=result)
+        request = KeepBlobs(lease.id, project, (blob,), result=result)
         try:
             while True:
                 kept = self._keep(lease, request)
@@ -162,7 +163,7 @@ class ClientBlobs:
             return None
         return lease
 
-    def _keep(self, lease: HeldLease, request: api.KeepBlobs, wait: Wait | None = None) -> BlobLeaseStatus:
+    def _keep(self, lease: HeldLease, request: KeepBlobs, wait: Wait | None = None) -> BlobLeaseStatus:
         try:
             kept = self._masters.call(request, wait=wait)
         except ResourceExhausted:
@@ -183,7 +184,7 @@ class ClientBlobs:
                 parts.append(BlobPart(blob, offset, data))
                 left, offset, done_bytes = left - len(data), 0, done_bytes + len(data)
             try:
-                offset = self._executors.ask_holder(route, api.WriteBlobs(route.holder, project, tuple(parts)))
+                offset = self._executors.ask_holder(route, WriteBlobs(route.holder, project, tuple(parts)))
             except InvalidArgument as error:
                 raise InvalidArgument(f"it changed while it was being sent ({error})") from None
             if offset < blob.size_bytes:
@@ -199,7 +200,7 @@ class ClientBlobs:
         until_s = time.monotonic() + self._masters.timeout_s
         while time.monotonic() < until_s:
             left_s = until_s - time.monotonic()
-            sources = self._masters.call(api.FindBlobs(project, (blob,)), wait=wait)
+            sources = self._masters.call(FindBlobs(project, (blob,)), wait=wait)
             until_s = time.monotonic() + left_s  # after an outage, the holders must first report to the new leader
             for route in (sources.routes[at] for at in sources.holders[0]):
                 before = len(data)
@@ -217,7 +218,7 @@ class ClientBlobs:
 
     def _read(self, route: Route, project: str, blob: Blob, data: bytearray) -> None:
         while len(data) < blob.size_bytes:
-            parts = self._executors.ask_holder(route, api.ReadBlobs(route.holder, project, (blob,), len(data)))
+            parts = self._executors.ask_holder(route, ReadBlobs(route.holder, project, (blob,), len(data)))
             if not (parts and parts[0].data):
                 raise Unavailable(f"{route.address} has sent no data")
             data += parts[0].data

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
 from tiflow.errors import TiflowError, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import KeepBlobs, RenewLeases
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
 
@@ -40,13 +40,13 @@ class LeaseRenewer:
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._held: dict[str, tuple[api.KeepBlobs, weakref.ref[HeldLease]]] = {}
+        self._held: dict[str, tuple[KeepBlobs, weakref.ref[HeldLease]]] = {}
         self._dropped: queue.SimpleQueue[str] = queue.SimpleQueue()  #: filled by the garbage collector, in any thread
         self._interval_s = 1.0
         self._renewed_at_s = 0.0  #: by the wall clock, which also runs while the machine sleeps
         self._is_running = False
 
-    def hold(self, lease: HeldLease, request: api.KeepBlobs, lease_ms: int) -> None:
+    def hold(self, lease: HeldLease, request: KeepBlobs, lease_ms: int) -> None:
         """Renew a lease that the leader has granted for `request`."""
         request = replace(request, avoid=(), result=None, only_lease=True)
         with self._lock:
@@ -62,7 +62,7 @@ class LeaseRenewer:
     def may_have_expired(self, lease: HeldLease) -> bool:
         return lease.was_interrupted or time.time() - self._renewed_at_s > self._interval_s * RENEWALS / 2
 
-    def request_of(self, lease: HeldLease) -> api.KeepBlobs | None:
+    def request_of(self, lease: HeldLease) -> KeepBlobs | None:
         """Return the request that renews a lease, or None if the lease has ended."""
         held = self._held.get(lease.id)
         if held is None:
@@ -78,7 +78,7 @@ class LeaseRenewer:
             ended = tuple(id for id in ids if self._held.pop(id, None))
         with suppress(TiflowError):
             for start in range(0, len(ended), BLOBS_PER_REQUEST):
-                self._masters.call(api.RenewLeases(end=ended[start : start + BLOBS_PER_REQUEST]), timeout_s=END_S_MAX)
+                self._masters.call(RenewLeases(end=ended[start : start + BLOBS_PER_REQUEST]), timeout_s=END_S_MAX)
         return bool(ended)
 
     def close(self) -> None:
@@ -103,7 +103,7 @@ class LeaseRenewer:
     def _renew(self) -> None:
         ids, began_at_s = tuple(self._held), time.time()
         for start in range(0, len(ids), BLOBS_PER_REQUEST):
-            for id in self._masters.call(api.RenewLeases(renew=ids[start : start + BLOBS_PER_REQUEST])):
+            for id in self._masters.call(RenewLeases(renew=ids[start : start + BLOBS_PER_REQUEST])):
                 try:
                     if held := self._held.get(id):
                         (held[1]() or HeldLease()).was_interrupted = True

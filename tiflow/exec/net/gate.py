@@ -7,8 +7,9 @@ from operator import attrgetter
 from typing import Any
 
 from tiflow.errors import PermissionDenied, Unauthenticated, Unavailable
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.blobs import HolderRequest
+from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET
 from tiflow.rpc.server import Connections, Uploads
 from tiflow.security import rights
@@ -106,7 +107,7 @@ class Gate:
 def _ticket_right(method: str) -> rights.Right:
     """Return the right that a ticket needs for a method. Raises PermissionDenied if no right is defined for it."""
     service, _, name = method.partition("/")
-    kind = api.METHODS.get(name)
-    if service == "Store" and kind is not None and issubclass(kind, api.HolderRequest):
+    kind = METHODS.get(name)
+    if service == "Store" and kind is not None and issubclass(kind, HolderRequest):
         return kind.ticket_right
     return rights.right_of(method)

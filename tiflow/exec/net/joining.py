@@ -16,7 +16,7 @@ from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.exec.context import ExecutorContext
-from tiflow.rpc import api
+from tiflow.rpc.api.access import IssueCertificate
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import tokens
 from tiflow.security.certificates import hosts_of, is_key_of, is_signed_by, prove_renewal, public_key_of
@@ -225,7 +225,7 @@ class Enrollment:
             raise _NeedsToken(str(error)) from None
 
     def _request(self, channel: MasterChannel, name: str, event: str) -> None:
-        request = api.IssueCertificate(name, self._host, public_key_of(Path(self._tls.key_path)))
+        request = IssueCertificate(name, self._host, public_key_of(Path(self._tls.key_path)))
         with channel:
             authorities, certificate = channel.call(request)
         is_own = is_key_of(Path(self._tls.key_path).read_bytes(), certificate)

@@ -21,7 +21,9 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.step import doing
 from tiflow.exec.worker.loading.pages import MemoryPages
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.blobs import CopyBlobs, ExpectBlobs, FindBlobs, IsHolderDown, ReadBlobs, WriteBlobs
+from tiflow.rpc.api.request import Request
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, STALLED_S, Key, ResultFile, Route
 from tiflow.spec.data.items import check_values
 from tiflow.spec.failures import CannotRun
@@ -62,21 +64,21 @@ class ExecutorBlobs:
 
     def handler(self) -> Any:
         """Return the gRPC service of the store."""
-        methods: dict[type[api.Request[Any]], Any] = {
-            api.ExpectBlobs: self.holder.expect_blobs,
-            api.WriteBlobs: self.holder.write_blobs,
-            api.ReadBlobs: self.holder.read_blobs,
-            api.CopyBlobs: self.holder.copy_blobs,
+        methods: dict[type[Request[Any]], Any] = {
+            ExpectBlobs: self.holder.expect_blobs,
+            WriteBlobs: self.holder.write_blobs,
+            ReadBlobs: self.holder.read_blobs,
+            CopyBlobs: self.holder.copy_blobs,
         }
 
-        async def serve(request: api.Request[Any], context: Any) -> Any:
-            return api.encode(await methods[type(request)](request))
+        async def serve(request: Request[Any], context: Any) -> Any:
+            return codec.encode(await methods[type(request)](request))
 
         handlers = {
-            kind.__name__: grpc.unary_unary_rpc_method_handler(serve, partial(api.decode_request, kind))
+            kind.__name__: grpc.unary_unary_rpc_method_handler(serve, partial(codec.decode_request, kind))
             for kind in methods
         }
-        return grpc.method_handlers_generic_handler(api.STORE_SERVICE, handlers)
+        return grpc.method_handlers_generic_handler(codec.STORE_SERVICE, handlers)
 
     def _in_use(self) -> set[Key]:
         return {Key(task.project, one.blob) for task in self._agent.assignments() for one in task.spec.attachments}
@@ -166,7 +168,7 @@ class ExecutorBlobs:
     async def _fetch_once(self, keys: list[Key]) -> bool:
         """Try each source once. Return whether some are busy. Raises the error of the last source that failed."""
         project, blobs = keys[0].project, tuple(key.blob for key in keys)
-        sources = await self._masters.call(api.FindBlobs(project, blobs, self.holder.id))
+        sources = await self._masters.call(FindBlobs(project, blobs, self.holder.id))
         failure = None
         for choice in range(max(map(len, sources.holders), default=0)):
             by_source: dict[int, list[Key]] = {}
@@ -193,7 +195,7 @@ class ExecutorBlobs:
             await asyncio.sleep(STALLED_S)
             if received_bytes == sum(map(self.store.offset, keys)):
                 with suppress(TiflowError):  # the fetch does not need a leader
-                    is_down = await self._masters.call(api.IsHolderDown(keys[0].project, source.holder))
+                    is_down = await self._masters.call(IsHolderDown(keys[0].project, source.holder))
         raise Unavailable(f"{source.address} does not answer, and the leader reports that it is down")
 
 

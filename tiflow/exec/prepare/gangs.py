@@ -11,7 +11,7 @@ from tiflow.errors import NoSpace, OutcomeUnknown, Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.prepare.step import doing
-from tiflow.rpc import api
+from tiflow.rpc.api.executors import JoinGang
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.gangs import PORTS, gang_variables
 
@@ -46,7 +46,7 @@ class Gangs:
         if assignment.start == 0:
             port = self._claim_port(assignment.placement)
         with doing("waits for the other executors of the gang"):
-            host, port = await self._join(api.JoinGang(assignment.placement, port))
+            host, port = await self._join(JoinGang(assignment.placement, port))
         variables = gang_variables(assignment.spec.count, host, port)
         # a process keeps the connections and the rank of its first round
         spec = replace(assignment.spec, recycle_after=1)
@@ -58,7 +58,7 @@ class Gangs:
             if not is_needed(placement):
                 self._claims.pop(placement).close()
 
-    async def _join(self, request: api.JoinGang) -> tuple[str, int]:
+    async def _join(self, request: JoinGang) -> tuple[str, int]:
         """Poll the leader until the round starts. If the round fails first, a revocation cancels this call."""
         while True:
             with suppress(Unavailable, OutcomeUnknown, NoSpace):

@@ -22,7 +22,7 @@ from tiflow.exec.prepare.images.cache import Images
 from tiflow.exec.prepare.project_groups import ProjectGroups
 from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks, current_activities
 from tiflow.exec.prepare.task_files import TaskFiles
-from tiflow.rpc import api
+from tiflow.rpc.api.executors import RefusePlacement
 from tiflow.spec import placeholders
 from tiflow.spec.failures import CannotRun, cut
 from tiflow.spec.model import Command, Python, TaskSpec
@@ -165,7 +165,7 @@ class Preparer:
         """Tell the leader that there is no room here. Return whether another executor may have room."""
         log.warning("no_room_for_tasks", throttle="no_room_for_tasks", job=assignment.job_id, reason=str(error))
         try:
-            return await self._context.masters.call(api.RefusePlacement(assignment.placement, cut(str(error))))
+            return await self._context.masters.call(RefusePlacement(assignment.placement, cut(str(error))))
         except TiflowError:
             await asyncio.sleep(NO_LEADER_S)
             return True  # the tasks may come back, and then the next leader decides

@@ -18,7 +18,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, outputs
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python.raised import Raised
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import CopyBlobs, KeepResult
 from tiflow.spec.data.blobs import PART_BYTES, ResultFile
 from tiflow.spec.failures import cut
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, KeptResult, Result
@@ -66,7 +66,7 @@ class ResultCopies:
         has_copied = False
         while True:
             try:
-                kept = await self._context.masters.call(api.KeepResult(assignment.placement, result.blob))
+                kept = await self._context.masters.call(KeepResult(assignment.placement, result.blob))
                 if kept.is_safe:
                     return replace(result, is_blob=True)
                 if kept.problem:
@@ -74,7 +74,7 @@ class ResultCopies:
                 if kept.missing:
                     if has_copied:  # the report of the holder has not reached the leader
                         await asyncio.sleep(RETRY_S)
-                    await self._holder.copy_blobs(api.CopyBlobs(uid, assignment.project, (result.blob,), result=file))
+                    await self._holder.copy_blobs(CopyBlobs(uid, assignment.project, (result.blob,), result=file))
                     has_copied = True
             except (ResourceExhausted, NoSpace) as error:
                 if exception := self._without_preview(file, result):

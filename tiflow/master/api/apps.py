@@ -17,7 +17,18 @@ from tiflow.master.views.deploy_warnings import deploy_warnings
 from tiflow.master.work import apps, payloads
 from tiflow.master.work.apps import AdmittedVersion, find_app
 from tiflow.master.work.named_calls import find_function
-from tiflow.rpc import api
+from tiflow.rpc.api.apps import (
+    DeleteApp,
+    DeployApp,
+    GetApp,
+    GetCatalog,
+    GetFunction,
+    ListApps,
+    PauseApp,
+    ResumeApp,
+    RollbackApp,
+)
+from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions import templates
 from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
@@ -50,7 +61,7 @@ class AppService:
 
     # ---- deploying
 
-    async def deploy_app(self, request: api.DeployApp, caller: Caller) -> Deployment:
+    async def deploy_app(self, request: DeployApp, caller: Caller) -> Deployment:
         _ = self._context.leader
         wall_ms = self._proposer.wall_ms()
         admitted = await offload(lambda: apps.admit_version(request.name, request.version, wall_ms))
@@ -59,20 +70,20 @@ class AppService:
         admitted = apps.with_origin(admitted, request.commit, request.files)
         return await self._make_current(state, request, admitted, caller)
 
-    async def rollback_app(self, request: api.RollbackApp, caller: Caller) -> Deployment:
+    async def rollback_app(self, request: RollbackApp, caller: Caller) -> Deployment:
         state = await self._context.read()
         find_app(state, request.name)
         admitted = _kept_version(state, request.name, request.version)
         return await self._make_current(state, request, admitted, caller)
 
     async def _make_current(
-        self, state: State, request: api.DeployApp | api.RollbackApp, admitted: AdmittedVersion, caller: Caller
+        self, state: State, request: DeployApp | RollbackApp, admitted: AdmittedVersion, caller: Caller
     ) -> Deployment:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         name, version, previous = request.name, admitted.version, _replaced_version(state, request)
         changed_parts = await offload(lambda: changes(previous, admitted))
         summary = await offload(lambda: app_views.encode_summary(changed_parts))
-        is_rollback = isinstance(request, api.RollbackApp)
+        is_rollback = isinstance(request, RollbackApp)
         old = previous.version if previous else None
         job_index = self._context.job_index
         warnings = await deploy_warnings(self._context.state, job_index, admitted, old)
@@ -92,21 +103,21 @@ class AppService:
         old_id = old.id if old else ""
         return Deployment(name, version.id, old_id, changed_parts, warnings, older, commit=commit, project=project)
 
-    async def pause_app(self, request: api.PauseApp, caller: Caller) -> AppInfo:
+    async def pause_app(self, request: PauseApp, caller: Caller) -> AppInfo:
         await self._proposer.propose(templates.set_paused, request.name, is_paused=True)
-        return await self.get_app(api.GetApp(request.name), caller)
+        return await self.get_app(GetApp(request.name), caller)
 
-    async def resume_app(self, request: api.ResumeApp, caller: Caller) -> AppInfo:
+    async def resume_app(self, request: ResumeApp, caller: Caller) -> AppInfo:
         await self._proposer.propose(templates.set_paused, request.name, is_paused=False)
-        return await self.get_app(api.GetApp(request.name), caller)
+        return await self.get_app(GetApp(request.name), caller)
 
-    async def delete_app(self, request: api.DeleteApp, caller: Caller) -> None:
+    async def delete_app(self, request: DeleteApp, caller: Caller) -> None:
         find_app(await self._context.read(), request.name)
         await self._proposer.propose(templates.delete_app, request.name, request.revision, force=request.force)
 
     # ---- reading
 
-    async def list_apps(self, request: api.ListApps, caller: Caller) -> list[AppInfo]:
+    async def list_apps(self, request: ListApps, caller: Caller) -> list[AppInfo]:
         await self._context.job_index.catch_up()
         state = await self._context.read()
         infos, running = [], running_calls(state)
@@ -124,7 +135,7 @@ class AppService:
         trend = recent_trend(lambda last: self._periods(app, function, last, now_ms), deploys)
         return replace(function, trend=trend)
 
-    async def get_app(self, request: api.GetApp, caller: Caller) -> AppInfo:
+    async def get_app(self, request: GetApp, caller: Caller) -> AppInfo:
         await self._context.job_index.catch_up()
         state = await self._context.read()
         app = find_app(state, request.name)
@@ -140,12 +151,12 @@ class AppService:
             functions.append(self._with_stats(app, function, deploys, request.last, now_ms))
         return replace(info, functions=tuple(functions))
 
-    async def get_catalog(self, request: api.GetCatalog, caller: Caller) -> bytes:
+    async def get_catalog(self, request: GetCatalog, caller: Caller) -> bytes:
         state = await self._context.read()
         app = find_app(state, request.name)
         return payloads.code_of(state.releases[app.name, app.versions[0]]).catalog
 
-    async def get_function(self, request: api.GetFunction, caller: Caller) -> FunctionDetails:
+    async def get_function(self, request: GetFunction, caller: Caller) -> FunctionDetails:
         state = await self._context.read()
         app = find_app(state, request.name)
         key = f"{app.name}/{request.function}"
@@ -206,7 +217,7 @@ class AppService:
         warning = ""
         older = "older failed jobs are not included"
         for wanted in filters:
-            page = await self._jobs.list_jobs(api.ListJobs(filter=wanted, limit=FAILED_JOBS_MAX), caller)
+            page = await self._jobs.list_jobs(ListJobs(filter=wanted, limit=FAILED_JOBS_MAX), caller)
             jobs |= {job.uid: job for job in page.jobs if job.function.startswith(f"{names.bare(app.name)}/")}
             warning = warning or page.warning
             if page.next:
@@ -266,7 +277,7 @@ def _kept_version(state: State, app: str, version: str) -> AdmittedVersion:
     return admitted
 
 
-def _replaced_version(state: State, request: api.DeployApp | api.RollbackApp) -> AdmittedVersion | None:
+def _replaced_version(state: State, request: DeployApp | RollbackApp) -> AdmittedVersion | None:
     """Return the version that a request replaces, or has replaced if the request is a repeat."""
     app = state.apps.get(request.name)
     if app is None or not request.replaces:

@@ -10,7 +10,7 @@ from tiflow.master.views.jobs import job_info
 from tiflow.master.work import payloads
 from tiflow.master.work.outcomes import decode_result
 from tiflow.python import texts
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import GetArguments, GetLongPreview, JobArguments
 from tiflow.sched.state.calls import Code, Kind
 from tiflow.security.principal import Caller
 from tiflow.spec.arguments import encode_arguments
@@ -28,15 +28,15 @@ class ArgumentService:
         self._context = context
         self._read = read
 
-    async def get_arguments(self, request: api.GetArguments, caller: Caller) -> api.JobArguments:
+    async def get_arguments(self, request: GetArguments, caller: Caller) -> JobArguments:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         payloads.check_has_arguments(state, job)
         if job_info(state, job).type == NOTIFICATION:
             raise FailedPrecondition(f"job {shown(job.request.id)} is a notification, whose URL is secret")
         encoded = encode_arguments(payloads.arguments_of(state, job))
-        return api.JobArguments(encoded, job.request.project, job.kind is Kind.WORKFLOW)
+        return JobArguments(encoded, job.request.project, job.kind is Kind.WORKFLOW)
 
-    async def get_long_preview(self, request: api.GetLongPreview, caller: Caller) -> str:
+    async def get_long_preview(self, request: GetLongPreview, caller: Caller) -> str:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         # After INPUT_FAILED, the exception belongs to another job.
         if job.outcome is None or job.outcome.code is not Code.RAISED or not job.outcome.values:

@@ -24,8 +24,8 @@ from tiflow.master.views.tasks import LIST_MAX, list_tasks
 from tiflow.master.views.values import TaskValues
 from tiflow.master.work import payloads
 from tiflow.master.work.locations import location_of, running_call
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetStack, GetTimeline, ListExecutorTasks, ListTasks
 from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.sched.actions.executors import find_executor
 from tiflow.sched.state.calls import Call, Kind
@@ -59,7 +59,7 @@ class AttemptService:
         self._channels = context.channels
         self._pages = pages
 
-    async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
+    async def list_tasks(self, request: ListTasks, caller: Caller) -> list[TaskInfo]:
         state, job = await self._find(request.id, request.uid)
         self._context.record_wait(request.waiter, job.uid)
         page = await self._page(state, job, request, caller)
@@ -76,7 +76,7 @@ class AttemptService:
         are_submitted = job.kind is Kind.SUBMISSIONS
         return await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
 
-    async def _page(self, state: State, job: Call, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
+    async def _page(self, state: State, job: Call, request: ListTasks, caller: Caller) -> list[TaskInfo]:
         values = TaskValues(state, job)
         page = await list_tasks(state, job, request.start, request.limit, request.states)
         page = shown_tasks(await self._pages.with_items(job.request.project, values, page), caller.principal)
@@ -85,10 +85,10 @@ class AttemptService:
             return page
         return [usage.added_to(state, leader.sessions, job, task) async for task in in_slices(page)]
 
-    async def get_attempts(self, request: api.GetAttempts, caller: Caller) -> TaskAttempts:
+    async def get_attempts(self, request: GetAttempts, caller: Caller) -> TaskAttempts:
         state, job = await self._find(request.id, request.uid)
         known = history.attempt_log(state, job, request.index).attempts
-        page = await self._page(state, job, api.ListTasks(request.id, request.index, 1), caller)
+        page = await self._page(state, job, ListTasks(request.id, request.index, 1), caller)
         if not page or page[0].index != request.index:
             raise NotFound(f"step {request.index} of job {shown(job.request.id)} has not run as a task of its own")
 
@@ -101,7 +101,7 @@ class AttemptService:
         attempts = await offload(lambda: views.of_task(known, measured))
         return TaskAttempts(task, tuple(attempts[-LIST_MAX:]), missing)
 
-    async def get_stack(self, request: api.GetStack, caller: Caller) -> TaskStack:
+    async def get_stack(self, request: GetStack, caller: Caller) -> TaskStack:
         state, job = await self._find(request.id, request.uid)
         call, index = _running_task(state, job, request.index)
         job_id = shown(job.request.id)
@@ -127,7 +127,7 @@ class AttemptService:
         text = reply.data[:STACK_BYTES_MAX].decode(errors="replace")
         return TaskStack(index, call.attempt, executor.name, text)
 
-    async def get_timeline(self, request: api.GetTimeline, caller: Caller) -> Timeline:
+    async def get_timeline(self, request: GetTimeline, caller: Caller) -> Timeline:
         state, job = await self._find(request.id, request.uid)
         from_ms, to_ms, limit = request.from_ms, request.to_ms or 1 << 53, request.limit
         known, _, omitted = history.attempt_log(state, job)
@@ -140,7 +140,7 @@ class AttemptService:
         bars = await offload(lambda: views.bars(list(within), measured, limit))
         return Timeline(tuple(bars[:limit]), len(bars[limit:]), missing)
 
-    async def get_errors(self, request: api.GetErrors, caller: Caller) -> JobErrors:
+    async def get_errors(self, request: GetErrors, caller: Caller) -> JobErrors:
         state, job = await self._find(request.id, request.uid)
         values = TaskValues(state, job)
         found = await job_errors(state, job)
@@ -149,7 +149,7 @@ class AttemptService:
         errors = (replace(one, item=task.item) for one, task in zip(found.errors, examples, strict=True))
         return replace(found, errors=tuple(errors))
 
-    async def list_executor_tasks(self, request: api.ListExecutorTasks, caller: Caller) -> list[PlacedTask]:
+    async def list_executor_tasks(self, request: ListExecutorTasks, caller: Caller) -> list[PlacedTask]:
         state = await self._context.read()
         uid, leader = find_executor(state, request.name).uid, self._context.reading_leader
         session = leader.sessions.get(uid) if leader else None
@@ -206,7 +206,7 @@ class AttemptService:
 
 
 def _running_task(state: State, job: Call, index: int | None) -> tuple[Call, int]:
-    """Return the call and the index of a task; see `api.GetStack`. Raises NotFound, FailedPrecondition."""
+    """Return the call and the index of a task; see `GetStack`. Raises NotFound, FailedPrecondition."""
     job_id = shown(job.request.id)
     hint = f"see `tiflow job tasks {job_id}`"
     if index is not None:

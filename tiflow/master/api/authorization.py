@@ -11,8 +11,10 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.context import ID_CHARS_MAX, Context
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.access import CreateToken
+from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.read_relay import ReadExecutor
 from tiflow.rpc.executor_calls import REPLIES
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
@@ -24,7 +26,7 @@ from tiflow.spec import names
 
 async def authorized(context: Context, principal: Principal, request: Any) -> Any:
     """Check the objects of a request, after `naming.with_keys`, and return the request for its handler."""
-    if type(request) is api.ReadExecutor:
+    if type(request) is ReadExecutor:
         await check_relayed(context, principal, request)
     elif principal.projects:
         await check_projects(context, principal, request.right, request)
@@ -75,7 +77,7 @@ def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any
     return request if is_allowed else replace(request, waiter=None)
 
 
-async def check_relayed(context: Context, principal: Principal, request: api.ReadExecutor) -> None:
+async def check_relayed(context: Context, principal: Principal, request: ReadExecutor) -> None:
     """Check a call that a master would make to an executor in its own name. Raises TiflowError."""
     message = _relayed_message(request)
     method = f"Executor/{request.method}"
@@ -89,12 +91,12 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
     """Return the object of a request and its project, for the audit log; "" where they are not known."""
     if right.spec and not right.schedule:
         return request.spec.id, request.spec.project
-    if type(request) is api.ReadExecutor:
+    if type(request) is ReadExecutor:
         with suppress(InvalidArgument):
             if uid := _relayed_uid(request):
                 return _job_subject(state, "", uid)
         return request.uid, ""
-    if type(request) is api.ChangeJobs:
+    if type(request) is ChangeJobs:
         return f"{request.action} {json.encode(request.filter).decode()}", ",".join(request.filter.project)
     if right.job or right.uid:
         return _job_subject(state, field(request, right.job, ""), field(request, right.uid, 0))
@@ -103,7 +105,7 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
     name: str = getattr(request, right.app or "name", "")
     if right.schedule or right.app:
         return name, names.project_in(name)
-    if type(request) is api.CreateToken:
+    if type(request) is CreateToken:
         return f"{request.id} for {name} as {request.role}", ",".join(request.projects)
     project = name.rpartition("/")[0]  # secrets begin with their project
     return name or getattr(request, "id", "") or getattr(request, "host", ""), project
@@ -116,13 +118,13 @@ def _job_subject(state: State, id: str, uid: int) -> tuple[str, str]:
     return job.request.id, job.request.project
 
 
-def _relayed_uid(request: api.ReadExecutor) -> int:
+def _relayed_uid(request: ReadExecutor) -> int:
     """Return the uid of the job that a relayed call refers to, or 0 if there is no job. Raises InvalidArgument."""
     message = _relayed_message(request)
     return int(field(message, rights.right_of(f"Executor/{request.method}").uid, 0))
 
 
-def _relayed_message(request: api.ReadExecutor) -> Any:
+def _relayed_message(request: ReadExecutor) -> Any:
     """Decode the request of a relayed call. Raises InvalidArgument."""
     if request.method not in REPLIES:
         raise InvalidArgument(f"method = {request.method[:80]}: is not relayed; use one of {', '.join(REPLIES)}")

@@ -23,7 +23,20 @@ from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.master.views.results import result_at
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import (
+    CopyBlobs,
+    ExpectBlobs,
+    FindBlobs,
+    HolderRequest,
+    IsHolderDown,
+    KeepBlobs,
+    KeepResult,
+    ReadBlobs,
+    ReadResult,
+    RenewLeases,
+    ReportBlobs,
+    WriteBlobs,
+)
 from tiflow.sched.actions.calls import stop_by_owner
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.state import State
@@ -59,7 +72,7 @@ class BlobService:
 
     # ---- on the leader
 
-    async def keep_blobs(self, request: api.KeepBlobs, caller: Caller) -> BlobLeaseStatus:
+    async def keep_blobs(self, request: KeepBlobs, caller: Caller) -> BlobLeaseStatus:
         replicator, project = self._replicator, request.project
         keys = [Key(project, blob) for blob in request.blobs]
         is_new = await self._lease(replicator, request, keys)
@@ -93,7 +106,7 @@ class BlobService:
             await replicator.wait(until_s - monotonic())
         return kept()
 
-    async def _lease(self, replicator: BlobReplicator, request: api.KeepBlobs, keys: list[Key]) -> bool:
+    async def _lease(self, replicator: BlobReplicator, request: KeepBlobs, keys: list[Key]) -> bool:
         """Begin or renew the lease. Return whether it is new."""
         state, catalog, project = self._context.state, replicator.catalog, request.project
         if project != DEFAULT_PROJECT and project not in state.projects:
@@ -112,7 +125,7 @@ class BlobService:
         catalog.lease(request.lease, project, keys, monotonic() + self._config.lease.seconds, monotonic())
         return known is None
 
-    def _adopt(self, replicator: BlobReplicator, key: Key, request: api.KeepBlobs) -> None:
+    def _adopt(self, replicator: BlobReplicator, key: Key, request: KeepBlobs) -> None:
         assert request.result is not None
         job = self._context.state.calls.get(request.result.job_uid)
         is_there = request.result.executor in self._context.leader.sessions
@@ -124,7 +137,7 @@ class BlobService:
         replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_lease`
         size_bytes = sum(key.blob.size_bytes for key in keys)
         holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]], size_bytes, avoid)
-        request = api.ExpectBlobs(holder, keys[0].project, tuple(key.blob for key in keys))
+        request = ExpectBlobs(holder, keys[0].project, tuple(key.blob for key in keys))
         try:
             await self._channels.ask_holder(replicator.route(holder), request, EXPECT_S_MAX)
         except TiflowError as error:
@@ -132,13 +145,13 @@ class BlobService:
             return ""
         return holder
 
-    async def keep_result(self, request: api.KeepResult, caller: Caller) -> BlobLeaseStatus:
+    async def keep_result(self, request: KeepResult, caller: Caller) -> BlobLeaseStatus:
         replicator, call = self._replicator, self._context.own_call(request.placement, caller)
         if call is None or _is_stopping(self._context.state, call):
             raise FailedPrecondition("the attempt has ended, or its job is being stopped")
         key = Key(call.request.project, request.blob)
         lease = f"fence {request.placement}"  # the space keeps clients from using this lease id
-        await self._lease(replicator, api.KeepBlobs(lease, key.project, (key.blob,)), [key])
+        await self._lease(replicator, KeepBlobs(lease, key.project, (key.blob,)), [key])
         replicator.catalog.leases[lease].fence = request.placement
         kept, until_s = BlobLeaseStatus(key.project, 0), monotonic() + WAIT_S_MAX
         while lease in replicator.catalog.leases and monotonic() < until_s:
@@ -155,7 +168,7 @@ class BlobService:
             await replicator.wait(until_s - monotonic())
         return kept
 
-    async def read_result(self, request: api.ReadResult, caller: Caller) -> bytes:
+    async def read_result(self, request: ReadResult, caller: Caller) -> bytes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         outcome = _outcome_in_row(state, job, request.row)
         if outcome is None or not outcome.blobs:
@@ -168,7 +181,7 @@ class BlobService:
             raise Unavailable("the new leader does not know yet where the result is")
         return b""
 
-    async def renew_leases(self, request: api.RenewLeases, caller: Caller) -> Sequence[str]:
+    async def renew_leases(self, request: RenewLeases, caller: Caller) -> Sequence[str]:
         catalog, now_s = self._replicator.catalog, monotonic()
 
         def is_visible(id: str) -> bool:
@@ -180,7 +193,7 @@ class BlobService:
             catalog.leases[id].until_s = now_s + self._config.lease.seconds
         return [id for id in request.renew if not is_visible(id)]
 
-    async def find_blobs(self, request: api.FindBlobs, caller: Caller) -> Sources:
+    async def find_blobs(self, request: FindBlobs, caller: Caller) -> Sources:
         replicator = self._replicator
         live, is_busy = replicator.places().live, False
         routes: dict[str, int] = {}
@@ -203,7 +216,7 @@ class BlobService:
         ticket = partial(self._tickets.for_blobs, project=request.project, caller=caller)
         return Sources(tuple(replicator.route(holder, ticket) for holder in routes), tuple(found), is_busy)
 
-    async def is_holder_down(self, request: api.IsHolderDown, caller: Caller) -> bool:
+    async def is_holder_down(self, request: IsHolderDown, caller: Caller) -> bool:
         return self._replicator.is_down(request.holder)
 
     def _admit(self, key: Key, reader: str, holders: Sequence[str]) -> bool:
@@ -216,7 +229,7 @@ class BlobService:
             readers[reader] = monotonic()
         return is_admitted
 
-    async def report_blobs(self, request: api.ReportBlobs, caller: Caller) -> Orders:
+    async def report_blobs(self, request: ReportBlobs, caller: Caller) -> Orders:
         replicator, principal = self._replicator, caller.principal
         session = self._context.leader.sessions.get(request.holder)
         if principal.kind == EXECUTOR:
@@ -239,7 +252,7 @@ class BlobService:
             raise failure
         for holder in filter(live.__contains__, list(entry.holders)):
             try:
-                request = api.ReadBlobs(holder, key.project, (key.blob,), offset)
+                request = ReadBlobs(holder, key.project, (key.blob,), offset)
                 for part in await first(self._relay(request), replicator.fail_when_down(holder)):
                     return part.data
             except (NotFound, Unavailable) as error:
@@ -248,23 +261,23 @@ class BlobService:
 
     # ---- on any master
 
-    async def write_blobs(self, request: api.WriteBlobs, caller: Caller) -> int:
+    async def write_blobs(self, request: WriteBlobs, caller: Caller) -> int:
         if request.holder == self._holder.id:
             return await self._holder.write_blobs(request)
         return await self._relay(request)
 
-    async def read_blobs(self, request: api.ReadBlobs, caller: Caller) -> Sequence[BlobPart]:
+    async def read_blobs(self, request: ReadBlobs, caller: Caller) -> Sequence[BlobPart]:
         if request.holder == self._holder.id:
             return await self._holder.read_blobs(request)
         return await self._relay(request)
 
-    async def expect_blobs(self, request: api.ExpectBlobs, caller: Caller) -> None:
+    async def expect_blobs(self, request: ExpectBlobs, caller: Caller) -> None:
         await self._holder.expect_blobs(request)
 
-    async def copy_blobs(self, request: api.CopyBlobs, caller: Caller) -> None:
+    async def copy_blobs(self, request: CopyBlobs, caller: Caller) -> None:
         await self._holder.copy_blobs(request)
 
-    async def _relay(self, request: api.HolderRequest[T]) -> T:
+    async def _relay(self, request: HolderRequest[T]) -> T:
         executor = self._context.state.executors.get(request.holder)
         if request.holder in self._masters:
             route = Route(request.holder, request.holder)

@@ -20,8 +20,10 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.work import admission
 from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.outcomes import plain_result
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.call_streams import OPEN_JOBS_MAX, CallsNews, CallsPart, OpenCalls, ReadParts, SubmitCalls
+from tiflow.rpc.api.request import CallingTask, Refusal
+from tiflow.rpc.api.starts import StartAnswer, StartJobs, StartNews, SubmitJob
 from tiflow.rpc.status import class_name
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.security.principal import Caller
@@ -38,7 +40,7 @@ class SubmissionService:
         self._context = context
         self._jobs = jobs
 
-    async def open_calls(self, request: api.OpenCalls, caller: Caller) -> JobInfo:
+    async def open_calls(self, request: OpenCalls, caller: Caller) -> JobInfo:
         if admission.is_expensive(request.spec):
             admitted = await offload(partial(actions.admit_job, request, caller.name))
         else:
@@ -90,12 +92,12 @@ class StartStream(CallStream):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._reply: api.StartNews | None = None
-        self._end: api.StartNews | None = None
+        self._reply: StartNews | None = None
+        self._end: StartNews | None = None
         self._awaited = 0  #: the uid of the job whose end the client will be told
         self._caller: Caller | None = None
 
-    async def take(self, message: api.StartJobs, size_bytes: int, caller: Caller) -> tuple[str, str]:
+    async def take(self, message: StartJobs, size_bytes: int, caller: Caller) -> tuple[str, str]:
         if self._awaited:
             self._stop_awaiting()
         self._caller, self._end = caller, None
@@ -104,18 +106,18 @@ class StartStream(CallStream):
         answers, code, calls = [], "OK", self._machine.state.calls
         for request, outcome in zip(message.starts, outcomes, strict=True):
             if isinstance(outcome, Rejected):
-                answers.append(api.StartAnswer(refusal=api.Refusal(class_name(outcome), str(outcome))))
+                answers.append(StartAnswer(refusal=Refusal(class_name(outcome), str(outcome))))
                 code = outcome.code
                 continue
             template = ""
-            if type(request) is api.SubmitJob and outcome.uid in calls:
+            if type(request) is SubmitJob and outcome.uid in calls:
                 template = names.qualified(calls[outcome.uid].request.function, DEFAULT_PROJECT)
-            answers.append(api.StartAnswer(outcome.uid, names.shown(outcome.job_id), outcome.is_new, template))
+            answers.append(StartAnswer(outcome.uid, names.shown(outcome.job_id), outcome.is_new, template))
 
         first, reports_end = message.starts[0], False
         if len(answers) == 1 and code == "OK" and first.waiter is None:  # a waiting task must give up its slot
             reports_end = self._await_end(answers[0].uid)
-        self._reply = api.StartNews(tuple(answers), reports_end)
+        self._reply = StartNews(tuple(answers), reports_end)
         self.wakeup.set()
         return type(first).__name__, code
 
@@ -138,13 +140,13 @@ class StartStream(CallStream):
         context, caller = self._context, self._caller
         assert caller is not None
         value = plain_result(self._machine.state, job)
-        self._awaited, self._end = 0, api.StartNews(value=value)
+        self._awaited, self._end = 0, StartNews(value=value)
         self.wakeup.set()
         if value is not None:
             request = job.request
             context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", request.id, request.project)
 
-    def next_message(self) -> api.StartNews | None:
+    def next_message(self) -> StartNews | None:
         message, self._reply = self._reply, None
         if message is None:
             message, self._end = self._end, None
@@ -162,7 +164,7 @@ class SubmitStream(CallStream):
         super().__init__(context)
         self._feed = Feed(self._on_news)
         self._submitter: Submitter | None = None
-        self._answers: tuple[str | api.Refusal, ...] | None = None
+        self._answers: tuple[str | Refusal, ...] | None = None
         self._spared: tuple[tuple[int, int, int], ...] = ()
         self._is_answering = False
         self._may_repeat = True  #: a client repeats only one message, before it sends any other parts in a new stream
@@ -172,7 +174,7 @@ class SubmitStream(CallStream):
         if has_outcomes or not self._is_answering:  # otherwise the reply takes the news along
             self.wakeup.set()
 
-    async def take(self, message: api.SubmitCalls, size_bytes: int, caller: Caller) -> tuple[str, str]:
+    async def take(self, message: SubmitCalls, size_bytes: int, caller: Caller) -> tuple[str, str]:
         context, submitter = self._context, self._submitter
         if context.leader is not self._leader:
             raise NotLeader(None)
@@ -211,7 +213,7 @@ class SubmitStream(CallStream):
                 self._delete_results(read)
         return "SubmitCalls", "OK"
 
-    def _hold_reply(self, message: api.SubmitCalls) -> bool:
+    def _hold_reply(self, message: SubmitCalls) -> bool:
         """Let the reply wait for the result, if the message has only one call, which is short and has a lease."""
         call, self._feed.newest_grant = self._feed.newest_grant, None
         if call is None or call.lease is None or len(message.parts) != 1 or self._held is not None:
@@ -249,13 +251,13 @@ class SubmitStream(CallStream):
         if not all(uid in self._context.state.calls for uid in uids):
             await self._context.read()  # a deposed leader must not say that a job is gone
             self._clients.renew(submitter.client, self._feed)
-        if len(self._feed.jobs) + len(uids) > 2 * api.OPEN_JOBS_MAX:
-            raise InvalidArgument(f"follow: a stream can follow at most {api.OPEN_JOBS_MAX} jobs")
+        if len(self._feed.jobs) + len(uids) > 2 * OPEN_JOBS_MAX:
+            raise InvalidArgument(f"follow: a stream can follow at most {OPEN_JOBS_MAX} jobs")
         for uid in uids:  # the first message waits for nothing after this, so no news overtakes its reply
             self._clients.follow(submitter, self._feed, uid)
         self._audit(submitter, uids, caller)
 
-    def _record_wait(self, waiter: api.CallingTask | None) -> Call | None:
+    def _record_wait(self, waiter: CallingTask | None) -> Call | None:
         """Let a task give up its slot while its calls run. Return the call of that task."""
         if waiter is None or self._submitter is None:
             return None
@@ -264,7 +266,7 @@ class SubmitStream(CallStream):
                 self._context.record_wait(waiter, uid)
         return self._leader.waits.caller_of(waiter)
 
-    async def _examine(self, submitter: Submitter, part: api.CallsPart) -> Findings:
+    async def _examine(self, submitter: Submitter, part: CallsPart) -> Findings:
         context = self._context
         job, task = submitter.job(context.state, part.uid), part.template
         if job is None:
@@ -285,16 +287,16 @@ class SubmitStream(CallStream):
     async def _propose(
         self,
         submitter: Submitter,
-        message: api.SubmitCalls,
+        message: SubmitCalls,
         findings: list[Findings],
         task: Call | None,
-    ) -> tuple[str | api.Refusal, ...]:
+    ) -> tuple[str | Refusal, ...]:
         """Propose two actions for one entry. The changes come first, because they may make room in a quota."""
         proposer, parts = self._context.proposer, message.parts
         changing = None
         if actions.has_changes(message):
             changing = proposer.propose(actions.change_calls, submitter, message)
-        answers: tuple[str | api.Refusal, ...] = ()
+        answers: tuple[str | Refusal, ...] = ()
         try:
             if parts:
                 may_repeat, self._may_repeat = self._may_repeat, False
@@ -320,7 +322,7 @@ class SubmitStream(CallStream):
                 job_id, project = job.request.id, job.request.project
                 audit.record(caller.principal, caller.peer, "SubmitCalls", "OK", job_id, project, repeats=True)
 
-    def _delete_results(self, read: api.ReadParts) -> None:
+    def _delete_results(self, read: ReadParts) -> None:
         """An executor that misses this message keeps the results until their job is deleted."""
         by_executor: dict[str, list[pb.FetchRequest]] = {}
         for index, attempt, executor in read.files:
@@ -331,7 +333,7 @@ class SubmitStream(CallStream):
             if session is not None:
                 session.send(pb.LeaderMessage(deleted=pb.Deleted(results=results)))
 
-    def next_message(self) -> api.CallsNews | None:
+    def next_message(self) -> CallsNews | None:
         feed, answers = self._feed, self._answers
         if answers is None and not feed.due:
             return None
@@ -342,7 +344,7 @@ class SubmitStream(CallStream):
         if answers is None and not jobs and not feed.due:
             return None
         spared, self._spared = self._spared, ()
-        return api.CallsNews(jobs, answers, spared)
+        return CallsNews(jobs, answers, spared)
 
     def close(self) -> None:
         super().close()

@@ -14,7 +14,9 @@ from tiflow.master.work.admission import Admitted
 from tiflow.master.work.named_calls import admit_call, check_has_times, find_function
 from tiflow.python import texts
 from tiflow.python.encoding import json_item
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
+from tiflow.rpc.api.schedules import CreateSchedule
+from tiflow.rpc.api.starts import StartCall
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
 from tiflow.spec import names
@@ -29,7 +31,7 @@ STEPS_MIN, STEPS_PER_BYTE, STEPS_MAX = 20_000, 10, 300_000
 INLINE_TEXT_BYTES_MAX, INLINE_STEPS_MAX, INLINE_OPTION_VALUES_MAX = 4 << 10, 500, 60
 
 
-async def scheduled_call(state: State, request: api.CreateSchedule, by: str) -> Admitted:
+async def scheduled_call(state: State, request: CreateSchedule, by: str) -> Admitted:
     """Admit the runs of a schedule that calls a deployed function. The request has no id."""
     project = request.spec.project
     if names.project_in(request.function, project) != project:
@@ -37,7 +39,7 @@ async def scheduled_call(state: State, request: api.CreateSchedule, by: str) -> 
             f"function = {request.function[:200]}: must be in the project of the schedule, {project}"
         )
     function = names.key_of(project, names.bare(request.function))
-    call = api.StartCall(function, request.arguments, request.name, request.token, 0, is_id_generated=True)
+    call = StartCall(function, request.arguments, request.name, request.token, 0, is_id_generated=True)
     admitted = await admit_by_name(state, call, by, is_scheduled=True)
     run = admitted.request
     if run.unique or run.delay_ms or run.start_at_ms:
@@ -48,14 +50,14 @@ async def scheduled_call(state: State, request: api.CreateSchedule, by: str) -> 
     return replace(admitted, request=replace(run, id=""))
 
 
-async def admit_by_name(state: State, request: api.StartCall, by: str, *, is_scheduled: bool = False) -> Admitted:
+async def admit_by_name(state: State, request: StartCall, by: str, *, is_scheduled: bool = False) -> Admitted:
     """Admit a call by name: in the event loop if the call is small, and otherwise in the offload thread."""
     if not request.new_id:
         raise InvalidArgument("id: must not be empty")
     template = find_function(state, request.function, request.target)
     build = partial(_admit, state, template, request, by, is_scheduled)
     arguments, text_bytes = request.arguments, 0
-    if isinstance(arguments, api.JsonArguments):
+    if isinstance(arguments, JsonArguments):
         text_bytes = len(arguments.text)
         is_small = text_bytes <= INLINE_TEXT_BYTES_MAX
     else:
@@ -66,7 +68,7 @@ async def admit_by_name(state: State, request: api.StartCall, by: str, *, is_sch
     return await offload(partial(build, min(STEPS_MAX, STEPS_MIN + STEPS_PER_BYTE * text_bytes)))
 
 
-def _has_large_options(request: api.StartCall) -> bool:
+def _has_large_options(request: StartCall) -> bool:
     if not request.options:
         return False
     encoded = msgpack.encode(request.options)
@@ -74,10 +76,10 @@ def _has_large_options(request: api.StartCall) -> bool:
 
 
 def _admit(
-    state: State, template: Template, request: api.StartCall, by: str, is_scheduled: bool, steps_max: int
+    state: State, template: Template, request: StartCall, by: str, is_scheduled: bool, steps_max: int
 ) -> Admitted:
     arguments, is_id_generated = request.arguments, request.is_id_generated
-    if isinstance(arguments, api.JsonArguments):
+    if isinstance(arguments, JsonArguments):
         arguments = _from_json(template, arguments.text, steps_max, needs_digest=not is_id_generated)
     admitted = admit_call(state, template.name, arguments, request.options, by, request.new_id, is_id_generated)
     if template.version and not (is_scheduled or template.ignores_time):
@@ -87,7 +89,7 @@ def _admit(
     return admitted
 
 
-def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest: bool) -> api.EncodedArguments:
+def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest: bool) -> EncodedArguments:
     name, function = names.bare(template.name), payloads.function_of(template)
     if has_too_many_values(text):
         raise InvalidArgument(f"{name}: the arguments must have at most {VALUES_MAX} values; pass a URL instead")
@@ -100,4 +102,4 @@ def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest:
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
     items, described = (msgpack.encode([json_item(text)]),), texts.describe_arguments(args, kwargs)
     digest = json_digest(text) if needs_digest else 0
-    return api.EncodedArguments(items, len(args), tuple(kwargs), keys=keys, texts=described, digest=digest)
+    return EncodedArguments(items, len(args), tuple(kwargs), keys=keys, texts=described, digest=digest)

@@ -8,7 +8,8 @@ from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.views.executors import executor_info
 from tiflow.master.views.placed import reserved_rooms
-from tiflow.rpc import api
+from tiflow.rpc.api.executors import DrainExecutor, JoinGang, ListExecutors, RefusePlacement, UndrainExecutor
+from tiflow.rpc.api.request import WAIT_MS_MAX
 from tiflow.sched.actions import executors, gangs
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.security.principal import Caller
@@ -25,7 +26,7 @@ class ExecutorService:
         self._proposer = context.proposer
         self._activity = activity
 
-    async def list_executors(self, request: api.ListExecutors, caller: Caller) -> list[ExecutorInfo]:
+    async def list_executors(self, request: ListExecutors, caller: Caller) -> list[ExecutorInfo]:
         """Return all executors, ordered by name."""
         state = await self._context.read()
         leader = self._context.reading_leader
@@ -52,7 +53,7 @@ class ExecutorService:
             async for executor in in_slices(sorted(state.executors.values(), key=lambda executor: executor.name))
         ]
 
-    async def join_gang(self, request: api.JoinGang, caller: Caller) -> tuple[str, int] | None:
+    async def join_gang(self, request: JoinGang, caller: Caller) -> tuple[str, int] | None:
         context = self._context
         watchers = context.leader.watchers
         member = context.own_call(request.placement, caller)
@@ -70,22 +71,22 @@ class ExecutorService:
 
         if not member.lease.is_ready:
             await self._proposer.propose(gangs.join, member.uid, request.placement, request.port)
-        await watchers.until(owner, address, api.WAIT_MS_MAX / 1_000)
+        await watchers.until(owner, address, WAIT_MS_MAX / 1_000)
         return address()
 
-    async def refuse_placement(self, request: api.RefusePlacement, caller: Caller) -> bool:
+    async def refuse_placement(self, request: RefusePlacement, caller: Caller) -> bool:
         refusals = self._context.leader.refusals
         call = self._context.own_call(request.placement, caller)
         return call is not None and refusals.refuse(call, request.reason)
 
-    async def drain_executor(self, request: api.DrainExecutor, caller: Caller) -> ExecutorInfo:
+    async def drain_executor(self, request: DrainExecutor, caller: Caller) -> ExecutorInfo:
         leader = self._context.leader
         if request.deadline_ms is not None:
             Between(0, TIMEOUT_MS_MAX).check("deadline_ms", request.deadline_ms)
         await self._proposer.propose(executors.drain, request.name, request.deadline_ms)
         return self._info(leader, request.name, caller)
 
-    async def undrain_executor(self, request: api.UndrainExecutor, caller: Caller) -> ExecutorInfo:
+    async def undrain_executor(self, request: UndrainExecutor, caller: Caller) -> ExecutorInfo:
         leader = self._context.leader
         await self._proposer.propose(executors.undrain, request.name)
         return self._info(leader, request.name, caller)

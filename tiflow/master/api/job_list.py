@@ -19,7 +19,7 @@ from tiflow.master.views.tasks import LIST_MAX
 from tiflow.master.work import payloads
 from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import JobRow
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
@@ -38,7 +38,7 @@ SEARCHED_MAX = 20_000  #: archived jobs that one request searches for a filter t
 
 
 async def list_jobs(
-    context: Context, request: api.ListJobs, projects: tuple[str, ...] = (), *, reads_archive: bool = True
+    context: Context, request: ListJobs, projects: tuple[str, ...] = (), *, reads_archive: bool = True
 ) -> JobPage:
     """Return a page of jobs, newest first. If there is a filter, or the caller is limited to some `projects`, any
     page may be short, not only the last. Raises InvalidArgument."""

@@ -36,7 +36,29 @@ from tiflow.master.work import admission, payloads, signals
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.outcomes import plain_result
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import (
+    ENDED_JOBS_MAX,
+    CancelJob,
+    CheckJob,
+    CloneJob,
+    DeleteJob,
+    GetGrid,
+    GetJob,
+    GetJobStory,
+    GetResults,
+    JobEvents,
+    ListJobs,
+    PauseJob,
+    RerunLost,
+    ResumeJob,
+    RunNowJob,
+    WaitJobs,
+    WatchJob,
+)
+from tiflow.rpc.api.repairs import RetryJob
+from tiflow.rpc.api.request import CallingTask
+from tiflow.rpc.api.starts import Start
+from tiflow.rpc.api.workflows import GetSignalTypes, SendSignal, WatchReply
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs, retries, workflows
 from tiflow.sched.actions.inputs import InputSource, failed_inputs
@@ -63,7 +85,7 @@ class JobService:
 
     # ---- starting
 
-    async def start_job(self, request: api.Start, caller: Caller) -> JobInfo:
+    async def start_job(self, request: Start, caller: Caller) -> JobInfo:
         """Start a batch of one, and describe the job. The REST API and the public gRPC API need that description."""
         (outcome,) = await starts.start_jobs(self._context, [request], caller)
         if isinstance(outcome, Rejected):
@@ -73,7 +95,7 @@ class JobService:
                 del outcome  # a cycle with its traceback would keep the request in memory
         return await self.started_info(outcome)
 
-    async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
+    async def clone_job(self, request: CloneJob, caller: Caller) -> JobInfo:
         state, job = await self._context.find(await self._context.read(), request.id)
         if job.kind is Kind.SUBMISSIONS:
             raise FailedPrecondition(
@@ -85,7 +107,7 @@ class JobService:
         token = admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.new_id)
         return await self.started_info(await self.start(admitted, token, caller, request.waiter))
 
-    async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
+    async def check_job(self, request: CheckJob, caller: Caller) -> JobInfo:
         admitted = await starts.admit_spec(request.spec, caller)
         archived = await starts.archived_holder(self._context, request.spec.id)
         await self._context.read()
@@ -104,7 +126,7 @@ class JobService:
         return self._proposer.dry_run(start_and_explain)
 
     async def start(
-        self, admitted: Admitted, token: Token, caller: Caller, waiter: api.CallingTask | None = None
+        self, admitted: Admitted, token: Token, caller: Caller, waiter: CallingTask | None = None
     ) -> Receipt:
         """Start a job that another handler has described, such as a copy. See `starts.propose`."""
         proposal = await starts.propose(self._context, admitted, token, waiter, caller.principal)
@@ -120,7 +142,7 @@ class JobService:
 
     # ---- reading
 
-    async def get_job(self, request: api.GetJob, caller: Caller) -> JobInfo:
+    async def get_job(self, request: GetJob, caller: Caller) -> JobInfo:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         self._context.record_wait(request.waiter, job.uid)
         info = with_outcome(state, job, views.listed_info(state, job, job_info(state, job)))
@@ -191,7 +213,7 @@ class JobService:
             return shown
         return replace(shown, is_notification=True, attempts=job.attempt)
 
-    async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
+    async def list_jobs(self, request: ListJobs, caller: Caller) -> JobPage:
         check_may_search(request.filter, caller.principal)
         await self._context.read()
         page = await list_jobs(self._context, request, caller.principal.projects)
@@ -211,21 +233,21 @@ class JobService:
             return {}
         return await self._reasons.of(leader, infos)
 
-    async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
+    async def job_events(self, request: JobEvents, caller: Caller) -> EventPage:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         after = (request.after_revision, request.after_seq)
         return history.event_page(state, job, after, min(request.limit, LIST_MAX))
 
-    async def get_job_story(self, request: api.GetJobStory, caller: Caller) -> JobStory:
+    async def get_job_story(self, request: GetJobStory, caller: Caller) -> JobStory:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         return history.job_story(state, job, request.index)
 
-    async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
+    async def get_grid(self, request: GetGrid, caller: Caller) -> tuple[int, bytes]:
         return await get_grid(*await self._context.find(await self._context.read(), request.id))
 
     # ---- waiting
 
-    def _check_can_wait(self, waiter: api.CallingTask | None, uid: int) -> None:
+    def _check_can_wait(self, waiter: CallingTask | None, uid: int) -> None:
         """Unlike the checks of `record_wait`, this check spares a task that only reads the state of the job."""
         if waiter is None:
             return
@@ -233,14 +255,14 @@ class JobService:
         if caller is not None:
             runs.check_can_wait(self._context.state, caller, uid)
 
-    async def watch_job(self, request: api.WatchJob, caller: Caller) -> AsyncIterator[JobUpdate]:
+    async def watch_job(self, request: WatchJob, caller: Caller) -> AsyncIterator[JobUpdate]:
         self._check_can_wait(request.waiter, request.uid)
         self._context.record_wait(request.waiter, request.uid)
         async for update in Watch(self._context, request).updates():
             self._context.record_wait(request.waiter, update.job.uid)
             yield shown_update(update, caller.principal)
 
-    async def wait_jobs(self, request: api.WaitJobs, caller: Caller) -> list[JobInfo]:
+    async def wait_jobs(self, request: WaitJobs, caller: Caller) -> list[JobInfo]:
         context = self._context
 
         def visible(uid: int) -> Call | None:
@@ -259,10 +281,10 @@ class JobService:
             context.record_wait(request.waiter, uid)
         await context.leader.watchers.until_any(request.uids, has_ended, request.wait_ms / 1_000)
         state = await context.read(start)
-        ended = {uid: visible(uid) for uid in islice(filter(has_ended, request.uids), api.ENDED_JOBS_MAX)}
+        ended = {uid: visible(uid) for uid in islice(filter(has_ended, request.uids), ENDED_JOBS_MAX)}
         return [job_info(state, job) if job else JobInfo(uid=uid) for uid, job in ended.items()]
 
-    async def get_results(self, request: api.GetResults, caller: Caller) -> dict[int, bytes]:
+    async def get_results(self, request: GetResults, caller: Caller) -> dict[int, bytes]:
         state, results = await self._context.read(), {}
         for uid in request.uids:
             job = state.calls.get(uid)
@@ -277,16 +299,16 @@ class JobService:
 
     # ---- changing an unfinished job
 
-    async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
+    async def cancel_job(self, request: CancelJob, caller: Caller) -> JobInfo:
         return await self._control(request, caller, jobs.cancellation(force=request.force, running=request.running))
 
-    async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
+    async def pause_job(self, request: PauseJob, caller: Caller) -> JobInfo:
         return await self._control(request, caller, jobs.set_paused, is_paused=True)
 
-    async def resume_job(self, request: api.ResumeJob, caller: Caller) -> JobInfo:
+    async def resume_job(self, request: ResumeJob, caller: Caller) -> JobInfo:
         return await self._control(request, caller, jobs.set_paused, is_paused=False)
 
-    async def run_now(self, request: api.RunNowJob, caller: Caller) -> JobInfo:
+    async def run_now(self, request: RunNowJob, caller: Caller) -> JobInfo:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         context, job_id, uid = self._context, request.id, request.uid
         try:
@@ -299,7 +321,7 @@ class JobService:
 
     async def _control(
         self,
-        request: api.CancelJob | api.PauseJob | api.ResumeJob,
+        request: CancelJob | PauseJob | ResumeJob,
         caller: Caller,
         action: Callable[..., None],
         **options: bool,
@@ -315,7 +337,7 @@ class JobService:
             return await self._control(replace(request, uid=job.uid), caller, action, **options)  # it has returned
         return job_info(*await context.find(context.state, job_id, uid))
 
-    async def send_signal(self, request: api.SendSignal, caller: Caller) -> None:
+    async def send_signal(self, request: SendSignal, caller: Caller) -> None:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         Length(1, NAME_CHARS_MAX).check("name", request.name)
         Length(1, INLINE_BYTES_MAX).check("data", request.data)
@@ -330,11 +352,11 @@ class JobService:
             if (job.uid, request.token) not in state.signals:
                 raise FailedPrecondition(f"job {request.id} has ended and no longer accepts signals") from None
 
-    async def get_signal_types(self, request: api.GetSignalTypes, caller: Caller) -> SignalTypes:
+    async def get_signal_types(self, request: GetSignalTypes, caller: Caller) -> SignalTypes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         return SignalTypes(tuple(map(signal_type, signals.declared_for(state, job))))
 
-    async def watch_reply(self, request: api.WatchReply, caller: Caller) -> AsyncIterator[bytes]:
+    async def watch_reply(self, request: WatchReply, caller: Caller) -> AsyncIterator[bytes]:
         context, loop = self._context, asyncio.get_running_loop()
         until_s = loop.time() + request.wait_ms / 1_000
         state, job = await context.find(await context.read(), request.id, request.uid)
@@ -358,7 +380,7 @@ class JobService:
 
     # ---- changing a job that has ended
 
-    async def retry(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:
+    async def retry(self, state: State, job: Call, request: RetryJob, caller: Caller) -> JobInfo:
         """Retry a job that is not a workflow. `state` is where the job was found."""
         job_id = job.request.id
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
@@ -394,7 +416,7 @@ class JobService:
                 raise
         return await archive.unarchive(job_id, uid, lambda state: action(state, *args, **kwargs))
 
-    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> bool:
+    async def rerun_lost(self, request: RerunLost, caller: Caller) -> bool:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         request = replace(request, uid=job.uid)
         if state.is_expired:
@@ -406,7 +428,7 @@ class JobService:
             state, job = await self._context.find(self._context.state, request.id, job.uid)
         return is_replaced(state, job, request)
 
-    async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
+    async def delete_job(self, request: DeleteJob, caller: Caller) -> None:
         """Delete one job, wherever it is stored. An older, expired job with the same id is not deleted."""
         _ = self._context.leader
         check_job_id(request.id)

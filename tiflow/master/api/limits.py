@@ -4,7 +4,7 @@ from tiflow.errors import NotFound
 from tiflow.master.auth.redaction import shown_limit
 from tiflow.master.context import Context
 from tiflow.master.views.limits import LimitViews
-from tiflow.rpc import api
+from tiflow.rpc.api.limits import ListLimits, SetLimit
 from tiflow.sched.actions import limits
 from tiflow.sched.state.cluster import LimitRow
 from tiflow.security.principal import Caller
@@ -20,7 +20,7 @@ class LimitService:
     def __init__(self, context: Context) -> None:
         self._context = context
 
-    async def list_limits(self, request: api.ListLimits, caller: Caller) -> list[LimitInfo]:
+    async def list_limits(self, request: ListLimits, caller: Caller) -> list[LimitInfo]:
         state = await self._context.read()
         found = []
         for _, limit in sorted(state.limits.items()):
@@ -28,7 +28,7 @@ class LimitService:
                 found.append(limit)
         return [info for info in await self._describe(found, caller) if not _has_outlived_its_job(info)]
 
-    async def set_limit(self, request: api.SetLimit, caller: Caller) -> LimitInfo:
+    async def set_limit(self, request: SetLimit, caller: Caller) -> LimitInfo:
         name, key = request.name, limit_id(request.project, request.name)
         Length(1, NAME_CHARS_MAX).check("name", name)
         if not name.isprintable():

@@ -1,10 +1,10 @@
-"""Runs a task again when a reader has found that its result is lost. See `api.RerunLost`."""
+"""Runs a task again when a reader has found that its result is lost. See `RerunLost`."""
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.master.views import results
 from tiflow.master.views.jobs import early_error
 from tiflow.master.work.outcomes import decode_result
-from tiflow.rpc.api import RerunLost
+from tiflow.rpc.api.jobs import RerunLost
 from tiflow.sched.actions import retries
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.calls import Call, Code, Kind

@@ -40,7 +40,8 @@ from tiflow.master.views.schedules import is_blocked, problem_of
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import ENDINGS
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import ListJobs
+from tiflow.rpc.api.overview import Acknowledge, AcknowledgeAll, AcknowledgeExecutor, GetOverview
 from tiflow.sched.actions.admin.cluster import acknowledge
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.access import AccessToken
@@ -82,7 +83,7 @@ class OverviewService:
         self._storage = storage
         self._open_join = open_join
 
-    async def get_overview(self, request: api.GetOverview, caller: Caller) -> Overview:
+    async def get_overview(self, request: GetOverview, caller: Caller) -> Overview:
         state, leader, now_ms = (
             await self._context.read(),
             self._context.reading_leader,
@@ -130,7 +131,7 @@ class OverviewService:
             unhealthy_executors=count_unhealthy(state, sessions) if leader else 0,
         )
 
-    async def acknowledge(self, request: api.Acknowledge, caller: Caller) -> tuple[Problem, ...]:
+    async def acknowledge(self, request: Acknowledge, caller: Caller) -> tuple[Problem, ...]:
         state, name = await self._context.read(), request.name
         problems, _ = await self._problems(state, self._context.clocks.own.now_ms(), caller.principal)
         named = [one for one in problems if one.kind in ("job", "schedule") and one.name == name]
@@ -140,7 +141,7 @@ class OverviewService:
         chosen = [one for one in named if request.state in ("", one.state)]
         return await self._acknowledge(names.shown(name), chosen, request.revision, caller)
 
-    async def acknowledge_executor(self, request: api.AcknowledgeExecutor, caller: Caller) -> tuple[Problem, ...]:
+    async def acknowledge_executor(self, request: AcknowledgeExecutor, caller: Caller) -> tuple[Problem, ...]:
         state = await self._context.read()
         if not any(one.name == request.name for one in state.executors.values()):
             raise NotFound(f"executor {request.name[:260]} not found; `tiflow executor list` lists the executors")
@@ -148,7 +149,7 @@ class OverviewService:
         chosen = [one for one in problems if one.name == request.name]
         return await self._acknowledge(f"executor {request.name}", chosen, request.revision, caller)
 
-    async def acknowledge_all(self, request: api.AcknowledgeAll, caller: Caller) -> None:
+    async def acknowledge_all(self, request: AcknowledgeAll, caller: Caller) -> None:
         state, principal = await self._context.read(), caller.principal
         subjects = [("project", name, "") for name in principal.projects] or [ALL_PROJECTS]
         if principal.has_role(OPERATOR) and not principal.projects:
@@ -197,7 +198,7 @@ class OverviewService:
 
     async def _listed_failures(self, principal: Principal) -> tuple[dict[int, Problem], str]:
         """Return the failures of the newest failed jobs by uid, and why some may be missing."""
-        request = api.ListJobs(LIST_MAX, filter=JobFilter(state=("failed",), notifications=True))
+        request = ListJobs(LIST_MAX, filter=JobFilter(state=("failed",), notifications=True))
         warning = ""
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):

@@ -12,7 +12,7 @@ from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.master.replica.ending import ends_work
-from tiflow.rpc import api
+from tiflow.rpc.api.projects import DeleteProject, ListProjects, SetProject
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions.admin import projects
 from tiflow.sched.actions.quotas import data_quota, memory_quota
@@ -43,7 +43,7 @@ class ProjectService:
         self._scope = Scope("deletions of projects")
         self._deletions: dict[str, asyncio.Task[None]] = {}  #: by project, while its jobs are being deleted
 
-    async def set_project(self, request: api.SetProject, caller: Caller) -> ProjectInfo:
+    async def set_project(self, request: SetProject, caller: Caller) -> ProjectInfo:
         leader = self._context.leader
         check_id("name", request.name)
         settings = {}
@@ -55,13 +55,13 @@ class ProjectService:
         project = await self._proposer.propose(_change_project, request.name, settings)
         return _project_info(self._context.state, project, leader.blobs)
 
-    async def list_projects(self, request: api.ListProjects, caller: Caller) -> Sequence[ProjectInfo]:
+    async def list_projects(self, request: ListProjects, caller: Caller) -> Sequence[ProjectInfo]:
         state, leader = await self._context.read(), self._context.reading_leader
         blobs = None if leader is None else leader.blobs
         known = {DEFAULT_PROJECT: Project(DEFAULT_PROJECT)} | state.projects
         return [_project_info(state, known[name], blobs) for name in sorted(known) if caller.principal.sees(name)]
 
-    async def delete_project(self, request: api.DeleteProject, caller: Caller) -> None:
+    async def delete_project(self, request: DeleteProject, caller: Caller) -> None:
         name, leader = request.name, self._context.leader
         self._check_no_configured_token(name)
         await self._proposer.propose(projects.delete_project, name)

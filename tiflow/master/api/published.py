@@ -11,7 +11,7 @@ from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
 from tiflow.master.views.published import has_value, page_of
 from tiflow.master.work import published
-from tiflow.rpc import api
+from tiflow.rpc.api.published import GetCheckpoint, Publish, WatchValues
 from tiflow.security.principal import SUBMITTER, TASK, Caller
 from tiflow.spec.published import CHECKPOINTS, NEWEST, Author, ValuePage, outdated
 
@@ -20,15 +20,15 @@ class ValueService:
     def __init__(self, context: Context) -> None:
         self._context = context
 
-    async def publish(self, request: api.Publish, caller: Caller) -> None:
+    async def publish(self, request: Publish, caller: Caller) -> None:
         _check_own(request.batch.author, caller)
         await self._context.proposer.propose(published.take, request.batch)
 
-    async def get_checkpoint(self, request: api.GetCheckpoint, caller: Caller) -> bytes:
+    async def get_checkpoint(self, request: GetCheckpoint, caller: Caller) -> bytes:
         _check_own(request.author, caller)
         return published.checkpoint_of(await self._context.read(), request.author)
 
-    async def watch_values(self, request: api.WatchValues, caller: Caller) -> AsyncIterator[ValuePage]:
+    async def watch_values(self, request: WatchValues, caller: Caller) -> AsyncIterator[ValuePage]:
         if request.name == CHECKPOINTS and not caller.principal.has_role(SUBMITTER):
             raise PermissionDenied("reading checkpoints needs the role submitter; use a token with that role")
         has_sent_values = False
@@ -43,7 +43,7 @@ class ValueService:
             # After NotLeader, this master would forward the request, and the new leader would repeat the values.
             raise Unavailable("the leader has changed; continue after the last value") from None
 
-    async def _pages(self, request: api.WatchValues) -> AsyncGenerator[ValuePage, None]:
+    async def _pages(self, request: WatchValues) -> AsyncGenerator[ValuePage, None]:
         context, loop = self._context, asyncio.get_running_loop()
         until_s, start = loop.time() + request.wait_ms / 1_000, request.start
         state, job = await context.find(await context.read(), request.id, request.uid)

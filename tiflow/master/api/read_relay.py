@@ -15,8 +15,8 @@ from google.protobuf.message import DecodeError
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.master.context import Context
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.read_relay import ReadExecutor, ReadKeptLog
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, read_error
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.state.calls import Call, Kind
@@ -38,7 +38,7 @@ class ReadRelay:
         self.channels = Channels(context.identity.credentials, _OPTIONS)
         self._streams: Counter[str | tuple[str, str]] = Counter()  #: by method, and by method and caller
 
-    async def read_executor(self, request: api.ReadExecutor, caller: Caller) -> AsyncGenerator[bytes, None]:
+    async def read_executor(self, request: ReadExecutor, caller: Caller) -> AsyncGenerator[bytes, None]:
         method = request.method
         executor = self._context.state.executors.get(request.uid)
         if executor is None or not executor.is_alive:  # a follower may not know it yet
@@ -65,7 +65,7 @@ class ReadRelay:
             self._streams -= Counter((method, own))
             call.cancel()
 
-    async def read_kept_log(self, request: api.ReadKeptLog, caller: Caller) -> AsyncIterator[bytes]:
+    async def read_kept_log(self, request: ReadKeptLog, caller: Caller) -> AsyncIterator[bytes]:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         try:
             wanted = pb.LogsRequest.FromString(request.request)
@@ -76,7 +76,7 @@ class ReadRelay:
         kept = state.logs.get((job.uid, wanted.index, wanted.attempt))
 
         for uid in self._store_readers() if wanted.attempt else ():
-            has_sent, relayed = False, api.ReadExecutor(uid, "Logs", wanted.SerializeToString())
+            has_sent, relayed = False, ReadExecutor(uid, "Logs", wanted.SerializeToString())
             try:
                 async with aclosing(self.read_executor(relayed, caller)) as replies:
                     async for reply in replies:

@@ -23,7 +23,9 @@ from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, payloads, repairs, steps
 from tiflow.master.work.input_jobs import responsible_input, with_results
 from tiflow.master.work.repairs import Plan, WorkflowRepair
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import DeleteJob, WaitJobs
+from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
+from tiflow.rpc.api.workflows import ListSteps
 from tiflow.sched.actions import retries
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.lookup import key_of
@@ -42,7 +44,7 @@ from tiflow.views.records import JobInfo, Repair
 WAIT_S_MAX = 30.0  #: for callers that do not wait for the checks themselves
 
 
-def _require_confirmation(job: Call, repair: Repair, request: api.RetryJob) -> None:
+def _require_confirmation(job: Call, repair: Repair, request: RetryJob) -> None:
     """A retry from a step repeats effects, and may keep a step that a later step has undone."""
     if request.confirm in (True, repair.digest):
         return
@@ -62,7 +64,7 @@ class RepairService:
         self._context = context
         self._jobs = jobs
 
-    async def list_steps(self, request: api.ListSteps, caller: Caller) -> StepPage:
+    async def list_steps(self, request: ListSteps, caller: Caller) -> StepPage:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         job_id, sees_input = job.request.id, caller.principal.has_role(SUBMITTER)
         if job.kind is not Kind.WORKFLOW:
@@ -96,12 +98,12 @@ class RepairService:
 
     # ---- retries
 
-    async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
+    async def retry_job(self, request: RetryJob, caller: Caller) -> JobInfo:
         """Continue a workflow, or retry the tasks of any other job."""
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         return await self.retry_found(state, job, request, caller)
 
-    async def retry_found(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:
+    async def retry_found(self, state: State, job: Call, request: RetryJob, caller: Caller) -> JobInfo:
         """Like `retry_job`. `state` is where the job was found."""
         job_id = job.request.id
         if job.retry_token != request.token and can_run_now(state, job):
@@ -128,7 +130,7 @@ class RepairService:
             state, job = await self._context.find(self._context.state, job_id, job.uid)
         return await self._continue(state, job, request, caller)
 
-    async def _continue(self, state: State, job: Call, request: api.RetryJob, caller: Caller) -> JobInfo:
+    async def _continue(self, state: State, job: Call, request: RetryJob, caller: Caller) -> JobInfo:
         how = WorkflowRetry(repairs.path_of(state, job, request.from_step), request.same_version)
         plan = repairs.plan_retry(state, job, how)
         repair, needs_check = describe_retry(state, plan), repairs.needs_check(state, plan)
@@ -218,7 +220,7 @@ class RepairService:
 
     # ---- upgrades
 
-    async def upgrade_job(self, request: api.UpgradeJob, caller: Caller) -> JobInfo:
+    async def upgrade_job(self, request: UpgradeJob, caller: Caller) -> JobInfo:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         plan = repairs.plan_upgrade(state, job)
         previous = repairs.version_of(state, job)
@@ -242,7 +244,7 @@ class RepairService:
     # ---- checks
 
     async def _check(
-        self, run: Call, plan: Plan, request: api.RetryJob | api.UpgradeJob, caller: Caller
+        self, run: Call, plan: Plan, request: RetryJob | UpgradeJob, caller: Caller
     ) -> list[Verdict] | JobInfo:
         """Return a verdict for each change, or a check for which the caller must wait."""
         checks = [await self._start_check(change, caller) for change in plan]
@@ -251,7 +253,7 @@ class RepairService:
         for check in reversed(checks):  # the last one tends to end last
             if not request.returns_check:
                 wait_ms = max(0, int(1_000 * (until_s - time.monotonic())))
-                await self._jobs.wait_jobs(api.WaitJobs((check.uid,), wait_ms=wait_ms), caller)
+                await self._jobs.wait_jobs(WaitJobs((check.uid,), wait_ms=wait_ms), caller)
             state, job = await self._context.find(self._context.state, check.request.id, check.uid)
             if job.outcome is not None:
                 verdicts.append(repairs.verdict_of(state, job))
@@ -264,7 +266,7 @@ class RepairService:
                 )
         for check in checks:
             with suppress(NotFound):
-                await self._jobs.delete_job(api.DeleteJob(check.request.id, check.uid), caller)
+                await self._jobs.delete_job(DeleteJob(check.request.id, check.uid), caller)
         return verdicts[::-1]
 
     async def _start_check(self, change: WorkflowRepair, caller: Caller) -> Call:

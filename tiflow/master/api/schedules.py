@@ -14,7 +14,18 @@ from tiflow.master.api.schedule_grid import Grids
 from tiflow.master.context import Context
 from tiflow.master.views.schedules import schedule_info
 from tiflow.master.work import admission
-from tiflow.rpc import api
+from tiflow.rpc.api.schedules import (
+    CreateSchedule,
+    DeleteSchedule,
+    GetSchedule,
+    GetScheduleGrid,
+    ListSchedules,
+    PauseSchedule,
+    ResumeSchedule,
+    StartBackfill,
+    StopBackfill,
+    TriggerSchedule,
+)
 from tiflow.sched.actions.schedules import backfills, definitions, firing
 from tiflow.sched.actions.schedules.definitions import find_schedule
 from tiflow.sched.state.schedules import Schedule
@@ -38,7 +49,7 @@ class ScheduleService:
         self._jobs = jobs
         self._grids = Grids(context.machine)
 
-    async def create_schedule(self, request: api.CreateSchedule, caller: Caller) -> ScheduleInfo:
+    async def create_schedule(self, request: CreateSchedule, caller: Caller) -> ScheduleInfo:
         timing = Timing(request.cron, request.timezone, request.overlap, request.missed)
         InProject(NAME_CHARS_MAX).check("name", request.name)
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
@@ -69,7 +80,7 @@ class ScheduleService:
             return self._proposer.dry_run(action)
         return await self._proposer.propose(action)
 
-    async def get_schedule(self, request: api.GetSchedule, caller: Caller) -> ScheduleInfo:
+    async def get_schedule(self, request: GetSchedule, caller: Caller) -> ScheduleInfo:
         """Return a schedule with its next run times, at most TIMES_MAX."""
         state = await self._context.read()
         info = schedule_info(state, find_schedule(state, request.name))
@@ -77,11 +88,11 @@ class ScheduleService:
             return info
         return await _with_times(info, info.next_at_ms, request.times)
 
-    async def get_schedule_grid(self, request: api.GetScheduleGrid, caller: Caller) -> ScheduleGrid:
+    async def get_schedule_grid(self, request: GetScheduleGrid, caller: Caller) -> ScheduleGrid:
         schedule = find_schedule(await self._context.read(), request.name)
         return await self._grids.page(schedule, self._context.archive, request.before_ms, request.columns)
 
-    async def list_schedules(self, request: api.ListSchedules, caller: Caller) -> list[ScheduleInfo]:
+    async def list_schedules(self, request: ListSchedules, caller: Caller) -> list[ScheduleInfo]:
         """Return all schedules, ordered by name."""
         state = await self._context.read()
         infos = []
@@ -91,19 +102,19 @@ class ScheduleService:
                 infos.append(schedule_info(state, replace(schedule, history=())))
         return infos
 
-    async def pause_schedule(self, request: api.PauseSchedule, caller: Caller) -> ScheduleInfo:
+    async def pause_schedule(self, request: PauseSchedule, caller: Caller) -> ScheduleInfo:
         schedule = await self._proposer.propose(definitions.set_paused, request.name, is_paused=True)
         return schedule_info(self._context.state, schedule)
 
-    async def resume_schedule(self, request: api.ResumeSchedule, caller: Caller) -> ScheduleInfo:
+    async def resume_schedule(self, request: ResumeSchedule, caller: Caller) -> ScheduleInfo:
         """Resume a schedule. Its next run is the first one after now."""
         schedule = await self._proposer.propose(definitions.set_paused, request.name, is_paused=False)
         return schedule_info(self._context.state, schedule)
 
-    async def delete_schedule(self, request: api.DeleteSchedule, caller: Caller) -> None:
+    async def delete_schedule(self, request: DeleteSchedule, caller: Caller) -> None:
         await self._proposer.propose(definitions.delete_schedule, request.name)
 
-    async def trigger_schedule(self, request: api.TriggerSchedule, caller: Caller) -> JobInfo:
+    async def trigger_schedule(self, request: TriggerSchedule, caller: Caller) -> JobInfo:
         token = admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.name)
         schedule = find_schedule(await self._context.read(), request.name)
         if not schedule.reads_items:
@@ -119,7 +130,7 @@ class ScheduleService:
             receipt = await self._proposer.propose(firing.trigger, request.name, token, caller.name, items)
         return await self._jobs.started_info(receipt)
 
-    async def start_backfill(self, request: api.StartBackfill, caller: Caller) -> ScheduleInfo:
+    async def start_backfill(self, request: StartBackfill, caller: Caller) -> ScheduleInfo:
         name = request.name
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         schedule, wall_ms = find_schedule(await self._context.read(), name), self._proposer.wall_ms()
@@ -142,7 +153,7 @@ class ScheduleService:
         info = await self._run(start, dry_run=request.dry_run)
         return replace(info, times_ms=tuple(at_ms for at_ms, _ in selection.periods))
 
-    async def stop_backfill(self, request: api.StopBackfill, caller: Caller) -> ScheduleInfo:
+    async def stop_backfill(self, request: StopBackfill, caller: Caller) -> ScheduleInfo:
         await self._proposer.propose(backfills.stop, request.name)
         state = self._context.state
         return schedule_info(state, find_schedule(state, request.name))

@@ -24,7 +24,8 @@ from tiflow.master.views.naming import restore_name, with_keys
 from tiflow.master.work import admission
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.input_jobs import find_sources
-from tiflow.rpc import api
+from tiflow.rpc.api.request import CallingTask
+from tiflow.rpc.api.starts import Start, StartCall, SubmitJob
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Receipt
@@ -40,13 +41,13 @@ SLICE_S = 0.005  #: how long the checks of a batch may occupy the event loop at 
 class _Start(Struct):
     """One start on its way through the handler."""
 
-    given: api.Start
-    request: api.Start  #: with keys in place of names
+    given: Start
+    request: Start  #: with keys in place of names
     proposal: asyncio.Future[Receipt] | None = None
     outcome: Receipt | TiflowError | None = None  #: None while it is unknown
 
 
-async def start_jobs(context: Context, requests: Sequence[api.Start], caller: Caller) -> list[Receipt | Rejected]:
+async def start_jobs(context: Context, requests: Sequence[Start], caller: Caller) -> list[Receipt | Rejected]:
     """Check, start and audit jobs in order, and return the outcome of each. A refusal does not affect the others.
 
     Raises:
@@ -70,7 +71,7 @@ class _Batch:
         self._starts: list[_Start] = []
         self._has_read = False  #: whether the state is known to be at least as new as the batch
 
-    async def run(self, requests: Sequence[api.Start]) -> None:
+    async def run(self, requests: Sequence[Start]) -> None:
         pause_at_s = perf_counter() + SLICE_S
         for given in requests:
             if perf_counter() > pause_at_s:
@@ -97,11 +98,11 @@ class _Batch:
         context, caller = self._context, self._caller
         start.request = with_keys(start.given, caller)
         request = await authorized(context, caller.principal, start.request)
-        job_id = request.spec.id if type(request) is api.SubmitJob else request.new_id
+        job_id = request.spec.id if type(request) is SubmitJob else request.new_id
         token = admission.token_of(request.token, log_time_of(request.token_at_ms, context.proposer.clock()), job_id)
         while True:
             try:
-                if type(request) is api.SubmitJob:
+                if type(request) is SubmitJob:
                     admitted = await admit_spec(request.spec, caller)
                 else:
                     admitted = await admit_by_name(context.state, request, caller.name)
@@ -148,7 +149,7 @@ class _Batch:
             elif isinstance(outcome, Rejected | Unavailable):
                 code = outcome.code
 
-            if isinstance(request, api.SubmitJob):
+            if isinstance(request, SubmitJob):
                 subject, project = request.spec.id, request.spec.project
             else:
                 subject, project = request.function, names.project_in(request.function)
@@ -159,9 +160,9 @@ class _Batch:
             self._context.audit.record(caller.principal, caller.peer, type(request).__name__, code, subject, project)
 
 
-def _explain_colon(error: Rejected, given: api.Start) -> None:
+def _explain_colon(error: Rejected, given: Start) -> None:
     """An id such as "export:42" names a project, which its author may not have intended."""
-    if isinstance(error, NotFound | PermissionDenied) and isinstance(given, api.StartCall) and ":" in given.new_id:
+    if isinstance(error, NotFound | PermissionDenied) and isinstance(given, StartCall) and ":" in given.new_id:
         error.args = (
             f"{error} (id = {given.new_id[:200]}: the part before the colon selects the project; if you did not "
             'mean a project, use another separator, such as "-")',
@@ -175,7 +176,7 @@ async def admit_spec(spec: JobSpec, caller: Caller) -> Admitted:
 
 
 async def propose(
-    context: Context, admitted: Admitted, token: Token, waiter: api.CallingTask | None, principal: Principal
+    context: Context, admitted: Admitted, token: Token, waiter: CallingTask | None, principal: Principal
 ) -> asyncio.Future[Receipt]:
     """Queue the start of a job, and return the future of its receipt. See `admission.start` for the errors.
 
@@ -194,9 +195,7 @@ async def propose(
     return context.proposer.propose(admission.start, admitted=admitted, token=token, archived=archived)
 
 
-def _with_reserve(
-    context: Context, principal: Principal, waiter: api.CallingTask | None, admitted: Admitted
-) -> Admitted:
+def _with_reserve(context: Context, principal: Principal, waiter: CallingTask | None, admitted: Admitted) -> Admitted:
     """Let a job exceed the quotas if a running task starts it."""
     leader = context.leader
     claimed = None if waiter is None else leader.waits.caller_of(waiter)
@@ -205,7 +204,7 @@ def _with_reserve(
     return replace(admitted, level=leader.reserve.count_start(principal, waiter))
 
 
-def _with_priority_of(context: Context, waiter: api.CallingTask, admitted: Admitted) -> Admitted:
+def _with_priority_of(context: Context, waiter: CallingTask, admitted: Admitted) -> Admitted:
     """Give a job at least the priority of the task that starts it. Otherwise further tasks of that task's job would
     start first, and wait as well."""
     starter, request = context.leader.waits.caller_of(waiter), admitted.request

@@ -11,7 +11,8 @@ from tiflow.master.api.overview import OverviewService
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.context import Context, reads_stale
 from tiflow.master.views.naming import with_names
-from tiflow.rpc import api
+from tiflow.rpc.api.overview import GetOverview
+from tiflow.rpc.api.status import GetStatus
 from tiflow.security.principal import Caller
 from tiflow.views.alerts import judge
 from tiflow.views.overview import ClusterOverview, Overview
@@ -27,8 +28,8 @@ class StatusService:
         self._overview = overview
         self._masters = masters
 
-    async def get_status(self, request: api.GetStatus, caller: Caller) -> ClusterOverview:
-        question = api.GetOverview(request.project)
+    async def get_status(self, request: GetStatus, caller: Caller) -> ClusterOverview:
+        question = GetOverview(request.project)
         # run both concurrently, because each may have to wait for an unresponsive master
         masters, of_leader = await asyncio.gather(self._masters.ask_masters(), self._ask_leader(question, caller))
         reads_stale.set(True)
@@ -47,7 +48,7 @@ class StatusService:
         )
         return judge(status)
 
-    async def _ask_leader(self, question: api.GetOverview, caller: Caller) -> Overview | None:
+    async def _ask_leader(self, question: GetOverview, caller: Caller) -> Overview | None:
         """Return None if this master is the leader, or the leader does not answer."""
         leader = self._raft.leader
         if leader is not None and not self._raft.is_leader:

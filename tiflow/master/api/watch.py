@@ -11,7 +11,7 @@ from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info, placed_count
 from tiflow.master.views.results import next_row, rows_from
-from tiflow.rpc.api import NO_ROWS, WatchJob
+from tiflow.rpc.api.jobs import NO_ROWS, WatchJob
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.views.records import JobUpdate, Progress

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from tiflow.errors import NotFound, TiflowError
 from tiflow.master.archive.backup_check import needs_of
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import ReadBlobs
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.state.state import State
 from tiflow.security.tls import Credentials
@@ -35,7 +35,7 @@ class Download:
     async def next_part(self, route: Route) -> bytes:
         """Raises TiflowError. The last part of damaged data is never returned, so the blob stays incomplete."""
         project, blob = self._key
-        request = api.ReadBlobs(route.holder, project, (blob,), self._offset)
+        request = ReadBlobs(route.holder, project, (blob,), self._offset)
         parts = await self._channels.ask_holder(route, request, READ_S_MAX)
         if not parts or (blob.size_bytes and not parts[0].data):
             raise NotFound(f"{route.address} sent no data")

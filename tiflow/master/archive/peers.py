@@ -8,7 +8,7 @@ from msgspec import Struct, msgpack
 
 from tiflow.errors import Unavailable
 from tiflow.meta.archive_file import ArchivePage
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import ReadArchive
 from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.status import reason
 from tiflow.rpc.to_peers import Channels
@@ -31,7 +31,7 @@ class Peers:
         self._cluster_id = cluster_id
 
     async def read_archive(self, address: str, after: int) -> ArchiveReply:
-        request = api.ReadArchive(self._cluster_id(), after)
+        request = ReadArchive(self._cluster_id(), after)
         with self._calling(address):
             parts = self._channels.stream(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
             return msgpack.decode(b"".join([part async for part in parts]), type=ArchiveReply)

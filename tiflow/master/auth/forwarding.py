@@ -1,6 +1,6 @@
 """How a master tells the leader on whose behalf it forwards a call."""
 
-from tiflow.rpc.api import encode
+from tiflow.rpc.api.codec import encode
 from tiflow.rpc.metadata import FORWARDED, ON_BEHALF, PROJECT
 from tiflow.rpc.to_peers import Metadata
 from tiflow.security.principal import Caller

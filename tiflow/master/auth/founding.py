@@ -22,7 +22,7 @@ from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.master.auth.identity import DAYS
 from tiflow.raft.storage.identity import read_identity
-from tiflow.rpc import api
+from tiflow.rpc.api.access import Admission, AdmitMaster
 from tiflow.sched.actions.admin.joining import OPEN_MS_MAX
 from tiflow.security.files import write_file
 from tiflow.security.tls import shown_authorities, trust_on_first_use
@@ -135,7 +135,7 @@ def _wait_for_authority(config: MasterConfig, secret: bytes) -> None:
                 raise FailedPrecondition(f"data-dir = {config.data_dir}: has {OWN_TLS}/ca.pem, but not its key")
             if founder == config.advertise_addr:
                 _check_no_peer_runs(config)
-                _install(config, secret, api.Admission(*new_authority(DAYS), _in_an_hour_ms()))
+                _install(config, secret, Admission(*new_authority(DAYS), _in_an_hour_ms()))
             else:
                 _install(config, secret, _ask_founder(config, founder, secret))
                 log.warning("master_joined", founder=founder, how="without a token")
@@ -165,18 +165,18 @@ def _check_no_peer_runs(config: MasterConfig) -> None:
             raise FailedPrecondition(f"the master {peer} already has a CA, but this master does not")
 
 
-def _ask_founder(config: MasterConfig, founder: str, secret: bytes) -> api.Admission:
+def _ask_founder(config: MasterConfig, founder: str, secret: bytes) -> Admission:
     from tiflow.rpc.to_masters import MasterChannel  # only now, because the client's HTTP/2 needs memory
     from tiflow.security.certificates import is_key_of
 
     with MasterChannel([founder], CALL_S, tls=trust_on_first_use([founder]), anonymous=True) as channel:
-        admission = channel.call(api.AdmitMaster(config.advertise_addr, secret))
+        admission = channel.call(AdmitMaster(config.advertise_addr, secret))
     if not is_key_of(admission.authority_key, admission.authority):
         raise FailedPrecondition(f"{founder} did not return a valid CA")
     return admission
 
 
-def _install(config: MasterConfig, secret: bytes, admission: api.Admission) -> None:
+def _install(config: MasterConfig, secret: bytes, admission: Admission) -> None:
     save(config, Founding(secret, admission.until_ms, admission.authority))
     directory = Path(config.data_dir, OWN_TLS)
     write_file(directory / "ca-key.pem", admission.authority_key)

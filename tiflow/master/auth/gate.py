@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
-from tiflow.rpc.api import METHODS, IssueCertificate
+from tiflow.rpc.api.access import IssueCertificate
+from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.metadata import (
     AUTHORIZATION,
     FORWARDED,

@@ -11,7 +11,7 @@ import grpc
 import structlog
 
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.access import ReadSecretKey, WriteSecretKey
 from tiflow.rpc.to_peers import Channels
 from tiflow.security.files import write_file
 
@@ -69,7 +69,7 @@ class SecretKeys:
     async def _send(self, peer: str, key: bytes) -> tuple[str, ...]:
         """Return the ids of the peer's keys, or an empty tuple if the peer did not store this key."""
         try:
-            return await self._channels.ask(peer, api.WriteSecretKey(key), timeout_s=PEER_S)
+            return await self._channels.ask(peer, WriteSecretKey(key), timeout_s=PEER_S)
         except (grpc.RpcError, TiflowError):
             return ()
 
@@ -92,7 +92,7 @@ class SecretKeys:
 
     async def _ask(self, peer: str, id: str) -> None:
         with suppress(grpc.RpcError, Unavailable):
-            key = await self._channels.ask(peer, api.ReadSecretKey(id), timeout_s=PEER_S)
+            key = await self._channels.ask(peer, ReadSecretKey(id), timeout_s=PEER_S)
             if key:
                 await self.store(key)
 

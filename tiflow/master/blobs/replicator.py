@@ -28,7 +28,7 @@ from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
 from tiflow.master.work import blobs, payloads
-from tiflow.rpc import api
+from tiflow.rpc.api.blobs import CopyBlobs, ReportBlobs
 from tiflow.sched.actions.quotas import data_quota
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
@@ -178,7 +178,7 @@ class BlobReplicator:
         executor = self._replica.state.executors.get(holder)
         return f"executor {executor.name}" if executor else f"master {holder}"
 
-    def take_report(self, report: api.ReportBlobs) -> Orders:
+    def take_report(self, report: ReportBlobs) -> Orders:
         """Raises Unavailable if the blobs belong to another history."""
         catalog, holder, now_s = self.catalog, report.holder, monotonic()
         if report.history != self._replica.state.lineage(self._replica.raft.cluster_id)[-1].id:
@@ -282,21 +282,21 @@ class BlobReplicator:
                 failure = error
                 continue
             source = self.route(random.choice(list(holders)), partial(self._ticket, project=project))
-            self._begin_copy(api.CopyBlobs(target, project, tuple(key.blob for key in batch), source))
+            self._begin_copy(CopyBlobs(target, project, tuple(key.blob for key in batch), source))
         if failure is not None:
             raise failure
 
     def adopt(self, key: Key, result: ResultFile) -> None:
-        self._begin_copy(api.CopyBlobs(result.executor, key.project, (key.blob,), result=result))
+        self._begin_copy(CopyBlobs(result.executor, key.project, (key.blob,), result=result))
 
-    def _begin_copy(self, request: api.CopyBlobs) -> None:
+    def _begin_copy(self, request: CopyBlobs) -> None:
         self._copying.update(Key(request.project, blob) for blob in request.blobs)
         self._calls.spawn(self._copy(self.route(request.holder), request))
 
     def _ticket(self, executor: str, project: str) -> bytes:
         return ticket_for(self._replica, self._sessions.get(executor), project=project)
 
-    async def _copy(self, route: Route, request: api.CopyBlobs) -> None:
+    async def _copy(self, route: Route, request: CopyBlobs) -> None:
         size_bytes = sum(blob.size_bytes for blob in request.blobs)
         holders = [request.holder]
         if request.source is not None:

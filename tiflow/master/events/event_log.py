@@ -12,7 +12,7 @@ from tiflow.master.views.jobs import ENDED_STATES, full_error
 from tiflow.master.views.schedules import firing_note, is_blocked
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.raft.node import RaftNode
-from tiflow.rpc import api
+from tiflow.rpc.api.status import WatchEvents
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import Call, Event, Kind, Phase
 from tiflow.sched.state.cluster import Ending, Executor
@@ -39,7 +39,7 @@ class EventLog:
         machine.listeners.append(self._note)
         machine.on_restored.append(self._forget)
 
-    async def watch_events(self, request: api.WatchEvents, caller: Caller) -> AsyncGenerator[EventBatch, None]:
+    async def watch_events(self, request: WatchEvents, caller: Caller) -> AsyncGenerator[EventBatch, None]:
         def is_wanted(event: ClusterEvent) -> bool:
             is_visible = not event.project or caller.principal.sees(event.project)
             return is_visible and (not request.job or (event.kind == "job" and event.name == request.job))

@@ -2,7 +2,7 @@
 
 from collections import OrderedDict
 
-from tiflow.rpc.api import CallingTask
+from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions.quotas import Level, level_of_start
 from tiflow.sched.state.calls import Call
 from tiflow.security.principal import TASK, UNVERIFIED, Principal

@@ -23,7 +23,7 @@ from tiflow.errors import NoSpace, ResourceExhausted
 from tiflow.master.leader.gpu_deadlocks import GpuDeadlocks, queued_calls
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.work.locations import location_of, running_call
-from tiflow.rpc.api import CallingTask
+from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions import attempts, limits
 from tiflow.sched.actions.busy import holding
 from tiflow.sched.actions.lookup import call_with_fence, options_of

@@ -23,7 +23,7 @@ from tiflow.config.master import MasterConfig
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.raft.node import RaftNode
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.actions.recovery.outages import Offset, Readings
 
@@ -184,7 +184,7 @@ class Clocks:
         """Read the clock of a master. Return its address if it has answered and could lead."""
         asked_s = time.monotonic()
         with suppress(grpc.RpcError, TiflowError):
-            (status,) = await self._channels.ask(address, api.RaftStatus(), timeout_s=ANSWER_S)
+            (status,) = await self._channels.ask(address, RaftStatus(), timeout_s=ANSWER_S)
             self._readings[address] = _Reading(status.clock_at_ms, asked_s, time.monotonic())
             if status.log_time_ms:
                 self._log_time = _Reading(status.log_time_ms, asked_s, time.monotonic())

@@ -7,7 +7,7 @@ import grpc
 from tiflow.errors import Internal
 from tiflow.master.replica.replica import Replica
 from tiflow.raft.api import Member
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.views.records import MasterInfo
 
 PEER_TIMEOUT_S = 1.0
@@ -27,7 +27,7 @@ class OtherMasters:
     async def _status(self, member: Member) -> MasterInfo:
         """Return the status that another master reports."""
         try:
-            (found,) = await self._channels.ask(member.address, api.RaftStatus(), timeout_s=PEER_TIMEOUT_S)
+            (found,) = await self._channels.ask(member.address, RaftStatus(), timeout_s=PEER_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             reason = await self._channels.why(member.address, error)
         except Internal as error:

@@ -9,7 +9,7 @@ from tiflow.daemon.eventloop import next_round
 from tiflow.errors import TiflowError
 from tiflow.master.context import Context
 from tiflow.master.server.requests import RequestRouter
-from tiflow.rpc import api
+from tiflow.rpc.api.access import ShareToken
 
 CHECK_S = 0.5  #: interval at which the proofs of open streams are checked
 SHARE_S = 0.1  #: interval of attempts to share the token of this master
@@ -52,7 +52,7 @@ async def keep_files(context: Context, requests: RequestRouter) -> None:
         if not is_shared and context.state.revision > 0:  # the first command of a cluster sets its format
             with suppress(TiflowError):
                 await requests.ask(
-                    api.ShareToken(identity.admin.id, identity.admin.digest, context.config.advertise_addr),
+                    ShareToken(identity.admin.id, identity.admin.digest, context.config.advertise_addr),
                     requests.own,
                 )
         await next_round(CHECK_S if is_shared else SHARE_S)

@@ -29,16 +29,19 @@ from tiflow.master.context import Context
 from tiflow.master.leader.clients.actions import has_changes
 from tiflow.master.server.requests import RequestRouter, decode
 from tiflow.raft.network.streams import STREAM_ERRORS
-from tiflow.rpc import api
+from tiflow.rpc.api import codec
+from tiflow.rpc.api.call_streams import SubmitCalls
+from tiflow.rpc.api.request import STREAM_IDLE_S, Request
+from tiflow.rpc.api.starts import StartJobs
 from tiflow.rpc.metadata import MESSAGES_MAX
 from tiflow.rpc.server import SpareStreams
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
-Kind = type[api.Request[Any]]
+Kind = type[Request[Any]]
 #: the messages that a stream needs to be of any use; the first one of `SubmitCalls` only names the client and its
 #: jobs
-MESSAGES_MIN: dict[Kind, int] = {api.StartJobs: 1, api.SubmitCalls: 2}
+MESSAGES_MIN: dict[Kind, int] = {StartJobs: 1, SubmitCalls: 2}
 
 
 class _Incoming:
@@ -55,7 +58,7 @@ class _Incoming:
         self.caller = caller
         self.first = first
         self.messages_max = 0
-        self.idle_at_s = monotonic() + api.STREAM_IDLE_S
+        self.idle_at_s = monotonic() + STREAM_IDLE_S
         self.has_ended = asyncio.Event()
 
 
@@ -104,7 +107,7 @@ class DuplexServer:
             stream.close()
 
     def _new_stream(self, kind: Kind) -> CallStream:
-        if kind is api.StartJobs:
+        if kind is StartJobs:
             return StartStream(self._master)
         return SubmitStream(self._master)
 
@@ -113,7 +116,7 @@ class DuplexServer:
         context, principal, data = incoming.context, incoming.caller.principal, incoming.first
         access = None  # `State.access` at the last authentication in this loop
         for taken in count(1):
-            incoming.idle_at_s = monotonic() + api.STREAM_IDLE_S
+            incoming.idle_at_s = monotonic() + STREAM_IDLE_S
             await take(data)
             if not incoming.messages_max:
                 data = await context.read()
@@ -146,15 +149,15 @@ class DuplexServer:
     async def _take(self, incoming: _Incoming, stream: CallStream, data: bytes) -> None:
         kind, caller, allowance = incoming.kind, incoming.caller, None
         is_small = len(data) <= INLINE_BYTES_MAX
-        may_be_renewal = kind is api.SubmitCalls and is_small
+        may_be_renewal = kind is SubmitCalls and is_small
         if not may_be_renewal:
             allowance = await self._router.take_turn(kind, data, caller)
         try:
-            message: Any = api.decode_request(kind, data) if is_small else await decode(kind, data)
+            message: Any = codec.decode_request(kind, data) if is_small else await decode(kind, data)
             # A client must keep its lease while its other requests wait, so a mere renewal does not wait.
             if may_be_renewal and (message.parts or has_changes(message)):
                 allowance = await self._router.take_turn(kind, data, caller)
-            if kind is api.StartJobs and allowance is not None and len(message.starts) > 1:
+            if kind is StartJobs and allowance is not None and len(message.starts) > 1:
                 allowance.add_submissions(len(message.starts) - 1)
             if not stream.is_closed:
                 self._counts[await stream.take(message, len(data), caller)] += 1
@@ -191,7 +194,7 @@ class DuplexServer:
 
     async def _forward(self, incoming: _Incoming, call: Any, data: bytes) -> None:
         allowance = None
-        if incoming.kind is api.StartJobs or len(data) > INLINE_BYTES_MAX:  # see `_take`
+        if incoming.kind is StartJobs or len(data) > INLINE_BYTES_MAX:  # see `_take`
             allowance = await self._router.take_turn(incoming.kind, data, incoming.caller)
         try:
             await call.write(data)
@@ -210,13 +213,13 @@ async def _write(incoming: _Incoming, stream: CallStream, reading: asyncio.Task[
     while True:
         message = stream.next_message()
         if message is not None:
-            await incoming.context.write(api.encode(message))
+            await incoming.context.write(codec.encode(message))
         elif stream.error is not None:
             raise stream.error
         elif reading.done() or monotonic() >= incoming.idle_at_s:
             return
         else:
-            await stream.wakeup.wait(api.STREAM_IDLE_S / 4)
+            await stream.wakeup.wait(STREAM_IDLE_S / 4)
 
 
 def _check(reading: asyncio.Task[None]) -> None:

@@ -23,7 +23,10 @@ from tiflow.raft.network.streams import STREAM_ERRORS
 from tiflow.rpc import options, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.rpc.api import METHOD_SUFFIX, METHODS, SERVICE, Request, StartJobs, path
+from tiflow.rpc.api.codec import METHOD_SUFFIX, SERVICE, path
+from tiflow.rpc.api.methods import METHODS
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.starts import StartJobs
 from tiflow.rpc.server import read_request
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 

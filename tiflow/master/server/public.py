@@ -21,7 +21,11 @@ from tiflow.errors import Internal, InvalidArgument, NotFound, PermissionDenied,
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.server.metrics import MasterMonitoring
 from tiflow.master.server.requests import RequestRouter
-from tiflow.rpc import api, status
+from tiflow.rpc import status
+from tiflow.rpc.api.cluster import RaftStatus
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import NO_ROWS, CancelJob, GetJob, ListJobs, WatchJob
+from tiflow.rpc.api.request import Count
 from tiflow.rpc.server import read_request
 from tiflow.security import rights
 from tiflow.security.principal import Caller
@@ -202,7 +206,7 @@ async def _start_job(call: RouteRequest, request: v1.StartJobRequest) -> AsyncGe
 
 
 async def _get_job(call: RouteRequest, request: v1.GetJobRequest) -> AsyncGenerator[v1.Job, None]:
-    yield await _with_result(call, await call.ask(api.GetJob(request.id)))
+    yield await _with_result(call, await call.ask(GetJob(request.id)))
 
 
 async def _list_jobs(call: RouteRequest, request: v1.ListJobsRequest) -> AsyncGenerator[v1.ListJobsResponse, None]:
@@ -213,35 +217,35 @@ async def _list_jobs(call: RouteRequest, request: v1.ListJobsRequest) -> AsyncGe
         "label": [f"{key}={value}" for key, value in request.labels.items()],
     }
     call.query = Paging(page_size=request.page_size, page_token=request.page_token)
-    page = await call.ask(api.ListJobs(call.query.size, call.position(api.Count, 0), convert(given, JobFilter)))
+    page = await call.ask(ListJobs(call.query.size, call.position(Count, 0), convert(given, JobFilter)))
     token = call.page_token(page.next) if page.next else ""
     yield v1.ListJobsResponse(jobs=map(_job, page.jobs), next_page_token=token, warning=page.warning)
 
 
 async def _watch_job(call: RouteRequest, request: v1.WatchJobRequest) -> AsyncGenerator[v1.Job, None]:
-    job, sent = await call.ask(api.GetJob(request.id)), None
+    job, sent = await call.ask(GetJob(request.id)), None
     while not job.ended:  # wait again if the job is retried immediately
-        async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, api.NO_ROWS), call.by)) as updates:
+        async with aclosing(call.master.stream(WatchJob(job.id, job.uid, NO_ROWS), call.by)) as updates:
             async for update in updates:
                 message = _job(update.job)
                 if message != sent and not update.job.ended:
                     sent = message
                     yield message
-        job = await call.ask(api.GetJob(job.id, uid=job.uid))
+        job = await call.ask(GetJob(job.id, uid=job.uid))
     yield await _with_result(call, job)
 
 
 async def _cancel_job(call: RouteRequest, request: v1.CancelJobRequest) -> AsyncGenerator[v1.Job, None]:
-    yield _job(await call.ask(api.CancelJob(request.id, request.reason)))
+    yield _job(await call.ask(CancelJob(request.id, request.reason)))
 
 
 async def _list_executors(call: RouteRequest, _: Any) -> AsyncGenerator[v1.ListExecutorsResponse, None]:
-    executors = await call.ask(api.ListExecutors())
+    executors = await call.ask(ListExecutors())
     yield v1.ListExecutorsResponse(executors=[_same_fields(v1.Executor, one) for one in executors])
 
 
 async def _list_masters(call: RouteRequest, _: Any) -> AsyncGenerator[v1.ListMastersResponse, None]:
-    masters = await call.ask(api.RaftStatus(all=True))
+    masters = await call.ask(RaftStatus(all=True))
     yield v1.ListMastersResponse(masters=[_same_fields(v1.Master, one) for one in masters])
 
 

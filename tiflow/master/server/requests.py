@@ -32,17 +32,11 @@ from tiflow.master.auth.rate_limits import Allowance, RateLimits
 from tiflow.master.context import Context, reads_stale
 from tiflow.master.replica.proposer import request_bytes
 from tiflow.master.views.naming import restore_name, with_keys, with_names
-from tiflow.rpc.api import (
-    STALE_READS,
-    CloneJob,
-    Request,
-    Start,
-    check_request_size,
-    decode_reply,
-    decode_request,
-    encode,
-    encode_request,
-)
+from tiflow.rpc.api.codec import check_request_size, decode_reply, decode_request, encode, encode_request
+from tiflow.rpc.api.jobs import CloneJob
+from tiflow.rpc.api.methods import STALE_READS
+from tiflow.rpc.api.request import Request
+from tiflow.rpc.api.starts import Start
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security import rights
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller, Principal

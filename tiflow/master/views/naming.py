@@ -11,7 +11,10 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, Rejected
-from tiflow.rpc import api
+from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.jobs import ListJobs
+from tiflow.rpc.api.projects import SetProject
+from tiflow.rpc.api.status import WatchEvents
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -72,13 +75,13 @@ def with_keys(request: Any, caller: Caller) -> Any:
     """Return the request with keys for its names, and with the project of its new job or its data. This checks no
     rights, and does not read the state. Raises InvalidArgument."""
     right, current = request.right, caller.current_project
-    if type(request) is api.SetProject:  # here, `default` never stands for the caller's own project
+    if type(request) is SetProject:  # here, `default` never stands for the caller's own project
         return request
     if right.project:
         return _with(request, right.project, _own_project(caller.principal, attrgetter(right.project)(request)))
-    if type(request) is api.WatchEvents:
+    if type(request) is WatchEvents:
         return _with(request, "job", names.resolve(request.job, current))
-    if type(request) in (api.ListJobs, api.ChangeJobs):
+    if type(request) in (ListJobs, ChangeJobs):
         if len(request.filter.project) == 1:
             (current,) = request.filter.project
         return _with(request, "filter.schedule", names.resolve(request.filter.schedule, current))

@@ -48,7 +48,7 @@ def _text_of(data: bytes) -> str:
 
 
 def page_of(state: State, job: Call, name: str, start: int | None) -> ValuePage:
-    """Return the next values of a name. See `api.WatchValues` for `start`.
+    """Return the next values of a name. See `WatchValues` for `start`.
 
     Raises:
         FailedPrecondition: The value at `start` was dropped.

@@ -24,7 +24,7 @@ LIST_MAX = 1_000  #: entries of one page of a list
 def task_infos(
     state: State, job: Call, start: int = 0, limit: int = 0, states: Collection[str] = ()
 ) -> Iterator[TaskInfo | None]:
-    """Yield a page of tasks; see `api.ListTasks`. The state may change between two values. None is yielded after each
+    """Yield a page of tasks; see `ListTasks`. The state may change between two values. None is yielded after each
     chunk, so that the caller can also pause during a long search.
 
     Raises:
@@ -104,7 +104,7 @@ def executor_name(state: State, uid: str) -> str:
 
 
 async def get_grid(state: State, job: Call) -> tuple[int, bytes]:
-    """See `api.GetGrid`. Raises Unavailable."""
+    """See `GetGrid`. Raises Unavailable."""
     count, chunks = task_states.task_count(state, job), []
     async for first in in_slices(range(0, count, CHUNK_ITEMS)):
         cells = task_states.cells_of_chunk(state, task_states.present_job(state, job), first)

@@ -19,7 +19,7 @@ from tiflow.master.work.admission import Admitted
 from tiflow.master.work.apps import find_app
 from tiflow.master.work.cache import Cache
 from tiflow.python import texts
-from tiflow.rpc.api import EncodedArguments
+from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.cluster import App, Template
 from tiflow.sched.state.state import State

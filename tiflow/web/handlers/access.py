@@ -5,17 +5,18 @@ from typing import Annotated, Literal
 from msgspec import Meta
 from msgspec.structs import asdict
 
-from tiflow.rpc import api
+from tiflow.rpc.api.access import TTL_MS_MAX, CreateToken, DeleteSecret, GetAuthority, PutSecret
+from tiflow.rpc.api.request import Text
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo, new_token, parse
 from tiflow.views.records import SecretInfo
 from tiflow.web.route import Empty, Parameters, RouteRequest
 
 
 class TokenSettings(Parameters, frozen=True):
-    name: Annotated[api.Text, Meta(description="the token's user, as shown in job histories and the audit log")]
+    name: Annotated[Text, Meta(description="the token's user, as shown in job histories and the audit log")]
     role: Literal["viewer", "submitter", "operator", "admin", "metrics"]
-    projects: Annotated[tuple[api.Text, ...], Meta(description="limit the role to these projects; default: all")] = ()
-    ttl_ms: Annotated[int, Meta(ge=0, le=api.TTL_MS_MAX, description="default: 90 days; 0: it never expires")] = (
+    projects: Annotated[tuple[Text, ...], Meta(description="limit the role to these projects; default: all")] = ()
+    ttl_ms: Annotated[int, Meta(ge=0, le=TTL_MS_MAX, description="default: 90 days; 0: it never expires")] = (
         DEFAULT_TTL_S * 1_000
     )
 
@@ -31,17 +32,17 @@ class SecretValue(Parameters, frozen=True):
 
 
 async def create_token(call: RouteRequest) -> NewToken:
-    token = new_token(await call.ask(api.GetAuthority()))
-    info = await call.ask(api.CreateToken(*parse(token), **asdict(call.body)))
+    token = new_token(await call.ask(GetAuthority()))
+    info = await call.ask(CreateToken(*parse(token), **asdict(call.body)))
     return NewToken(**asdict(info), token=token)
 
 
 async def put_secret(call: RouteRequest) -> SecretInfo:
-    return await call.ask(api.PutSecret(_secret_name(call), call.body.value))
+    return await call.ask(PutSecret(_secret_name(call), call.body.value))
 
 
 async def delete_secret(call: RouteRequest) -> Empty:
-    await call.ask(api.DeleteSecret(_secret_name(call)))
+    await call.ask(DeleteSecret(_secret_name(call)))
     return Empty()
 
 

@@ -10,7 +10,10 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.jobs import CancelJob, DeleteJob, PauseJob, ResumeJob, RunNowJob
+from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
+from tiflow.rpc.api.request import Count, Request, Text
 from tiflow.spec.cron import runs_by_time
 from tiflow.views.bulk import BulkAction, BulkSlice
 from tiflow.views.job_filter import JobFilter
@@ -19,7 +22,7 @@ from tiflow.web.route import ANSWER_S_MAX, Parameters, RouteRequest
 
 JOBS_MAX, AT_ONCE = 1_000, 20
 BULK_S_MAX = ANSWER_S_MAX - 5  #: after this time, the handler responds with what it has done so far
-_ORDERS: dict[str, Any] = {"pause": api.PauseJob, "resume": api.ResumeJob}
+_ORDERS: dict[str, Any] = {"pause": PauseJob, "resume": ResumeJob}
 
 
 class Bulk(Parameters, frozen=True):
@@ -27,9 +30,9 @@ class Bulk(Parameters, frozen=True):
     order. To select jobs by a filter, use `jobs/matching`."""
 
     action: Literal["cancel", "pause", "resume", "retry", "run_now", "upgrade", "delete"]
-    ids: Annotated[tuple[api.Text, ...], Meta(min_length=1, max_length=JOBS_MAX)]
-    uids: Annotated[tuple[api.Count, ...], Meta(max_length=JOBS_MAX)] = ()
-    reason: api.Text = ""
+    ids: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=JOBS_MAX)]
+    uids: Annotated[tuple[Count, ...], Meta(max_length=JOBS_MAX)] = ()
+    reason: Text = ""
     force: bool = False  #: for cancel: whether workflows end without cleaning up
     running: bool = True  #: for cancel: with false, jobs that have begun are not canceled
 
@@ -62,17 +65,17 @@ async def change_jobs(call: RouteRequest) -> BulkResponse:
 
     async def change(left: Iterator[tuple[str, int]]) -> None:
         for id, uid in left:
-            request: api.Request[Any]
+            request: Request[Any]
             if bulk.action == "delete":
-                request = api.DeleteJob(id, uid)
+                request = DeleteJob(id, uid)
             elif bulk.action == "retry":
-                request = api.RetryJob(id, call.token(), uid=uid)
+                request = RetryJob(id, call.token(), uid=uid)
             elif bulk.action == "run_now":
-                request = api.RunNowJob(id, call.token(), uid)
+                request = RunNowJob(id, call.token(), uid)
             elif bulk.action == "cancel":
-                request = api.CancelJob(id, bulk.reason, uid, bulk.force, bulk.running)
+                request = CancelJob(id, bulk.reason, uid, bulk.force, bulk.running)
             elif bulk.action == "upgrade":
-                request = api.UpgradeJob(id, uid=uid)
+                request = UpgradeJob(id, uid=uid)
             else:
                 request = _ORDERS[bulk.action](id, bulk.reason, uid)
             errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {request.advice()}")
@@ -109,14 +112,14 @@ class Matching(Parameters, frozen=True):
 
     action: BulkAction
     filter: JobFilter
-    cutoff: api.Count = 0
-    cursor: api.Text = ""
-    reason: api.Text = ""
+    cutoff: Count = 0
+    cursor: Text = ""
+    reason: Text = ""
     force: bool = False  #: for cancel: whether workflows end without cleaning up
     running: bool = True  #: for cancel: with false, jobs that have begun are not canceled
     same_version: bool = False  #: for retry: whether workflows keep their version
 
 
 async def change_matching(call: RouteRequest) -> BulkSlice:
-    request = api.ChangeJobs(**asdict(call.body), dry_run=call.query.dry_run)
+    request = ChangeJobs(**asdict(call.body), dry_run=call.query.dry_run)
     return await call.ask(replace(request, filter=our_filter(request.filter)))

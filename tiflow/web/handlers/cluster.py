@@ -5,7 +5,9 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from tiflow.errors import NotFound, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import RaftStatus
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.projects import ListProjects
 from tiflow.security.principal import ADMIN
 from tiflow.spec.parse import parse_labels
 from tiflow.views.executors import by_name, find, matches
@@ -75,7 +77,7 @@ async def list_executors(call: RouteRequest) -> ExecutorList:
     labels = parse_labels(query.label, "label")
     found = {
         (one.name, one.uid): one
-        for one in await call.ask(api.ListExecutors())
+        for one in await call.ask(ListExecutors())
         if matches(one, query.state, labels) and query.q in one.name
     }
     keys = sorted(key for key in found if key > after)
@@ -86,7 +88,7 @@ async def list_executors(call: RouteRequest) -> ExecutorList:
 
 
 async def get_executor(call: RouteRequest) -> ExecutorResponse:
-    executors = await call.ask(api.ListExecutors())
+    executors = await call.ask(ListExecutors())
     return executor_view(find(by_name(executors), call.path["name"], "GET /api/v1/executors"), call.without_leader)
 
 
@@ -95,18 +97,18 @@ async def register_executor(_: RouteRequest) -> None:
 
 
 async def get_project(call: RouteRequest) -> ProjectInfo:
-    for project in await call.ask(api.ListProjects()):
+    for project in await call.ask(ListProjects()):
         if project.name == call.path["name"]:
             return project
     raise NotFound(f"project {call.path['name'][:128]} not found; GET /api/v1/projects lists the projects")
 
 
 async def list_masters(call: RouteRequest) -> MasterList:
-    return MasterList([master_view(one) for one in await call.ask(api.RaftStatus(all=True))])
+    return MasterList([master_view(one) for one in await call.ask(RaftStatus(all=True))])
 
 
 async def get_leader(call: RouteRequest) -> LeaderInfo:
-    leaders = [one for one in await call.ask(api.RaftStatus(all=True)) if one.role == "leader"]
+    leaders = [one for one in await call.ask(RaftStatus(all=True)) if one.role == "leader"]
     if not leaders:
         raise Unavailable("there is no leader; GET /api/v1/masters shows which masters answer")
     leader = max(leaders, key=lambda one: one.term)

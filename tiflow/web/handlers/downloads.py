@@ -6,8 +6,9 @@ from contextlib import aclosing
 from typing import Any
 
 from tiflow.daemon.tasks import Scope
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.cluster import BackupCluster
+from tiflow.rpc.api.read_relay import ReadExecutor
 from tiflow.rpc.executor_calls import decode_reply
 from tiflow.web.errors import Gone
 from tiflow.web.handlers.cluster import get_executor
@@ -19,7 +20,7 @@ KEEPALIVE_S = 15.0
 
 
 async def read_executor(call: RouteRequest, uid: str, method: str, request: Any) -> AsyncGenerator[Any, None]:
-    relayed = api.ReadExecutor(uid, method, request.SerializeToString())
+    relayed = ReadExecutor(uid, method, request.SerializeToString())
     async with aclosing(call.master.stream(relayed, call.by)) as replies:
         async for reply in replies:
             await call.master.next_turn()
@@ -61,5 +62,5 @@ async def executor_log(call: RouteRequest) -> StreamedResponse:
 
 
 async def backup(call: RouteRequest) -> StreamedResponse:
-    parts = call.master.stream(api.BackupCluster(as_file=True), call.by)
+    parts = call.master.stream(BackupCluster(as_file=True), call.by)
     return StreamedResponse(parts, ZIP, {"content-disposition": 'attachment; filename="tiflow.backup"'})

@@ -9,7 +9,9 @@ from msgspec.structs import asdict
 
 from tiflow.base.values import parse_duration_ms
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import JsonArguments
+from tiflow.rpc.api.jobs import GetJob
+from tiflow.rpc.api.starts import StartCall
 from tiflow.spec import names
 from tiflow.views.records import JobInfo
 from tiflow.web.engine import JobResponse, job_view
@@ -53,7 +55,7 @@ async def start_function(call: RouteRequest) -> JobWithResult:
         async with asyncio.timeout(wait_ms / 1_000 + READ_S_MAX):
             if wait_ms or job.ended:
                 await jobs.wait_for_end(call, job.id, job.uid, wait_ms)
-                return await _with_result(call, await call.ask(api.GetJob(job.id, uid=job.uid)))
+                return await _with_result(call, await call.ask(GetJob(job.id, uid=job.uid)))
     unread = f"read it with GET /api/v1/jobs/{job.id}/result" if job.state == "succeeded" else ""
     return JobWithResult(**asdict(job_view(job)) | {"result": None}, result_error=unread)
 
@@ -65,13 +67,13 @@ async def start_call(call: RouteRequest, function: str, arguments: RawArguments,
     if project and names.project_in(function, project) != project:
         raise InvalidArgument(f"project = {project!r}: differs from the project of {function[:200]}; remove it")
     given = bytes(arguments.args), bytes(arguments.kwargs)
-    text = api.JsonArguments(b"[%b,%b]" % given)
+    text = JsonArguments(b"[%b,%b]" % given)
     match options.get("signal"):
         case [name, value]:
             options["signal"] = [name, encode_value("options.signal", value)]
 
-    def request(new_id: str, token: str, now_ms: int) -> api.StartCall:
-        return api.StartCall(
+    def request(new_id: str, token: str, now_ms: int) -> StartCall:
+        return StartCall(
             function=names.qualified(function, project),
             arguments=text,
             new_id=new_id,
@@ -96,7 +98,7 @@ def _take_name(options: dict[str, Any], key: str) -> str:
 
 async def get_result(call: RouteRequest) -> JobWithResult:
     await jobs.wait_for_end(call, call.path["id"], 0, _wait_ms(call))
-    return await _with_result(call, await call.ask(api.GetJob(call.path["id"])))
+    return await _with_result(call, await call.ask(GetJob(call.path["id"])))
 
 
 def _wait_ms(call: RouteRequest) -> int:

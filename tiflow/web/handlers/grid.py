@@ -4,7 +4,7 @@ import gzip
 from collections.abc import AsyncGenerator
 from io import BufferedIOBase, BytesIO
 
-from tiflow.rpc import api
+from tiflow.rpc.api.jobs import GetGrid
 from tiflow.web.route import RouteRequest, StreamedResponse, accepts_gzip
 
 GRID = "application/octet-stream"
@@ -12,7 +12,7 @@ PART_BYTES = 64 << 10
 
 
 async def get_grid(call: RouteRequest) -> StreamedResponse:
-    total, packed = await call.ask(api.GetGrid(call.path["id"]))
+    total, packed = await call.ask(GetGrid(call.path["id"]))
     headers = {"tiflow-tasks": str(total), "vary": "accept-encoding"}
     if accepts_gzip(call.headers):
         return StreamedResponse(_parts(BytesIO(packed)), GRID, headers | {"content-encoding": "gzip"})

@@ -21,7 +21,12 @@ from tiflow.errors import (
     Throttled,
     Unavailable,
 )
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import GetLongPreview, JsonArguments
+from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.jobs import NO_ROWS, CheckJob, DeleteJob, GetJob, JobEvents, ListJobs, WatchJob
+from tiflow.rpc.api.request import Count, Request
+from tiflow.rpc.api.schedules import CreateSchedule
+from tiflow.rpc.api.starts import SubmitJob
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job, with_dashes
 from tiflow.spec.keys import key_was_reused
@@ -65,7 +70,7 @@ class JobQuery(Wait, frozen=True):
 class TaskFilter(Paging, frozen=True):
     state: tuple[Literal["waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped"], ...] = ()
     executor: str = ""
-    start: Annotated[api.Count, Meta(description="the first index")] = 0
+    start: Annotated[Count, Meta(description="the first index")] = 0
 
 
 class ScheduleSettings(Parameters, frozen=True):
@@ -111,7 +116,7 @@ class Events(Struct, frozen=True):
 async def list_jobs(call: RouteRequest) -> Jobs:
     wanted = JobFilter(**{name: getattr(call.query, name) for name in JobFilter.__struct_fields__})
     wanted = replace(wanted, state=parse_states(our_states(wanted.state), "state"))
-    page = await find_jobs(call, wanted, call.position(api.Count, 0), call.query.size)
+    page = await find_jobs(call, wanted, call.position(Count, 0), call.query.size)
     is_counted = wanted.has_only_states and not call.by.principal.projects
     total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if is_counted else None
     if call.query.include_config:
@@ -132,7 +137,7 @@ async def _with_specs(call: RouteRequest, page: JobPage) -> JobPage:
         if size_bytes > PAGE_BYTES_MAX:
             return replace(page, jobs=tuple(jobs), next=jobs[-1].uid)
         with suppress(NotFound):  # it was deleted after it was listed
-            found = await call.ask(api.GetJob(job.id, True))
+            found = await call.ask(GetJob(job.id, True))
             jobs.append(replace(job, spec=found.spec))
             size_bytes += len(msgpack.encode(found.spec))
     return replace(page, jobs=tuple(jobs))
@@ -140,17 +145,17 @@ async def _with_specs(call: RouteRequest, page: JobPage) -> JobPage:
 
 async def find_jobs(call: RouteRequest, wanted: JobFilter, before_uid: int, limit: int) -> JobPage:
     """Return up to `limit` jobs that match. A page that is not the last one may be short."""
-    return await call.ask(api.ListJobs(limit, before_uid, our_filter(wanted)))
+    return await call.ask(ListJobs(limit, before_uid, our_filter(wanted)))
 
 
 class DeleteQuery(Parameters, frozen=True):
     """With `uid`, only that job is deleted, so a repeated request cannot delete an older job with the same id."""
 
-    uid: api.Count = 0
+    uid: Count = 0
 
 
 async def delete_job(call: RouteRequest) -> Empty:
-    await call.ask(api.DeleteJob(call.path["id"], call.query.uid))
+    await call.ask(DeleteJob(call.path["id"], call.query.uid))
     return Empty()
 
 
@@ -167,10 +172,10 @@ async def start_tree(call: RouteRequest, tree: dict[str, Any], name: str, *, dry
         )
     if dry_run:
         id = spec.id or new_id(id_prefix(name_of_job(spec)), SystemRandom(), SystemClock().now_ms())
-        return await call.ask(api.CheckJob(replace(spec, id=id)))
+        return await call.ask(CheckJob(replace(spec, id=id)))
 
-    def request(id: str, token: str, now_ms: int) -> api.SubmitJob:
-        return api.SubmitJob(replace(spec, id=id), token, now_ms)
+    def request(id: str, token: str, now_ms: int) -> SubmitJob:
+        return SubmitJob(replace(spec, id=id), token, now_ms)
 
     if call.key:  # a repeated key must lead to the same id, whatever the body is
         return await start(call, spec.id, request, "", tree)
@@ -180,7 +185,7 @@ async def start_tree(call: RouteRequest, tree: dict[str, Any], name: str, *, dry
 async def start(
     call: RouteRequest,
     id: str,
-    request: Callable[[str, str, int], api.Request[JobInfo]],
+    request: Callable[[str, str, int], Request[JobInfo]],
     name: str,
     content: object,
     *,
@@ -206,7 +211,7 @@ async def start(
         raise key_was_reused(id) from None
 
 
-async def _submit(call: RouteRequest, id: str, request: api.Request[JobInfo], election_s: float) -> JobInfo:
+async def _submit(call: RouteRequest, id: str, request: Request[JobInfo], election_s: float) -> JobInfo:
     """Submit a job. If the job may exist despite an error, the error carries the job id."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + election_s
@@ -250,12 +255,12 @@ async def put_schedule(call: RouteRequest) -> ScheduleInfo:
     del given["job"]
     arguments = [given.pop("args"), given.pop("kwargs")]
     if job is None:
-        given |= {"spec": JobSpec(""), "arguments": api.JsonArguments(json.encode(arguments))}
+        given |= {"spec": JobSpec(""), "arguments": JsonArguments(json.encode(arguments))}
     elif given["function"] or any(arguments):
         raise InvalidArgument("job: conflicts with function, args and kwargs; remove one of them")
     else:
         given["spec"] = await _spec(call, job, "job")
-    return await call.ask(api.CreateSchedule(**given, token=call.token()))
+    return await call.ask(CreateSchedule(**given, token=call.token()))
 
 
 async def _spec(call: RouteRequest, tree: dict[str, Any], name: str) -> JobSpec:
@@ -276,9 +281,9 @@ async def _spec(call: RouteRequest, tree: dict[str, Any], name: str) -> JobSpec:
 async def get_job(call: RouteRequest) -> JobResponse:
     id, query = call.path["id"], call.query
     await wait_for_end(call, id, 0, parse_duration_ms(query.wait, "wait", 0, WAIT_MS_MAX))
-    info = await call.ask(api.GetJob(id, query.include_config))
+    info = await call.ask(GetJob(id, query.include_config))
     if query.long_arguments and info.arguments:
-        preview = await call.ask(api.GetLongPreview(id, info.uid))
+        preview = await call.ask(GetLongPreview(id, info.uid))
         info = replace(info, arguments=preview or info.arguments)
     job = await call.master.compute(lambda: job_view(info), call.by) if info.spec else job_view(info)
     return replace(job, waiting=None) if call.without_leader else job
@@ -292,7 +297,7 @@ async def wait_for_end(call: RouteRequest, id: str, uid: int, wait_ms: int) -> N
         async with asyncio.timeout(wait_ms / 1_000):
             while True:
                 try:
-                    async with aclosing(call.master.stream(api.WatchJob(id, uid, api.NO_ROWS), call.by)) as updates:
+                    async with aclosing(call.master.stream(WatchJob(id, uid, NO_ROWS), call.by)) as updates:
                         async for update in updates:
                             uid = update.job.uid
                     return
@@ -305,10 +310,10 @@ async def wait_for_end(call: RouteRequest, id: str, uid: int, wait_ms: int) -> N
 async def list_tasks(call: RouteRequest) -> TaskList:
     """Return a page of tasks. Task 0 of a workflow is its function, and its other tasks are steps."""
     id, query = call.path["id"], call.query
-    (start,) = call.position(tuple[api.Count], (query.start,))
-    job = await call.ask(api.GetJob(id))
+    (start,) = call.position(tuple[Count], (query.start,))
+    job = await call.ask(GetJob(id))
     limit = PAGE_SIZE_MAX if query.executor else query.size
-    read = await call.ask(api.ListTasks(id, start, limit, states=tuple(set(query.state))))
+    read = await call.ask(ListTasks(id, start, limit, states=tuple(set(query.state))))
     found = [one for one in read if query.executor in ("", one.executor)]
     if len(found) > query.size:
         return TaskList(found[: query.size], call.page_token((found[query.size].index,)))
@@ -318,7 +323,7 @@ async def list_tasks(call: RouteRequest) -> TaskList:
 
 
 async def list_events(call: RouteRequest) -> Events:
-    revision, seq = call.position(tuple[api.Count, api.Count], (0, 0))
-    page = await call.ask(api.JobEvents(call.path["id"], revision, seq, call.query.size))
+    revision, seq = call.position(tuple[Count, Count], (0, 0))
+    page = await call.ask(JobEvents(call.path["id"], revision, seq, call.query.size))
     last = page.events[-1] if len(page.events) == call.query.size else None
     return Events(page.events, call.page_token((last.revision, last.seq)) if last else "")

@@ -12,8 +12,11 @@ from typing import Annotated, Literal
 from msgspec import Meta, json
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import GetJob, GetJobStory
+from tiflow.rpc.api.read_relay import ReadKeptLog
 from tiflow.rpc.executor_calls import alive_first, at_attempt, latest_attempt, log_holder, may_have_log, why_no_output
 from tiflow.views.records import TaskInfo
 from tiflow.web.errors import Gone
@@ -40,7 +43,7 @@ class _NoOutput(NotFound):
 
 
 async def get_logs(call: RouteRequest) -> StreamedResponse:
-    query, job = call.query, await call.ask(api.GetJob(call.path["id"]))
+    query, job = call.query, await call.ask(GetJob(call.path["id"]))
     if not job.total:
         raise NotFound(f"job {job.id} has no output: it has no tasks")
     request = pb.LogsRequest(
@@ -63,15 +66,15 @@ async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator
     """Find the executor that has the log, and read it. Otherwise read what the cluster has kept of the log."""
     id = call.path["id"]
     while True:
-        listed = await call.ask(api.ListTasks(id, request.index, limit=1))
+        listed = await call.ask(ListTasks(id, request.index, limit=1))
         task = TaskInfo(request.index, "succeeded")  # a step of an earlier round is not listed
         if listed and listed[0].index == request.index:
             task = listed[0]
         if 0 < request.attempt < task.attempt:
-            events = (await call.ask(api.GetJobStory(id, request.index))).events
+            events = (await call.ask(GetJobStory(id, request.index))).events
             task = at_attempt(task, events, request.attempt)
         is_new = task.state == "waiting" and task.attempt <= 1
-        executors = () if is_new else await call.ask(api.ListExecutors())
+        executors = () if is_new else await call.ask(ListExecutors())
         alive, holder = alive_first(executors, task.executor), log_holder(task, request.attempt)
         received, unanswered, exact = False, None, copy(request)
         exact.attempt = request.attempt or latest_attempt(task)
@@ -90,7 +93,7 @@ async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator
                 unanswered = error
         waits = request.follow and task.state in ("waiting", "placed", "running")
         if exact.attempt and not waits:
-            kept = api.ReadKeptLog(id, exact.SerializeToString(), request.job_uid)
+            kept = ReadKeptLog(id, exact.SerializeToString(), request.job_uid)
             async with aclosing(call.master.stream(kept, call.by)) as replies:
                 async for reply in replies:
                     if not reply:

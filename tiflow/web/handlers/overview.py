@@ -8,7 +8,11 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import GetJob, ListJobs
+from tiflow.rpc.api.schedules import ListSchedules
+from tiflow.rpc.api.status import GetStatus
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ClusterOverview
 from tiflow.web.engine import JobResponse, MasterResponse, job_view, master_view
@@ -52,8 +56,8 @@ class Hits(Struct, frozen=True):
 async def get_overview(call: RouteRequest) -> Summary:
     project = call.query.project
     wanted = JobFilter(project=(project,) if project else ())
-    page = await call.ask(api.ListJobs(JOBS_MAX, filter=wanted))
-    status = await call.ask(api.GetStatus(project))  # last, because it lets the rest of the request read stale data
+    page = await call.ask(ListJobs(JOBS_MAX, filter=wanted))
+    status = await call.ask(GetStatus(project))  # last, because it lets the rest of the request read stale data
     fields = asdict(status) | {"masters": tuple(map(master_view, status.masters)), "caller": await get_caller(call)}
     return Summary(**fields, newest_jobs=[job_view(job) for job in page.jobs])
 
@@ -62,21 +66,18 @@ async def search(call: RouteRequest) -> Hits:
     text, exact = call.query.q.strip(), []
     if named := _TASK.fullmatch(text):
         with suppress(NotFound, InvalidArgument, Unavailable):
-            job = await call.ask(api.GetJob(named[1]))
+            job = await call.ask(GetJob(named[1]))
             exact.append(Hit("job", job.id, job.state, job.call))
-            tasks = await call.ask(api.ListTasks(job.id, int(named[2]), 1)) if named[2] else ()
+            tasks = await call.ask(ListTasks(job.id, int(named[2]), 1)) if named[2] else ()
             if tasks and tasks[0].index == int(named[2]):
                 exact.insert(0, Hit("task", f"{job.id}/{tasks[0].index}", tasks[0].state, tasks[0].item))
     page = await find_jobs(call, JobFilter(q=text), 0, HITS_MAX)
-    unsorted = await call.ask(api.ListExecutors())
+    unsorted = await call.ask(ListExecutors())
     executors = sorted(unsorted, key=lambda one: (one.name, one.incarnation))
     kinds = (
         [Hit("job", one.id, one.state, one.call) for one in page.jobs],
         list({one.name: Hit("executor", one.name, one.state) for one in executors}.values()),
-        [
-            Hit("schedule", one.name, "paused" if one.paused else "active")
-            for one in await call.ask(api.ListSchedules())
-        ],
+        [Hit("schedule", one.name, "paused" if one.paused else "active") for one in await call.ask(ListSchedules())],
     )
     found = [hit for hits in kinds for hit in [one for one in hits if text in one.name][:HITS_MAX]]
     return Hits(list(dict.fromkeys(exact + sorted(found, key=lambda hit: hit.name != text))))

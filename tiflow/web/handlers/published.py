@@ -16,7 +16,8 @@ from msgspec.structs import asdict, replace
 from tiflow.base.parts import in_parts
 from tiflow.base.values import parse_duration_ms
 from tiflow.errors import Throttled, Unavailable
-from tiflow.rpc import api
+from tiflow.rpc.api.published import WatchValues
+from tiflow.rpc.api.workflows import WatchReply
 from tiflow.spec.model import Millis
 from tiflow.spec.published import CHECKPOINTS, NEWEST, StoredValue, ValueName, ValuePage, never_published
 from tiflow.spec.steps import check_name
@@ -88,7 +89,7 @@ async def get_value(call: RouteRequest) -> NewestValue:
     id, name = call.path["id"], call.query.name
     check_name(name)
     wait_ms = parse_duration_ms(call.query.wait, "wait", 0, WAIT_MS_MAX)
-    page = await _next_page(call, api.WatchValues(id, name, NEWEST, wait_ms), wait_ms)
+    page = await _next_page(call, WatchValues(id, name, NEWEST, wait_ms), wait_ms)
     if page.values:
         return NewestValue(**asdict(_value_line(page.values[-1])), published=True)
     if page.end:
@@ -98,18 +99,18 @@ async def get_value(call: RouteRequest) -> NewestValue:
 
 async def get_values(call: RouteRequest) -> StreamedResponse:
     check_name(call.query.name)
-    request = api.WatchValues(call.path["id"], call.query.name, call.query.from_position)
+    request = WatchValues(call.path["id"], call.query.name, call.query.from_position)
     parts = _parts(call, request, _value_line, follow=call.query.follow)
     return StreamedResponse(parts, LINES, {"x-accel-buffering": "no"})
 
 
 async def get_checkpoints(call: RouteRequest) -> StreamedResponse:
-    request = api.WatchValues(call.path["id"], CHECKPOINTS, call.query.from_task)
+    request = WatchValues(call.path["id"], CHECKPOINTS, call.query.from_task)
     return StreamedResponse(_parts(call, request, _checkpoint_line, follow=False), LINES)
 
 
 async def _parts(
-    call: RouteRequest, request: api.WatchValues, line_of: Callable[[StoredValue], Struct], *, follow: bool
+    call: RouteRequest, request: WatchValues, line_of: Callable[[StoredValue], Struct], *, follow: bool
 ) -> AsyncGenerator[bytes, None]:
     page = await _next_page(call, request, 0)  # without any wait, so that the caller gets the status at once
     request = replace(request, uid=page.uid, wait_ms=FOLLOW_WAIT_MS if follow else 0)
@@ -124,7 +125,7 @@ async def _parts(
         page = await _next_page(call, request, STREAM_PATIENCE_MS)
 
 
-async def _next_page(call: RouteRequest, request: api.WatchValues, patience_ms: Millis) -> ValuePage:
+async def _next_page(call: RouteRequest, request: WatchValues, patience_ms: Millis) -> ValuePage:
     """Each page needs a new watch. With a slow caller, an open watch would pile up values in a follower."""
     page: ValuePage = await first_of(call, request, attrgetter("values"), patience_ms)
     return page
@@ -132,7 +133,7 @@ async def _next_page(call: RouteRequest, request: api.WatchValues, patience_ms: 
 
 async def first_of(
     call: RouteRequest,
-    request: api.WatchValues | api.WatchReply,
+    request: WatchValues | WatchReply,
     is_wanted: Callable[[Any], Any],
     patience_ms: Millis,
 ) -> Any:

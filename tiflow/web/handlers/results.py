@@ -13,8 +13,10 @@ from tiflow.base.counting import has_more_values, has_unsafe_keys
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.python.encoding import Pickled
 from tiflow.python.json_copy import with_named_floats
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.blobs import ReadResult
+from tiflow.rpc.api.executors import ListExecutors
+from tiflow.rpc.api.jobs import WatchJob
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import KeptResult, Result, decode_results
@@ -59,7 +61,7 @@ async def _parts(call: RouteRequest) -> AsyncGenerator[bytes, None]:
     uid, from_row = 0, call.query.from_row
     while True:
         # Start a new watch for each page. With a slow caller, an open watch would pile up rows in a follower.
-        async with aclosing(call.master.stream(api.WatchJob(call.path["id"], uid, from_row), call.by)) as updates:
+        async with aclosing(call.master.stream(WatchJob(call.path["id"], uid, from_row), call.by)) as updates:
             async for update in updates:
                 if update.rows or not call.query.follow:
                     break
@@ -116,7 +118,7 @@ async def _last_row(call: RouteRequest, job: JobInfo) -> EndedTasks | None:
     """Return the newest success of a job with one call."""
     for from_row in (max(0, job.result_rows - 1), 0):
         found = None
-        async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, from_row), call.by)) as updates:
+        async with aclosing(call.master.stream(WatchJob(job.id, job.uid, from_row), call.by)) as updates:
             async for update in updates:
                 if update.job.revision != job.revision and not update.job.ended:
                     raise Unavailable(f"job {job.id} is running again; repeat the request")
@@ -183,7 +185,7 @@ async def _copy(call: RouteRequest, job: JobInfo, row: EndedTasks, kept: KeptRes
     """Return a durable result, or b"" if no running machine has a copy."""
     data = b""
     while len(data) < kept.size_bytes:
-        part = await call.ask(api.ReadResult(job.id, job.uid, row.row, len(data)))
+        part = await call.ask(ReadResult(job.id, job.uid, row.row, len(data)))
         if not part:
             return b""
         data += part
@@ -195,7 +197,7 @@ async def _stored(call: RouteRequest, row: EndedTasks, task: pb.FetchRequest, ke
     with suppress(Unavailable, FailedPrecondition):
         return await _fetch(call, row.executor, "FetchStored", request, kept)
     reason = "no executor is alive"
-    for executor in alive_first(await call.ask(api.ListExecutors()), "")[:STORE_READERS_MAX]:
+    for executor in alive_first(await call.ask(ListExecutors()), "")[:STORE_READERS_MAX]:
         try:
             return await _fetch(call, executor.uid, "FetchStored", request, kept)
         except (Unavailable, FailedPrecondition) as error:

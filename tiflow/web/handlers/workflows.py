@@ -7,7 +7,8 @@ from msgspec import Meta, Struct
 from tiflow.base.values import parse_duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.python.encoding import encode_plain
-from tiflow.rpc import api
+from tiflow.rpc.api.request import Count
+from tiflow.rpc.api.workflows import ListSteps, SendSignal, WatchReply
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import NAME_CHARS_MAX, StepFilter, StepState, signal_token
 from tiflow.views.steps import StepInfo, job_steps
@@ -35,7 +36,7 @@ class Answer(Struct, frozen=True):
 
 
 class StepQuery(Paging, frozen=True):
-    start: Annotated[api.Count, Meta(description="the first step")] = 1
+    start: Annotated[Count, Meta(description="the first step")] = 1
     state: StepState = ""
     q: Annotated[str, Meta(max_length=NAME_CHARS_MAX, description="a part of the name, arguments or error")] = ""
     row: Annotated[str, Meta(max_length=2 * NAME_CHARS_MAX, description="a row of the grid of a schedule")] = ""
@@ -65,12 +66,12 @@ async def send_signal(call: RouteRequest) -> Empty:
     return Empty()
 
 
-async def _send(call: RouteRequest) -> api.SendSignal:
+async def _send(call: RouteRequest) -> SendSignal:
     """Send the signal in the body, and return the request."""
     if not call.key:  # errors name the key, so that every signal can be repeated
         call.headers = {**call.headers, "idempotency-key": call.token()}
     token = signal_token(call.body.name, call.key)
-    request = api.SendSignal(call.path["id"], call.body.name, encode_value("value", call.body.value), token)
+    request = SendSignal(call.path["id"], call.body.name, encode_value("value", call.body.value), token)
     await call.ask(request)
     return request
 
@@ -79,7 +80,7 @@ async def ask(call: RouteRequest) -> Answer:
     wait_ms = parse_duration_ms(call.query.wait, "wait", 0, WAIT_MS_MAX)
     sent = await _send(call)
     try:
-        reply = await first_of(call, api.WatchReply(sent.id, sent.token, wait_ms=wait_ms), bool, wait_ms)
+        reply = await first_of(call, WatchReply(sent.id, sent.token, wait_ms=wait_ms), bool, wait_ms)
     except Unavailable as error:  # its status would promise that nothing has changed
         raise call.outcome_unknown(error, sent) from None
     if not reply:
@@ -103,9 +104,9 @@ def encode_value(key: str, value: Any) -> bytes:
 
 
 async def list_steps(call: RouteRequest) -> StepList:
-    first = call.position(api.Count, call.query.start)
+    first = call.position(Count, call.query.start)
     wanted = StepFilter(call.query.state, call.query.series, call.query.q, call.query.fold, call.query.row)
-    page = await call.ask(api.ListSteps(call.path["id"], start=first, limit=call.query.size, filter=wanted))
+    page = await call.ask(ListSteps(call.path["id"], start=first, limit=call.query.size, filter=wanted))
     shown = await call.master.compute(lambda: job_steps(page), call.by)
     next_token = call.page_token(page.next) if page.next else ""
     return StepList(shown.steps, next_token, page.total, page.signals, page.counts, page.links)

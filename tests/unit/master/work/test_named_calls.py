@@ -13,7 +13,7 @@ from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.views.apps import changes, deploy_info
 from tiflow.master.work import admission, apps, named_calls, payloads
 from tiflow.python.signatures import parameters_of
-from tiflow.rpc.api import EncodedArguments
+from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.sched.actions import jobs
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call, Code

@@ -15,7 +15,7 @@ from tiflow.master.auth.redaction import shown_job
 from tiflow.master.views.published import page_of
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.published import checkpoint_of, take
-from tiflow.rpc import api
+from tiflow.rpc.api.published import WatchValues
 from tiflow.sched.actions import archive, retries, submissions
 from tiflow.sched.actions.attempts import LOSSES_MAX
 from tiflow.sched.actions.recovery import unarchiving
@@ -120,7 +120,7 @@ def test_a_reader_gets_an_error_if_the_job_expires_between_two_pages():
     service = ValueService(Mock(state=cluster.state, read=AsyncMock(), find=find))
 
     async def read() -> None:
-        async for page in service.watch_values(api.WatchValues("job", "name"), Mock()):
+        async for page in service.watch_values(WatchValues("job", "name"), Mock()):
             assert not page.end
 
     with pytest.raises(Rejected, match="its published values cannot be read"):
@@ -175,7 +175,7 @@ def test_the_attempts_of_a_step_in_the_process_of_its_workflow_keep_rising_altho
 def test_viewers_cannot_read_the_value_of_a_checkpoint():
     viewer = Principal("user", "ada", "viewer")
     info = JobInfo(checkpoints=(ValuePreview("", "'private'", 1, 0, 1, 0),))
-    pages = ValueService(Mock()).watch_values(api.WatchValues("job", CHECKPOINTS), Mock(principal=viewer))
+    pages = ValueService(Mock()).watch_values(WatchValues("job", CHECKPOINTS), Mock(principal=viewer))
 
     assert [one.text for one in shown_job(info, viewer).checkpoints] == [""]
     with pytest.raises(PermissionDenied, match="needs the role submitter"):

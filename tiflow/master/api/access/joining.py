@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from tiflow.base.values import is_loopback, parse_address
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
 from tiflow.master.context import Context
-from tiflow.rpc import api
+from tiflow.rpc.api.access import GetAuthority, IssueCertificate
 from tiflow.sched.actions.admin import joining, tokens
 from tiflow.sched.state.access import JoinedExecutor
 from tiflow.sched.state.state import State
@@ -32,12 +32,12 @@ class JoinService:
         self._hosts = [host for host in hosts if not is_loopback(host)]  #: the names by which clients call masters
         self._ttl = timedelta(milliseconds=config.security.executor_cert_ttl.ms)  #: the validity of a certificate
 
-    async def get_authority(self, request: api.GetAuthority, caller: Caller) -> str:
+    async def get_authority(self, request: GetAuthority, caller: Caller) -> str:
         if request.for_executor:
             self._identity.signer()
         return self._identity.authority_digest()
 
-    async def issue_certificate(self, request: api.IssueCertificate, caller: Caller) -> tuple[bytes, bytes]:
+    async def issue_certificate(self, request: IssueCertificate, caller: Caller) -> tuple[bytes, bytes]:
         authority, principal = self._identity.signer(), caller.principal
         from tiflow.security.certificates import load_public_key  # a master that can sign has loaded it at its start
 

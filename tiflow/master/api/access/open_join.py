@@ -22,7 +22,7 @@ from tiflow.master.auth import founding
 from tiflow.master.auth.founding import Founding
 from tiflow.master.context import Context
 from tiflow.raft.storage.identity import read_identity
-from tiflow.rpc import api
+from tiflow.rpc.api.access import Admission, AdmitMaster, CloseJoining
 from tiflow.sched.actions.admin import joining
 from tiflow.sched.state.access import Closure
 from tiflow.security.principal import Caller
@@ -117,10 +117,10 @@ class OpenJoinService:
         if window is not None and not window.closed:
             await self._proposer.propose_internal(joining.close_joining, reason, by)
 
-    async def close_joining(self, request: api.CloseJoining, caller: Caller) -> None:
+    async def close_joining(self, request: CloseJoining, caller: Caller) -> None:
         await self._proposer.propose(joining.close_joining, "requested", caller.name)
 
-    async def admit_master(self, request: api.AdmitMaster, caller: Caller) -> api.Admission:
+    async def admit_master(self, request: AdmitMaster, caller: Caller) -> Admission:
         config, address = self._config, request.address
         if address not in config.raft.addresses or address == config.advertise_addr:
             raise InvalidArgument(
@@ -142,7 +142,7 @@ class OpenJoinService:
                     f"the peer {address} was already admitted; each peer can be admitted only once"
                 )
             await self._remember(replace(first_start, admitted=first_start.admitted | {address: digest}))
-        return api.Admission(authority.trusted(), authority.key_pem(), first_start.until_ms)
+        return Admission(authority.trusted(), authority.key_pem(), first_start.until_ms)
 
     async def _remember(self, changed: Founding) -> None:
         self._founding = changed  # set this first, because the call may be canceled during the write

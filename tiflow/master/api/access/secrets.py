@@ -2,7 +2,7 @@
 
 from tiflow.errors import NotFound, Unavailable
 from tiflow.master.context import Context
-from tiflow.rpc import api
+from tiflow.rpc.api.access import DeleteSecret, ListSecrets, PutSecret, ReadSecretKey, RotateSecretKey, WriteSecretKey
 from tiflow.sched.actions.admin import secrets
 from tiflow.sched.state.access import Secret
 from tiflow.security.principal import Caller
@@ -17,7 +17,7 @@ class SecretService:
         self._proposer = context.proposer
         self._keys = context.secrets.keys
 
-    async def put_secret(self, request: api.PutSecret, caller: Caller) -> SecretInfo:
+    async def put_secret(self, request: PutSecret, caller: Caller) -> SecretInfo:
         project, value = project_of(request.name), checked_value(request.value, "value")
         state = await self._context.read()
         if project != DEFAULT_PROJECT and project not in state.projects:
@@ -31,23 +31,23 @@ class SecretService:
             raise Unavailable("the encryption key for secrets was rotated during this call; try again")
         return self._info(stored)
 
-    async def list_secrets(self, request: api.ListSecrets, caller: Caller) -> list[SecretInfo]:
+    async def list_secrets(self, request: ListSecrets, caller: Caller) -> list[SecretInfo]:
         state = await self._context.read()
         return [self._info(state.secrets[name]) for name in sorted(state.secrets)]
 
-    async def delete_secret(self, request: api.DeleteSecret, caller: Caller) -> None:
+    async def delete_secret(self, request: DeleteSecret, caller: Caller) -> None:
         project_of(request.name)
         await self._proposer.propose(secrets.delete_secret, request.name)
 
-    async def rotate_secret_key(self, request: api.RotateSecretKey, caller: Caller) -> tuple[str, bool]:
+    async def rotate_secret_key(self, request: RotateSecretKey, caller: Caller) -> tuple[str, bool]:
         await self._context.read()
         return await self._context.secrets.reseal(request.key_id)
 
-    async def write_secret_key(self, request: api.WriteSecretKey, caller: Caller) -> list[str]:
+    async def write_secret_key(self, request: WriteSecretKey, caller: Caller) -> list[str]:
         await self._keys.store(request.key)
         return list(self._keys.known)
 
-    async def read_secret_key(self, request: api.ReadSecretKey, caller: Caller) -> bytes | None:
+    async def read_secret_key(self, request: ReadSecretKey, caller: Caller) -> bytes | None:
         return self._keys.known.get(request.id)
 
     def _info(self, secret: Secret) -> SecretInfo:

@@ -2,7 +2,7 @@
 
 from tiflow.master.context import Context
 from tiflow.master.sessions.tickets import ticket_for
-from tiflow.rpc import api
+from tiflow.rpc.api.access import GetTicket
 from tiflow.security.principal import Caller
 
 
@@ -16,7 +16,7 @@ class TicketService:
         session = self._context.leader.sessions.get(executor)
         return session.key if session else b""
 
-    async def get_ticket(self, request: api.GetTicket, caller: Caller) -> bytes:
+    async def get_ticket(self, request: GetTicket, caller: Caller) -> bytes:
         return self._sign(request.executor, request.uid, caller)
 
     def for_blobs(self, executor: str, project: str, caller: Caller) -> bytes:

@@ -11,7 +11,15 @@ from tiflow.master.api.cluster.masters import MasterService
 from tiflow.master.auth.authentication import wrong_token
 from tiflow.master.context import Context
 from tiflow.master.replica.ending import ends_work
-from tiflow.rpc import api
+from tiflow.rpc.api.access import (
+    Authenticate,
+    CreateToken,
+    GetCaller,
+    ListTokens,
+    RevokeCertificates,
+    RevokeToken,
+    ShareToken,
+)
 from tiflow.sched.actions.admin import tokens
 from tiflow.sched.state.access import AccessToken
 from tiflow.sched.state.state import State
@@ -29,16 +37,16 @@ class TokenService:
         self._authenticator = context.authenticator
         self._masters = masters
 
-    async def get_caller(self, request: api.GetCaller, caller: Caller) -> Principal:
+    async def get_caller(self, request: GetCaller, caller: Caller) -> Principal:
         return caller.principal
 
-    async def authenticate(self, request: api.Authenticate, caller: Caller) -> Principal:
+    async def authenticate(self, request: Authenticate, caller: Caller) -> Principal:
         principal = self._authenticator.by_token(request.token)
         if principal is None:
             raise wrong_token()
         return principal
 
-    async def create_token(self, request: api.CreateToken, caller: Caller) -> TokenInfo:
+    async def create_token(self, request: CreateToken, caller: Caller) -> TokenInfo:
         check_id("name", request.name)
         check_role(request.role, request.projects, (*ROLES, METRICS, JOIN))
         projects = tuple(dict.fromkeys(request.projects))
@@ -52,18 +60,18 @@ class TokenService:
         token = replace(token, authority=self._identity.authority_digest())
         return self._info(await self._proposer.propose(tokens.add_token, token))
 
-    async def share_token(self, request: api.ShareToken, caller: Caller) -> None:
+    async def share_token(self, request: ShareToken, caller: Caller) -> None:
         token = AccessToken(
             request.id, request.digest, ADMIN, ADMIN, by=caller.name, is_in_file=True, master=request.address
         )
         await self._proposer.propose(_replace_master_token, token, self._context.raft.member_addresses)
 
-    async def list_tokens(self, request: api.ListTokens, caller: Caller) -> list[TokenInfo]:
+    async def list_tokens(self, request: ListTokens, caller: Caller) -> list[TokenInfo]:
         await self._context.read()
         known = sorted(self._authenticator.tokens.values(), key=lambda one: (one.name, one.created_at_ms))
         return [self._info(token) async for token in in_slices(known) if not token.is_deleted]
 
-    async def revoke_token(self, request: api.RevokeToken, caller: Caller) -> TokenInfo:
+    async def revoke_token(self, request: RevokeToken, caller: Caller) -> TokenInfo:
         await self._context.read()
         token = self._authenticator.tokens.get(request.id)
         if token is None:
@@ -72,7 +80,7 @@ class TokenService:
         self._authenticator.end_invalid()
         return self._info(revoked)
 
-    async def revoke_certificates(self, request: api.RevokeCertificates, caller: Caller) -> int:
+    async def revoke_certificates(self, request: RevokeCertificates, caller: Caller) -> int:
         check_id("name", request.name)
         if self._identity.tls is None:
             raise FailedPrecondition("this cluster does not use certificates; use `tiflow token revoke` instead")

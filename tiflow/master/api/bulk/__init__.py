@@ -1,4 +1,4 @@
-"""Cancels, pauses, resumes, retries or deletes all jobs that match a filter. See `api.ChangeJobs` and decision 105.
+"""Cancels, pauses, resumes, retries or deletes all jobs that match a filter. See `ChangeJobs` and decision 105.
 
 Each request handles one slice, and the masters remember nothing between two requests, so any leader can continue.
 

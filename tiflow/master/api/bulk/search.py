@@ -19,7 +19,7 @@ from tiflow.master.context import Context
 from tiflow.master.views.jobs import archived_info, job_state, task_counts
 from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import JobRow
-from tiflow.rpc import api
+from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.cron import rank_of_run, schedule_of
@@ -57,14 +57,14 @@ class Found(NamedTuple):
         return f"{self.pass_name}:{job.uid}"
 
 
-def first_cursor(request: api.ChangeJobs) -> str:
+def first_cursor(request: ChangeJobs) -> str:
     if request.action == "cancel" and not request.dry_run:
         return f"{WAITING}:{request.cutoff}"
     return f"{ALL}:0"
 
 
 class Search:
-    def __init__(self, context: Context, request: api.ChangeJobs, selection: Selection) -> None:
+    def __init__(self, context: Context, request: ChangeJobs, selection: Selection) -> None:
         self._context = context
         self._request = request
         self._selection = selection

@@ -4,7 +4,7 @@ from typing import Final
 
 from tiflow.master.api.job_list import JobMatcher
 from tiflow.master.views.jobs import job_state
-from tiflow.rpc import api
+from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.sched.actions.repairs.run_now import can_run_now
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
@@ -26,7 +26,7 @@ class Selection:
         states: The states in which a selected job can be now.
     """
 
-    def __init__(self, request: api.ChangeJobs) -> None:
+    def __init__(self, request: ChangeJobs) -> None:
         self.filter = request.filter
         self.cutoff = request.cutoff
         self._action = request.action

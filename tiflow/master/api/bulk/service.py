@@ -16,7 +16,9 @@ from tiflow.master.api.repairs import RepairService
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.auth.redaction import check_may_search
 from tiflow.master.context import Context
-from tiflow.rpc import api
+from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.jobs import WaitJobs
+from tiflow.rpc.api.repairs import RetryJob
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import jobs
 from tiflow.sched.actions.repairs import run_now
@@ -44,7 +46,7 @@ class BulkService:
         self.jobs = jobs
         self.repairs = repairs
 
-    async def change_jobs(self, request: api.ChangeJobs, caller: Caller) -> BulkSlice:
+    async def change_jobs(self, request: ChangeJobs, caller: Caller) -> BulkSlice:
         _check_options(request)
         check_may_search(request.filter, caller.principal)
         request = _within_projects(request, caller)
@@ -63,7 +65,7 @@ class BulkService:
         with self.context.proposer.postponing_archiving():
             return await self._handle_slice(request, selection, caller)
 
-    async def _handle_slice(self, request: api.ChangeJobs, selection: Selection, caller: Caller) -> BulkSlice:
+    async def _handle_slice(self, request: ChangeJobs, selection: Selection, caller: Caller) -> BulkSlice:
         cursor = request.cursor or first_cursor(request)
         found = await Search(self.context, request, selection).find(cursor)
         if not request.dry_run:
@@ -78,7 +80,7 @@ class BulkService:
         )
 
 
-def _check_options(request: api.ChangeJobs) -> None:
+def _check_options(request: ChangeJobs) -> None:
     for name, is_given, actions in (
         ("reason", bool(request.reason), ("cancel", "pause", "resume")),
         ("force", request.force, ("cancel",)),
@@ -95,7 +97,7 @@ def _check_options(request: api.ChangeJobs) -> None:
         raise InvalidArgument("cutoff: is missing; pass the cutoff of the previous answer together with its cursor")
 
 
-def _within_projects(request: api.ChangeJobs, caller: Caller) -> api.ChangeJobs:
+def _within_projects(request: ChangeJobs, caller: Caller) -> ChangeJobs:
     """Limit the filter to the caller's projects. Raises PermissionDenied."""
     for project in request.filter.project:
         caller.principal.check_sees(project, f"project = {project[:128]}")
@@ -103,7 +105,7 @@ def _within_projects(request: api.ChangeJobs, caller: Caller) -> api.ChangeJobs:
     return replace(request, filter=replace(request.filter, project=projects))
 
 
-def _action_of(request: api.ChangeJobs, by: str) -> Callable[..., None]:
+def _action_of(request: ChangeJobs, by: str) -> Callable[..., None]:
     """Return the action for a job in the state. A retry takes several steps instead."""
     if request.action == "delete":
         return archiving.delete_job
@@ -117,7 +119,7 @@ def _action_of(request: api.ChangeJobs, by: str) -> Callable[..., None]:
 class _Slice:
     """The changes of one request."""
 
-    def __init__(self, service: BulkService, request: api.ChangeJobs, selection: Selection, caller: Caller) -> None:
+    def __init__(self, service: BulkService, request: ChangeJobs, selection: Selection, caller: Caller) -> None:
         self._service = service
         self._context = service.context
         self._request = request
@@ -143,9 +145,7 @@ class _Slice:
             for job, outcome in zip(group, outcomes, strict=True):
                 if isinstance(outcome, JobInfo):
                     checks = tuple(check.uid for check in outcomes if isinstance(check, JobInfo))
-                    await self._service.jobs.wait_jobs(
-                        api.WaitJobs(checks[-1:], wait_ms=CHECKS_WAIT_MS), self._caller
-                    )
+                    await self._service.jobs.wait_jobs(WaitJobs(checks[-1:], wait_ms=CHECKS_WAIT_MS), self._caller)
                     return self._reply(cursor, outcome.id)
                 if isinstance(outcome, Rejected):
                     self._errors.append(RefusedJob(job.id, outcome.code, str(outcome)))
@@ -216,9 +216,7 @@ class _Slice:
         token = f"cutoff-{self._request.cutoff}"
         if job.retry_token == token or not self._selection.has_state(state, job):
             return False
-        request = api.RetryJob(
-            match.id, token, uid=job.uid, same_version=self._request.same_version, returns_check=True
-        )
+        request = RetryJob(match.id, token, uid=job.uid, same_version=self._request.same_version, returns_check=True)
         info = await self._service.repairs.retry_found(state, job, request, self._caller)
         if info.uid != job.uid:
             return info

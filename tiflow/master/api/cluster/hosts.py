@@ -16,8 +16,8 @@ from tiflow.daemon.log import recent_lines
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.context import Context
-from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.cluster import HOSTS_PER_PAGE, InspectExecutors, InspectMaster, ReportExecutor, ReportMaster
 from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.rpc.host import host_info
 from tiflow.rpc.options import channel_options
@@ -29,7 +29,7 @@ from tiflow.security.tls import Tls, open_aio_channel
 from tiflow.views.hosts import HostInfo
 
 ANSWER_S = 2.0
-CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: maximum number of connections to executors, for all callers together
+CONNECTIONS_MAX = HOSTS_PER_PAGE  #: maximum number of connections to executors, for all callers together
 REUSE_S = 30.0  #: how long responses are cached in a large cluster, because each costs 2 ms of CPU with TLS
 REPLY_BYTES_MAX = 1 << 20
 FACTS_BYTES_MAX = 4 << 10  #: excludes settings; keeps one executor from making a page too large
@@ -48,19 +48,19 @@ class HostService:
         self._answers: dict[str, HostInfo] = {}  #: by the uid of the executor
         self._reused_until_s = 0.0
 
-    async def inspect_master(self, request: api.InspectMaster, caller: Caller) -> HostInfo:
+    async def inspect_master(self, request: InspectMaster, caller: Caller) -> HostInfo:
         return await self._ask_master(request) or self._own()
 
-    async def report_master(self, request: api.ReportMaster, caller: Caller) -> HostInfo:
+    async def report_master(self, request: ReportMaster, caller: Caller) -> HostInfo:
         return await self._ask_master(request) or replace(
             self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
         )
 
-    async def inspect_executors(self, request: api.InspectExecutors, caller: Caller) -> list[HostInfo]:
+    async def inspect_executors(self, request: InspectExecutors, caller: Caller) -> list[HostInfo]:
         state = self._machine.state
         alive = state.index.executors
-        names = heapq.nsmallest(api.HOSTS_PER_PAGE, (name for name in alive if name > request.after))
-        if len(alive) <= api.HOSTS_PER_PAGE or time.monotonic() > self._reused_until_s:
+        names = heapq.nsmallest(HOSTS_PER_PAGE, (name for name in alive if name > request.after))
+        if len(alive) <= HOSTS_PER_PAGE or time.monotonic() > self._reused_until_s:
             self._answers, self._reused_until_s = {}, time.monotonic() + REUSE_S
         answers = self._answers
 
@@ -71,7 +71,7 @@ class HostService:
 
         return await asyncio.gather(*(ask(state.executors[alive[name]]) for name in names))
 
-    async def report_executor(self, request: api.ReportExecutor, caller: Caller) -> HostInfo:
+    async def report_executor(self, request: ReportExecutor, caller: Caller) -> HostInfo:
         executor = find_executor(self._machine.state, request.name)
         if not executor.is_alive:
             raise FailedPrecondition(
@@ -87,7 +87,7 @@ class HostService:
             secret_keys=tuple(self._secret_keys),
         )
 
-    async def _ask_master(self, request: api.InspectMaster | api.ReportMaster) -> HostInfo | None:
+    async def _ask_master(self, request: InspectMaster | ReportMaster) -> HostInfo | None:
         """Return the answer of another master; None if the request is for this one."""
         address = request.address
         if address in ("", self._config.advertise_addr):

@@ -11,7 +11,15 @@ from tiflow.master.context import Context
 from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
 from tiflow.master.sessions.leases import margin_s
 from tiflow.raft.api import NodeStatus
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import (
+    FinalizeUpgrade,
+    GetResultStore,
+    HoldCluster,
+    RaftSnapshot,
+    RaftStatus,
+    RaftTransfer,
+    ResumeCluster,
+)
 from tiflow.sched.actions.admin.cluster import extend_hold
 from tiflow.sched.actions.recovery import takeover
 from tiflow.sched.state.cluster import FORMAT
@@ -37,10 +45,10 @@ class MasterService:
         self._holder = holder
         self.upgrade = Upgrade(context.raft, context.machine, context.proposer, timer, self.ask_masters)
 
-    async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
+    async def get_result_store(self, request: GetResultStore, caller: Caller) -> str:
         return redact(self._context.config.results.store)
 
-    async def raft_status(self, request: api.RaftStatus, caller: Caller) -> list[MasterInfo]:
+    async def raft_status(self, request: RaftStatus, caller: Caller) -> list[MasterInfo]:
         """Return the status of this master or of all masters, ordered by name."""
         return await self.ask_masters() if request.all else [self._own_status()]
 
@@ -76,7 +84,7 @@ class MasterService:
             executor_clocks_ms=dict(executors[:CLOCKS_SHOWN_MAX]),
         )
 
-    async def raft_transfer(self, request: api.RaftTransfer, caller: Caller) -> MasterInfo:
+    async def raft_transfer(self, request: RaftTransfer, caller: Caller) -> MasterInfo:
         leader = await self._raft.transfer(self._member_name(request.to))
         return MasterInfo(leader.name, leader.address, role="leader", term=self._raft.term)
 
@@ -90,10 +98,10 @@ class MasterService:
             raise InvalidArgument(f"{wanted} is not a master; use one of these addresses: {known}")
         return found[0]
 
-    async def finalize_upgrade(self, request: api.FinalizeUpgrade, caller: Caller) -> int:
+    async def finalize_upgrade(self, request: FinalizeUpgrade, caller: Caller) -> int:
         return await self.upgrade.finalize(caller.name)
 
-    async def resume_cluster(self, request: api.ResumeCluster, caller: Caller) -> RebuildReport:
+    async def resume_cluster(self, request: ResumeCluster, caller: Caller) -> RebuildReport:
         report = await rebuild_report(await self._context.read(), self._context.archive)
         if request.dry_run:
             return report
@@ -105,12 +113,12 @@ class MasterService:
         await self._proposer.propose(takeover.resume, with_limits=request.limits)
         return await rebuild_report(self._context.state, self._context.archive)
 
-    async def hold_cluster(self, request: api.HoldCluster, caller: Caller) -> None:
+    async def hold_cluster(self, request: HoldCluster, caller: Caller) -> None:
         masters = tuple(normal_address(address, "new-masters") for address in request.new_masters)
         margin_ms = round(margin_s(request.duration_ms / 1_000) * 1_000)
         await self._proposer.propose(extend_hold, request.duration_ms + margin_ms, masters)
 
-    async def raft_snapshot(self, request: api.RaftSnapshot, caller: Caller) -> int:
+    async def raft_snapshot(self, request: RaftSnapshot, caller: Caller) -> int:
         return await self._raft.snapshot()
 
 

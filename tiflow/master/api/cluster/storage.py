@@ -23,7 +23,7 @@ from tiflow.master.blobs.references import References, add_archived
 from tiflow.master.context import Context
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.raft import backup
-from tiflow.rpc import api
+from tiflow.rpc.api.cluster import BackupCluster, ReadArchive
 from tiflow.security.principal import Caller
 from tiflow.spec.data.blobs import Use
 
@@ -122,7 +122,7 @@ class StorageService:
             finally:
                 self.archive = None
 
-    def backup_cluster(self, request: api.BackupCluster, caller: Caller) -> AsyncIterator[bytes]:
+    def backup_cluster(self, request: BackupCluster, caller: Caller) -> AsyncIterator[bytes]:
         if request.as_file:
             return as_file(self._backup_parts(_refuse_download))
         return self._backup_parts()
@@ -185,7 +185,7 @@ class StorageService:
 
     # ---- other masters
 
-    async def read_archive(self, request: api.ReadArchive, caller: Caller) -> AsyncIterator[bytes]:
+    async def read_archive(self, request: ReadArchive, caller: Caller) -> AsyncIterator[bytes]:
         self._check_master(request.cluster_id, caller)
         for part in backup_file.chunks(msgpack.encode(await self._copy.answer(request.after))):
             yield part

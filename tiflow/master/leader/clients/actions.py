@@ -12,7 +12,17 @@ from tiflow.master.leader.reserve import is_running_task
 from tiflow.master.replica.ending import ends_work
 from tiflow.master.work import admission, named_calls
 from tiflow.master.work.admission import Admitted
-from tiflow.rpc import api
+from tiflow.rpc.api.arguments import EncodedArguments
+from tiflow.rpc.api.call_streams import (
+    PART_CALLS_MAX,
+    CallsPart,
+    Cancellation,
+    LostResult,
+    OpenCalls,
+    ReadParts,
+    SubmitCalls,
+)
+from tiflow.rpc.api.request import Refusal
 from tiflow.rpc.status import class_name
 from tiflow.sched.actions import calls, jobs, limits, maps, results, retries, submissions
 from tiflow.sched.actions.inputs import InputSource
@@ -51,7 +61,7 @@ class Findings(Struct, frozen=True):
 NO_FINDINGS = Findings()
 
 
-def admit_job(request: api.OpenCalls, by: str) -> Admitted:
+def admit_job(request: OpenCalls, by: str) -> Admitted:
     """Check the description of a job for submitted calls. Raises InvalidArgument."""
     spec = request.spec
     if spec.delay_ms or spec.start_at_ms or spec.unique:
@@ -84,11 +94,11 @@ def _check_attached(task: TaskSpec) -> None:
 def add_parts(
     state: State,
     submitter: Submitter,
-    parts: Sequence[api.CallsPart],
+    parts: Sequence[CallsPart],
     findings: Sequence[Findings],
     task: Call | None = None,
     may_repeat: bool = True,
-) -> tuple[str | api.Refusal, ...]:
+) -> tuple[str | Refusal, ...]:
     """Add the parts of a message to their jobs, and return `CallsNews.answers`.
 
     Args:
@@ -97,7 +107,7 @@ def add_parts(
         may_repeat: Whether an earlier stream may have added the parts. Their answers must then stay the same. No
             part is added twice in any case.
     """
-    answers: list[str | api.Refusal] = []
+    answers: list[str | Refusal] = []
     waiting: set[int] = set()  #: the jobs in which an earlier part must be sent again, and must not be overtaken
     for part, found in zip(parts, findings, strict=True):
         job = submitter.job(state, part.uid)
@@ -114,7 +124,7 @@ def add_parts(
             name = _add_part(state, submitter.principal, job, part, found, task)
         except Rejected as error:
             state.undo(since)
-            answers.append(api.Refusal(class_name(error), str(error)))
+            answers.append(Refusal(class_name(error), str(error)))
             if isinstance(error, ResourceExhausted):
                 waiting.add(part.uid)
             continue
@@ -125,16 +135,16 @@ def add_parts(
 
 
 def refuse_parts(
-    state: State, submitter: Submitter, parts: Sequence[api.CallsPart], error: TiflowError
-) -> tuple[str | api.Refusal, ...]:
+    state: State, submitter: Submitter, parts: Sequence[CallsPart], error: TiflowError
+) -> tuple[str | Refusal, ...]:
     """Return the answers to parts that cannot be proposed now. An earlier stream may have added some of them."""
-    answers: list[str | api.Refusal] = []
+    answers: list[str | Refusal] = []
     for part in parts:
         known = submissions.find_submitted(state, part.uid, part.position)
         if known is not None and submitter.job(state, part.uid) is not None:
             answers.append(known.request.function)
         else:
-            answers.append(api.Refusal(class_name(error), str(error)))
+            answers.append(Refusal(class_name(error), str(error)))
     return tuple(answers)
 
 
@@ -142,7 +152,7 @@ def _add_part(
     state: State,
     principal: Principal,
     job: Call,
-    part: api.CallsPart,
+    part: CallsPart,
     found: Findings,
     task: Call | None,
 ) -> str:
@@ -164,8 +174,8 @@ def _add_part(
         return SEND_AGAIN
     if stored.is_workflow or stored.version:
         raise InvalidArgument(f"template = {name[:200]}: cannot be submitted; use start")
-    if (part.arguments.map_count or 0) > api.PART_CALLS_MAX:
-        raise InvalidArgument(f"map_count = {part.arguments.map_count}: must be at most {api.PART_CALLS_MAX}")
+    if (part.arguments.map_count or 0) > PART_CALLS_MAX:
+        raise InvalidArgument(f"map_count = {part.arguments.map_count}: must be at most {PART_CALLS_MAX}")
     if part.options:
         _check_traveling(part.options)
 
@@ -188,7 +198,7 @@ def _check_traveling(options: dict[str, Any]) -> None:
         raise InvalidArgument(f"options: must have at most {TRAVELING_BYTES_MAX} bytes; set them in the template")
 
 
-def _check_not_held(state: State, task: Call, call: Call, arguments: api.EncodedArguments) -> None:
+def _check_not_held(state: State, task: Call, call: Call, arguments: EncodedArguments) -> None:
     """A task cannot end before its calls, so they must not need a limit that the task holds."""
     keys = dict(zip(arguments.keywords, arguments.keys, strict=False))
     for limit in options_of(state, call).limits:
@@ -199,13 +209,13 @@ def _check_not_held(state: State, task: Call, call: Call, arguments: api.Encoded
 # ---- everything else
 
 
-def has_changes(message: api.SubmitCalls) -> bool:
+def has_changes(message: SubmitCalls) -> bool:
     """Whether `change_calls` has anything to do."""
     return bool(message.cancel or message.lost or message.read or message.close or message.abort)
 
 
 @ends_work
-def change_calls(state: State, submitter: Submitter, message: api.SubmitCalls) -> tuple[tuple[int, int, int], ...]:
+def change_calls(state: State, submitter: Submitter, message: SubmitCalls) -> tuple[tuple[int, int, int], ...]:
     """Carry out all of a message except its parts, and return `CallsNews.spared`.
 
     Raises:
@@ -231,7 +241,7 @@ def change_calls(state: State, submitter: Submitter, message: api.SubmitCalls) -
     return tuple(spared)
 
 
-def _settled(state: State, read: api.ReadParts) -> list[int]:
+def _settled(state: State, read: ReadParts) -> list[int]:
     """Leave out the parts whose end is still being processed. The client releases them again after their news."""
     positions = []
     for position in read.positions:
@@ -241,7 +251,7 @@ def _settled(state: State, read: api.ReadParts) -> list[int]:
     return positions
 
 
-def _cancel(state: State, wanted: api.Cancellation) -> None:
+def _cancel(state: State, wanted: Cancellation) -> None:
     call = submissions.find_submitted(state, wanted.uid, wanted.position)
     if call is None:
         return
@@ -253,7 +263,7 @@ def _cancel(state: State, wanted: api.Cancellation) -> None:
         start = maps.cancel_items(state, call.uid, start, stop, stops_running=wanted.force)
 
 
-def _spared(state: State, wanted: api.Cancellation) -> Iterator[tuple[int, int, int]]:
+def _spared(state: State, wanted: Cancellation) -> Iterator[tuple[int, int, int]]:
     """Yield the calls that a cancellation has neither ended nor asked an executor to give back."""
     part = submissions.find_submitted(state, wanted.uid, wanted.position)
     if wanted.force or part is None or part.stop is not None:
@@ -274,7 +284,7 @@ def _spared(state: State, wanted: api.Cancellation) -> Iterator[tuple[int, int, 
                 yield wanted.uid, max(start, wanted.start), min(stop, wanted.stop)
 
 
-def _recompute(state: State, lost_results: Sequence[api.LostResult]) -> None:
+def _recompute(state: State, lost_results: Sequence[LostResult]) -> None:
     ranges: dict[int, list[tuple[int, int]]] = {}  #: by uid; a map takes only one such request in a log entry
     for lost in lost_results:
         call = submissions.find_submitted(state, lost.uid, lost.position)

@@ -1,0 +1,50 @@
+"""Requests that list and drain executors, and the requests that executors send about their leases."""
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from tiflow.rpc.api.request import SAFE, Count, Request, Text
+from tiflow.security.principal import EXECUTOR, OPERATOR, VIEWER
+from tiflow.security.rights import Right
+from tiflow.spec.model import Millis
+from tiflow.views.records import ExecutorInfo
+
+
+class ListExecutors(Request[tuple[ExecutorInfo, ...]], frozen=True):
+    right = Right(VIEWER, is_filtered=True)
+    reads = True
+
+
+class DrainExecutor(Request[ExecutorInfo], frozen=True):
+    """Place no more tasks on the executor with this name, until UndrainExecutor."""
+
+    right = Right(OPERATOR)
+    if_unanswered = SAFE
+    name: Text
+    deadline_ms: Millis | None = None  #: time after which running tasks are moved; None: never
+
+
+class UndrainExecutor(Request[ExecutorInfo], frozen=True):
+    right = Right(OPERATOR)
+    if_unanswered = SAFE
+    name: Text
+
+
+class RefusePlacement(Request[bool], frozen=True):
+    """Tell the leader that an executor lacks the room that tasks need. Return whether they can run elsewhere."""
+
+    right = Right(also=(EXECUTOR,))
+    reads = True
+    placement: Count
+    reason: Text = ""
+
+
+class JoinGang(Request[tuple[str, int] | None], frozen=True):
+    """Tell the leader that an executor is ready to start its members of a gang, and wait up to WAIT_MS_MAX for the
+    other executors. Return the host and the port of rank 0; None if the members must not start yet."""
+
+    right = Right(also=(EXECUTOR,))
+    if_unanswered = SAFE
+    placement: Count
+    port: Annotated[int, Meta(ge=0, le=65_535)] = 0  #: a free port, if the placement has rank 0

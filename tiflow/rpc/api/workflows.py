@@ -1,0 +1,56 @@
+"""Requests that send signals to workflows, and list their steps.
+
+Signals are handled in `tiflow.master.api.jobs`, and `ListSteps` in `tiflow.master.api.repairs`.
+"""
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from tiflow.rpc.api.request import CallingTask, Count, Request, Text
+from tiflow.security.principal import SUBMITTER, VIEWER
+from tiflow.security.rights import Right
+from tiflow.spec.steps import StepFilter, StepPage
+from tiflow.views.apps import SignalTypes
+
+
+class GetSignalTypes(Request[SignalTypes], frozen=True):
+    right = Right(VIEWER, job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count = 0
+
+
+class SendSignal(Request[None], frozen=True):
+    right = Right(SUBMITTER, job="id", uid="uid")
+    if_unanswered = "a repeat can deliver the signal twice, unless it has the same idempotency key"
+    id: Text
+    name: Text
+    data: bytes  #: as `calls.encode` returns it
+    token: Text
+    uid: Count = 0
+
+
+class WatchReply(Request[bytes], frozen=True):
+    """Stream b"" now and then, until `wait_ms` have passed, or until the workflow has answered a signal. The last
+    message is then the encoded reply. This is a stream so that waiting senders do not use up their caller's turns."""
+
+    right = Right(SUBMITTER, job="id", uid="uid")
+    reads = True
+    streams = True
+    id: Text
+    token: Text  #: of the `SendSignal`
+    uid: Count = 0
+    wait_ms: Count = 0
+    waiter: CallingTask | None = None
+
+
+class ListSteps(Request[StepPage], frozen=True):
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count = 0
+    start: Count = 0  #: lowest number
+    limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
+    with_input: bool = False  #: requires the submitter role
+    filter: StepFilter = StepFilter()
