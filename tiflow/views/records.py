@@ -170,7 +170,15 @@ class StepCounts(Struct, frozen=True):
         return self.ended + self.running + self.retrying + self.waiting
 
 
-class JobInfo(Struct, frozen=True):
+class _NewerJobFields(Struct, frozen=True, kw_only=True):
+    """The fields that `JobInfo` has gained since 0.1.0. Stored pickles of its subclass `JobDetails` list their values
+    by position, so new fields must be keyword-only."""
+
+    retrying: RetryInfo | None = None  #: the call that waits for its next attempt; only from `Job.info` and lists
+    step_counts: StepCounts | None = None  #: the progress of an unfinished workflow; only from `Job.info` and lists
+
+
+class JobInfo(_NewerJobFields, frozen=True):
     """The state and the progress of a job."""
 
     id: str = ""  #: id that the user chose, or a generated one
@@ -237,8 +245,6 @@ class JobInfo(Struct, frozen=True):
     failed_input_exit_code: int = 0  #: the `TaskFailed.exit_code` of `failed_input`
     #: only in the reply to a start: False if the request has joined an existing job instead of creating this one
     is_new: bool | None = None
-    retrying: RetryInfo | None = None  #: the call that waits for its next attempt; only from `Job.info` and lists
-    step_counts: StepCounts | None = None  #: the progress of an unfinished workflow; only from `Job.info` and lists
 
     @property
     def call(self) -> str:
@@ -598,7 +604,6 @@ class MasterInfo(Struct, frozen=True):
     #: whether this leader is still searching the metadata database for the jobs of a lost cluster
     restoring: bool = False
     clock_at_ms: Millis = 0  #: the master's wall-clock time when it answered
-    log_time_ms: Millis = 0  #: on the leader, the time by which the cluster counts deadlines
     #: by address, how far each other master's clock is ahead of this master's clock
     master_clocks_ms: dict[str, int] = {}
     #: on the leader, the clock offsets of the ten executors that differ most, by name
@@ -615,6 +620,7 @@ class MasterInfo(Struct, frozen=True):
     certificate_due_ms: Millis | None = None
     #: on the leader, the same time for the ten connected executors whose renewals are most overdue, by name
     executor_certificates_due_ms: dict[str, Millis] = {}
+    log_time_ms: Millis = 0  #: on the leader, the time by which the cluster counts deadlines
 
     @property
     def reachable(self) -> bool:
