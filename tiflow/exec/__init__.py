@@ -15,7 +15,7 @@ An assignment goes through these steps:
 5. The driver takes a sandbox, and asks the supervisor for a process (`sandboxes/`). The child enters the sandbox
    (`supervisor/isolation/`).
 6. When a task ends, the driver moves its results to the data directory (`data/`) and tells the state machine. The
-   report is written to the journal (`reports/`), and the session sends it to the leader.
+   report is written to the spool (`reports/`), and the session sends it to the leader.
 
 `dev/` connects an executor to the terminal of `tiflow dev`.
 

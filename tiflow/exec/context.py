@@ -9,8 +9,8 @@ from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.linux.gpus import Gpus
-from tiflow.exec.reports.journal import ReportJournal
 from tiflow.exec.reports.progress import ProgressReader, UsageReport
+from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.sandboxes.pool import SandboxPool
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.exec.worker.main import Settings
@@ -44,7 +44,7 @@ class ExecutorContext:
     agent: Agent
     supervisor: SupervisorClient
     sandboxes: SandboxPool
-    journal: ReportJournal
+    spool: ReportSpool
     ended_attempts: AttemptStore
     task_logs: TaskLogs
     channels: Channels

@@ -33,7 +33,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.server import Server
 from tiflow.exec.net.session import LeaderSession
-from tiflow.exec.reports.journal import ReportJournal
+from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
@@ -139,7 +139,7 @@ class ExecutorProcess:
                 await context.ended_attempts.close()
                 await context.channels.close()
             if not self._session.has_reports:
-                context.journal.remove()
+                context.spool.remove()
 
     # ---- start
 
@@ -300,7 +300,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         gpus=startup.gpus,
         supervisor=startup.supervisor,
         sandboxes=sandboxes,
-        journal=ReportJournal(f"{data_dir}/journal"),
+        spool=ReportSpool(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
         task_logs=TaskLogs(
             data_dir,

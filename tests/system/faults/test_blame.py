@@ -70,9 +70,9 @@ def test_a_kill_during_an_outage_does_not_count_as_a_loss(new_cluster: Callable[
         job = start_command(tmp_path / "pids")
         start_command(tmp_path / "other")
 
-        for has_journal in (True, False):
+        for has_spool in (True, False):
             cluster.kill("m1")
-            if has_journal:
+            if has_spool:
                 os.kill(int((tmp_path / "other").read_text()), signal.SIGKILL)
             eventually(lambda: not is_running(tmp_path / "pids"))
             cluster.restart("m1")

@@ -20,7 +20,7 @@ WORK = [Path(marks.__file__).parent]
 def test_a_copy_is_refused_while_the_original_lives_and_waits_for_its_lease(new_cluster: Callable[..., Cluster], tls):
     cluster = new_cluster(masters=1, executors=1, tls=tls, executor_config={"drain-timeout": "1s"})
     client, file = cluster.client(), cluster.directory / "marks"
-    start_command(client, ["true"]).wait()  # the journal is not empty
+    start_command(client, ["true"]).wait()  # the report spool is not empty
     job = start_map(client, "marks:hold", [[str(file), 600]], path=WORK)
     eventually(lambda: marks.read(file))
     (original,) = client.admin.executors()

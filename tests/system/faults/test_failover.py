@@ -17,7 +17,7 @@ from tests.support.calls import start_command, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks
 from tiflow.client import job as job_module
-from tiflow.exec.reports import journal
+from tiflow.exec.reports import spool
 
 WORK = [str(Path(marks.__file__).parent)]
 TTL_S = 3.0 * SLOWDOWN
@@ -116,7 +116,7 @@ def finish_while_master_hangs(cluster: Cluster, client: tiflow.Client, directory
     cluster.pause("m1")
     job.gate.touch()
     path = str(cluster.data_dir("e1") / "journal")
-    eventually(lambda: any(event.kind == "succeeded" for batch in journal.read(path)[1] for event in batch.events))
+    eventually(lambda: any(event.kind == "succeeded" for batch in spool.read(path)[1] for event in batch.events))
     return job
 
 

@@ -28,7 +28,7 @@ from tests.support.cluster import EARLY, SLOWDOWN, Cluster
 from tests.support.forked import Forked
 from tests.support.ports import free_port
 from tests.system.security import in_a_sandbox, machine
-from tests.unit.exec.conftest import Executor, alive, descendants, start_in_launcher
+from tests.unit.exec.conftest import Executor, alive, descendants, start_in_preforked_child
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
 from tiflow.client.contexts import config_path
 from tiflow.exec.linux import capacity, syscalls
@@ -233,9 +233,9 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
         (end,) = await site.run(attack)
         assert end.kind == "succeeded", end.error
         check(json.loads((data / f"logs/{attack.placement}/0.1.out").read_text()), promised, row)
-    if has_launchers(victim) and "uid" not in promised:  # tasks with their own uids never reuse a sandbox
+    if can_prefork(victim) and "uid" not in promised:  # tasks with their own uids never reuse a sandbox
         attack = command(9, "sh", "-c", 'exec "$@"', "sh", *argv, env=env)
-        placement = await start_in_launcher(executor, leader, attack)
+        placement = await start_in_preforked_child(executor, leader, attack)
         await leader.until(lambda: leader.ends(placement), WAIT_S)
         outcomes = json.loads((data / f"logs/{placement}/0.1.out").read_text())
         assert failed(outcomes) == failed(json.loads((data / "logs/6/0.1.out").read_text()))
@@ -378,8 +378,8 @@ def test_forks_never_see_each_other_s_changes_to_the_files_of_an_app(top: Path, 
                 assert reason in str(client.apps.deploy(project).warnings)
 
 
-def has_launchers(task: int) -> bool:
-    """Whether the executor of a task can use launchers, which cannot create a pid namespace."""
+def can_prefork(task: int) -> bool:
+    """Whether the executor of a task can use preforked children, which cannot create a pid namespace."""
     return os.readlink(f"/proc/{task}/ns/pid") == os.readlink("/proc/self/ns/pid")
 
 
@@ -431,16 +431,16 @@ async def test_a_running_task_loses_the_paths_of_a_later_process(start: Callable
 
 
 @pytest.mark.parametrize("row", ["root-basic", "ordinary-basic"])
-async def test_a_launcher_does_not_see_a_path_that_was_listed_or_replaced_while_no_task_ran(
+async def test_a_preforked_child_does_not_see_a_path_that_was_listed_or_replaced_while_no_task_ran(
     start: Callable[..., Site], row: str
 ):
     site = start(*ROWS[row])
     await eventually(lambda: site.leader.connected, WAIT_S)
     token = site.top / "admin-token"
     token.write_text("secret")
-    await site.run(command(1, "sh", "-c", f"test $PPID = 0 || touch {site.submit}/has_launchers"))
-    if (site.submit / "has_launchers").exists():
-        placement = await start_in_launcher(site.executor, site.leader, command(1, "sh", "-c", f"cat {token}"))
+    await site.run(command(1, "sh", "-c", f"test $PPID = 0 || touch {site.submit}/can_prefork"))
+    if (site.submit / "can_prefork").exists():
+        placement = await start_in_preforked_child(site.executor, site.leader, command(1, "sh", "-c", f"cat {token}"))
         await site.leader.until(lambda: site.leader.ends(placement), WAIT_S)
 
     await asyncio.to_thread(announce, site, ROWS[row][0], token)

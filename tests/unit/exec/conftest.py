@@ -30,7 +30,7 @@ from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.task_logs import TaskLogs
-from tiflow.exec.reports.journal import ReportJournal
+from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.sandboxes.pool import SandboxPool
 from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.exec.worker.main import Settings
@@ -275,19 +275,20 @@ class Executor:
         remove_cgroup(self.data_dir)
 
 
-_NOT_IN_LAUNCHER = 99
+_NOT_PREFORKED = 99
 _PLACEMENTS = itertools.count(1_000)
 
 
-async def start_in_launcher(executor: Executor, leader: FakeLeader, model: pb.Assignment) -> int:
-    """Start a copy of an assignment for `sh -c` in a launcher, and return its placement, which is also its job uid.
+async def start_in_preforked_child(executor: Executor, leader: FakeLeader, model: pb.Assignment) -> int:
+    """Start a copy of an assignment for `sh -c` in a preforked child, and return its fence, which is also its job
+    uid.
 
-    A launcher exists before its command is assigned. In any other process, the script exits before it begins."""
+    A preforked child exists before its command is assigned. In any other process, the script exits at once."""
     spec = msgspec.msgpack.decode(model.spec)
     script, until_s = spec["work"]["argv"][2], time.monotonic() + 30 * SLOWDOWN
     while time.monotonic() < until_s:
         pids = "|".join(map(str, [0, *descendants(executor.supervisor)]))
-        spec["work"]["argv"][2] = f"case $$ in {pids}) echo >&2;; *) exit {_NOT_IN_LAUNCHER};; esac; {script}"
+        spec["work"]["argv"][2] = f"case $$ in {pids}) echo >&2;; *) exit {_NOT_PREFORKED};; esac; {script}"
         copy = pb.Assignment()
         copy.CopyFrom(model)
         copy.spec = msgspec.msgpack.encode(spec)
@@ -297,7 +298,7 @@ async def start_in_launcher(executor: Executor, leader: FakeLeader, model: pb.As
         await eventually(lambda: log.exists() or leader.ends(placement), 30 * SLOWDOWN)  # noqa: B023
         if log.exists():
             return placement
-    raise AssertionError("no command has run in a launcher")
+    raise AssertionError("no command has run in a preforked child")
 
 
 @pytest.fixture
@@ -403,7 +404,7 @@ def context_in(data_dir: Path, **parts: Any) -> ExecutorContext:
         "agent": Agent(1),
         "supervisor": Mock(),
         "sandboxes": sandboxes_in(data_dir),
-        "journal": ReportJournal(str(data_dir / "journal")),
+        "spool": ReportSpool(str(data_dir / "journal")),
         "ended_attempts": Mock(),
         "task_logs": TaskLogs(str(data_dir), 1 << 20),
         "channels": Mock(),

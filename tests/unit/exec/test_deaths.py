@@ -14,7 +14,7 @@ from msgspec import msgpack
 from tests.support.cluster import SLOWDOWN
 from tests.unit.exec.conftest import alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python, reported_tasks
-from tiflow.exec.reports import journal
+from tiflow.exec.reports import spool
 from tiflow.exec.worker import main
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command
@@ -188,7 +188,7 @@ async def start_with_unacknowledged_tasks(start, leader, tasks):
             leader.assign(python(placement, "tasks:same", path=[tasks]))
             await leader.until(lambda placement=placement: len(leader.event_seqs) == 2 or leader.ends(placement))
     leader.assign(python(2, "tasks:same", 100, path=[tasks]))
-    await eventually(lambda: reported_tasks(journal.read(str(executor.data_dir / "journal"))[1]) == ended)
+    await eventually(lambda: reported_tasks(spool.read(str(executor.data_dir / "journal"))[1]) == ended)
     assert not leader.ends(2)
     return executor, ended
 

@@ -12,7 +12,7 @@ from msgspec import msgpack
 
 from tests.unit.exec.conftest import alive
 from tests.unit.exec.fake_leader import command, eventually, python, reported_tasks
-from tiflow.exec.reports import journal
+from tiflow.exec.reports import spool
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 
@@ -75,7 +75,7 @@ async def test_an_executor_survives_a_disk_without_any_free_space(start, leader,
     leader.assign(python(4, "tasks:big", path=[tasks], items=msgpack.encode([100_000])))
     await leader.until(lambda: leader.ends(4))
     assert leader.ends(4)[4, 0].kind == "succeeded"
-    await eventually(lambda: reported_tasks(journal.read(str(executor.data_dir / "journal"))[1]) >= {(4, 0)})
+    await eventually(lambda: reported_tasks(spool.read(str(executor.data_dir / "journal"))[1]) >= {(4, 0)})
 
 
 @pytest.mark.tier(2)

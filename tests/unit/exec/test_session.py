@@ -124,7 +124,7 @@ async def test_executors_on_one_machine_send_heartbeats_together_only_in_a_small
 async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_path: Path) -> None:
     """asyncio.wait_for of Python 3.11 loses a cancellation if the awaited future is done at the same time."""
     leader: FakeLeader = await lead()
-    for turns in range(8):  # turns of the event loop between the wake-up and the cancellation
+    for iterations in range(8):  # of the event loop, between the wake-up and the cancellation
         runner = idle_runner()
         session = session_with(leader, runner, tmp_path)
         connected = asyncio.create_task(session.run())
@@ -132,12 +132,12 @@ async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_
         leader.kept.clear()
 
         runner.on_change()
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         connected.cancel()
         _, pending = await asyncio.wait([connected], timeout=30)
 
-        assert not pending, f"woken {turns} turns before it was canceled, the session continues"
+        assert not pending, f"woken {iterations} iterations before it was canceled, the session continues"
         await leader.until(lambda: not leader.connected)
 
 

@@ -29,7 +29,7 @@ def start(
     """Assign one task to a runner whose supervisor starts no processes."""
     agent = Agent(1)
     supervisor = Mock(kill_all=AsyncMock(), run_helper=AsyncMock(side_effect=BUG))
-    context = context_in(tmp_path, agent=agent, supervisor=supervisor, journal=Mock(), tasks=tasks)
+    context = context_in(tmp_path, agent=agent, supervisor=supervisor, spool=Mock(), tasks=tasks)
     runner = AgentRunner(context)
     runner.perform(agent.grant(now() + 600, now()))
     runner.assign([Assignment(1, "j", 1, spec, 0, 1, 1, is_ready=is_ready)])

@@ -62,7 +62,7 @@ class ReportQueue:
         self._number = 0  #: number of the newest report
         self._open: dict[tuple[int, int], int] = {}  #: (placement, stop) → pending report that can be extended
         self._started: dict[tuple[int, int], int] = {}  #: (placement, index) → its pending `started` report
-        self.unjournaled: dict[int, PendingReport] = {}  #: ended tasks that are not in the journal yet
+        self.unspooled: dict[int, PendingReport] = {}  #: ended tasks that are not in the report spool yet
         self._seq = 0
         self.totals = dict.fromkeys(("succeeded", "failed", "canceled", "released"), 0)  #: ended tasks, for metrics
 
@@ -155,9 +155,9 @@ class ReportQueue:
         batch = self.in_flight[self._seq] = ReportBatch(self._seq, tuple(taken))
         return batch
 
-    def take_unjournaled(self) -> list[PendingReport]:
-        """Return the ended tasks that were added since the last call, for the journal."""
-        reports, self.unjournaled = list(self.unjournaled.values()), {}
+    def take_unspooled(self) -> list[PendingReport]:
+        """Return the ended tasks that were added since the last call, for the report spool."""
+        reports, self.unspooled = list(self.unspooled.values()), {}
         return reports
 
     def unacknowledged(self) -> list[PendingReport]:
@@ -183,7 +183,7 @@ class ReportQueue:
         self.pending.clear()
         self._open.clear()
         self._started.clear()
-        self.unjournaled.clear()
+        self.unspooled.clear()
 
     def _end(self, report: PendingReport) -> None:
         self.totals[report.kind] = self.totals.get(report.kind, 0) + report.stop - report.start
@@ -205,13 +205,13 @@ class ReportQueue:
             elif report.log_ends:
                 last.log_ends += report.log_ends
                 last.bytes += report.bytes
-            if number not in self.unjournaled:  # the journal has the first part of the report
+            if number not in self.unspooled:  # the report spool has the first part of the report
                 self._number += 1
-                self.unjournaled[self._number] = report
+                self.unspooled[self._number] = report
         else:
             self._append(report)
             number = self._number
-            self.unjournaled[number] = report
+            self.unspooled[number] = report
         self._open[report.placement, report.stop] = number
 
     def _append(self, report: PendingReport) -> None:

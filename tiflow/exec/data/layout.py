@@ -8,17 +8,15 @@
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `lineage`
     histories.json                                       see `lineage`
     projects.msgpack                                     the project of each job; see `shares`
-    work/<sandbox>/                                          the only directory that a task's process can use; see
-                                                             `sandboxes`
-    work/<sandbox>/<process>/, tmp/, token                   its working directory, temporary files and token
-    work/<sandbox>/progress                                  see `tiflow.python.progress`
-    work/<sandbox>/stop                                      why its command is being stopped
-    work/<sandbox>/<process>.unpacked, .tick                 see `unpacking`
-    work/<sandbox>/result.…, files.…                         its result and output files, until they are moved; see
-    `persist`
-    work/<sandbox>/container/                                its changes to its image; see `isolation.container`
-    work/<sandbox>.batch                                     see `salvage`
-    work/<sandbox>.forks/<sandbox>/                              the sandboxes of the workers of a fork server
+    work/<sandbox>/                                      the only directory that a task's process can use
+    work/<sandbox>/<process>/, tmp/, token               its working directory, temporary files and token
+    work/<sandbox>/progress                              see `tiflow.python.progress`
+    work/<sandbox>/stop                                  why its command is being stopped
+    work/<sandbox>/<process>.unpacked, .tick             see `unpacking`
+    work/<sandbox>/result.…, files.…                     its result and output files, until `persist` moves them
+    work/<sandbox>/container/                            its changes to its image; see `isolation.container`
+    work/<sandbox>.batch                                 see `salvage`
+    work/<sandbox>.forks/<sandbox>/                      the sandboxes of the workers of a fork server
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/masters                                       the addresses of the masters; see `base.task_variables`
     public/blobs/…                                       see `store.files`
@@ -27,7 +25,7 @@
     images/…                                             see `images.cache`
     tls/…                                                see `joining`
     attempts.db                                          see `attempts`
-    journal                                              see `journal`
+    journal                                              the report spool; see `reports.spool`
     probe                                                see `disk`
 
 Standard library only: worker processes import this.

@@ -71,8 +71,7 @@ class ResultTooLarge(Exception):
 class ResultWriter(Struct, frozen=True):
     sandbox: str
     result_bytes_max: int
-    #: The URL of the shared store. Without it, large results are written to the sandbox, from which the agent moves
-    #: them.
+    #: The URL of the shared store. Without it, large results stay in the sandbox until the agent moves them.
     results_url: str = ""
     durable_inline_bytes_max: int = DURABLE_INLINE_BYTES_MAX
 

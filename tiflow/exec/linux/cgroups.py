@@ -3,7 +3,7 @@
 The resources of an attempt are then measured and limited as a whole, and none of its processes can escape.
 
     <parent>/tiflow-<uid>/          all attempts; the parent is the executor's own cgroup, or the configured one
-    <parent>/tiflow-<uid>/<token>/  one child; l<number> for a launcher
+    <parent>/tiflow-<uid>/<token>/  one child; l<number> for a preforked child
     <parent>/tiflow-agent/          the executor itself, if it had to leave the parent: only leaves have processes
 
 Standard library only: the supervisor imports this.

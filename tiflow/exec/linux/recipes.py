@@ -3,8 +3,9 @@
 A recipe is plain data, so the process that works it out need not be the process that follows it. That matters after a
 fork: the child must copy each page of memory that it touches, which makes Python code many times slower.
 
-This file is also the program of the spawner; see `tiflow.exec.supervisor.launchers`. A fork takes time in proportion
-to the parent's memory, so the file imports nothing from tiflow, and as little as possible from the standard library.
+This file is also the program of the command fork server; see `tiflow.exec.supervisor.prefork`. A fork takes time in
+proportion to the parent's memory, so the file imports nothing from tiflow, and as little as possible from the
+standard library.
 """
 
 from __future__ import annotations
@@ -165,7 +166,7 @@ _ALLOWED: tuple[Callable[..., object], ...] = (
 _FUNCTIONS = {function.__name__: function for function in _ALLOWED}
 
 
-# ---- the spawner and its launchers
+# ---- the command fork server and its preforked children
 
 
 def encode(recipe: Recipe) -> tuple[bytes, list[int]]:
@@ -189,8 +190,9 @@ def follow_message(data: bytes, fds: list[int]) -> None:
 
 
 def _launch(data: bytes, fds: list[int], orders: int) -> None:
-    """Be a launcher: follow the recipe in `data`, announce the pid on the first descriptor, and follow the recipe
-    that arrives there. If that recipe executes no program, say so and die. `orders` is the spawner's socket."""
+    """Be a preforked child: follow the recipe in `data`, announce the pid on the first descriptor, and follow the
+    recipe that arrives there. If that recipe executes no program, say so and die. `orders` is the fork server's
+    socket."""
     try:
         follow_message(data, fds[1:])
         for fd in (orders, *fds[1:]):
@@ -206,19 +208,20 @@ def _launch(data: bytes, fds: list[int], orders: int) -> None:
 
 
 def _spawn(sock: _socket.socket) -> None:
-    """Be the spawner: fork a launcher for each message. A launcher is a child of the supervisor, not of this one."""
+    """Be the command fork server: for each message, fork a process whose parent is the supervisor."""
     number = CLONE[os.uname().machine]
     gc.disable()
     for signum in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them, and programs would inherit that
         _signal.signal(signum, _signal.SIG_DFL)
-    while os.open(os.devnull, os.O_RDWR) <= 2:  # a launcher would overwrite descriptors that arrive with such numbers
+    # a preforked child would overwrite descriptors that arrive with such numbers
+    while os.open(os.devnull, os.O_RDWR) <= 2:
         pass
     while True:
         data, fds = _receive(sock)
         try:
             if _clone(number, _CLONE_PARENT | _signal.SIGCHLD, None, None, None, None) == 0:
                 _launch(data, fds, sock.fileno())
-        except OSError:  # the supervisor sees that the socket of the launcher is closed
+        except OSError:  # the supervisor sees that the socket of the preforked child is closed
             pass
         for fd in fds:
             os.close(fd)

@@ -29,7 +29,7 @@ from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.exec.net.stream import SessionStream, connect
 from tiflow.exec.net.templates import ReceivedTemplates
-from tiflow.exec.reports import convert, journal, reporter
+from tiflow.exec.reports import convert, reporter, spool
 from tiflow.exec.run.job_data import JobData
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.step_calls import GATHER_S
@@ -95,12 +95,12 @@ class LeaderSession:
         self._gate = gate
         self._secret_files = context.config.secrets.files
         self._identity = identity  #: the fields of each hello that never change
-        self._journal = context.journal
+        self._spool = context.spool
         #: left by a previous incarnation whose end was not reported
-        self._old_journal = journal.read(self._journal.path)
-        author = self._old_journal[0]
+        self._old_spool = spool.read(self._spool.path)
+        author = self._old_spool[0]
         if author is not None and author.location != identity.location:
-            self._old_journal = None, []  # its author may be alive, and this report would end its lease
+            self._old_spool = None, []  # its author may be alive, and this report would end its lease
         self._runner = runner
         self._job_data = JobData(context, runner.workers, runner.preparer.blobs.store)
         self._agent = context.agent
@@ -185,8 +185,8 @@ class LeaderSession:
 
     @property
     def has_reports(self) -> bool:
-        """Whether reports may be uncommitted. When the lease expires, they move from the queue to the journal."""
-        hello, batches = self._old_journal
+        """Whether reports may be uncommitted. When the lease expires, they move from the queue to the spool."""
+        hello, batches = self._old_spool
         return bool(self._agent.report_queue or self._agent.lapsed or (hello is not None and batches))
 
     def _lease_left_s(self) -> float:
@@ -200,9 +200,9 @@ class LeaderSession:
         log.warning("lease_lost", incarnation=self._incarnation)
         self._agent.begin_incarnation()
         self._hold.revision = 0  # its long lease has ended, too
-        self._old_journal = journal.read(self._journal.path)  # tasks that ended in time may still count
-        if self._old_journal[0] is not None:
-            self._old_journal[0].has_lapsed = True
+        self._old_spool = spool.read(self._spool.path)  # tasks that ended in time may still count
+        if self._old_spool[0] is not None:
+            self._old_spool[0].has_lapsed = True
         self._incarnation = 0
         self._boot_id = new_uid(self._rng)
 
@@ -234,10 +234,10 @@ class LeaderSession:
             self._explained[address] = details, await asyncio.to_thread(self._credentials.explain, address, details)
         return self._explained[address][1] or f"{code}: {details}"
 
-    async def _send_old_journal(
+    async def _send_old_spool(
         self, address: str, stream: SessionStream, hello: pb.Hello, batches: list[pb.Events]
     ) -> None:
-        """Send the journal of a previous incarnation. Registering a new one would end the unreported tasks."""
+        """Send the report spool of a previous incarnation. Registering a new one would end the unreported tasks."""
         hello.unreachable[:] = self._hello().unreachable
         for message in reporter.final_report(hello, batches):
             stream.send(message)
@@ -250,15 +250,15 @@ class LeaderSession:
                         raise _Redirect(answer.redirect.leader)
                     case "expired" | "refused":
                         events = sum(len(batch.events) for batch in batches)
-                        log.info("executor_journal_reported", events=events, refused=answer.refused.reason)
-                        self._old_journal = None, []
+                        log.info("executor_spool_reported", events=events, refused=answer.refused.reason)
+                        self._old_spool = None, []
                         raise _Redirect(address)  # connect again, to register the new incarnation
-        raise _Disconnect("no reply to the journal")
+        raise _Disconnect("no reply to the spooled reports")
 
     async def _run_stream(self, address: str, stream: SessionStream) -> None:
-        hello, batches = self._old_journal
+        hello, batches = self._old_spool
         if hello is not None and batches:
-            await self._send_old_journal(address, stream, hello, batches)
+            await self._send_old_spool(address, stream, hello, batches)
         if self._agent.lapsed:  # its hello would list no tasks, so the leader would think that they had never begun
             raise _Disconnect("the lease is lost")
         self._sent.clear()
@@ -350,11 +350,9 @@ class LeaderSession:
         self._context.usage.resend()
         self._step_calls.resend_all()
         if is_new:
-            self._journal.begin(self._last_hello())
+            self._spool.begin(self._last_hello())
         self._context.supervisor.set_final_report(
-            reporter.encode_report(
-                [address, *self._masters], self._last_hello(), self._journal.path, self._credentials
-            )
+            reporter.encode_report([address, *self._masters], self._last_hello(), self._spool.path, self._credentials)
         )
         log.info("session_opened", address=address, term=welcome.term, incarnation=welcome.incarnation)
         self._runner.perform(self._agent.forget(list(welcome.unknown), now()))
@@ -394,7 +392,7 @@ class LeaderSession:
             if now() >= kept_at:
                 kept_at = now() + KEPT_S
                 kept = await asyncio.to_thread(self._job_data.job_uids)
-                if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
+                if len(kept) > KEPT_MAX:  # at random, so that each job is included eventually
                     kept = Random().sample(kept, KEPT_MAX)
                 stream.send(
                     pb.ExecutorMessage(
@@ -590,7 +588,7 @@ class LeaderSession:
                 self._step_calls.answer(message.step_answer)
             case "events_ack":
                 self._agent.report_queue.acknowledge(message.events_ack.seq)
-                self._journal.trim(self._agent.report_queue)
+                self._spool.trim(self._agent.report_queue)
                 self._on_change()
             case "deleted" if message.deleted.secrets:
                 self._runner.workers.end_with_secrets(set(message.deleted.secrets))

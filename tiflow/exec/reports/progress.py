@@ -18,7 +18,7 @@ TASKS_PER_MESSAGE = 500
 
 
 class ProgressReader:
-    """Keeps the newest unsent report of each task. Progress is not written to the journal."""
+    """Keeps the newest unsent report of each task. Progress is not written to the spool."""
 
     def __init__(self) -> None:
         self._read_ns: dict[tuple[int, int], int] = {}  #: time of the newest known report, by placement and index

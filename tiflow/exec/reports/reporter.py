@@ -1,11 +1,11 @@
 """Sends the final report of an executor whose agent has died.
 
 The supervisor becomes this process when all children are dead. The reporter sends the outcomes of tasks that the
-leader may not know, from the journal and the memory of worker processes. Then it ends the incarnation, so that the
+leader may not know, from the spool and the memory of worker processes. Then it ends the incarnation, so that the
 leader can place the remaining tasks immediately instead of waiting for the lease to expire. That is safe, because no
 process of a task is left. Late or repeated reports are harmless: the leader ignores reports of incarnations that have
 ended. If no leader can be reached, the lease expires, and the next agent on the same data directory sends the
-journal.
+spool.
 """
 
 import os
@@ -20,7 +20,7 @@ from msgspec import Struct, json
 from tiflow.base import stderr
 from tiflow.errors import InvalidArgument, escape
 from tiflow.exec.agent import report_queue
-from tiflow.exec.reports import journal, salvage
+from tiflow.exec.reports import salvage, spool
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
@@ -37,24 +37,24 @@ class FinalReport(Struct, frozen=True):
 
     masters: tuple[str, ...]  #: addresses; the last known leader comes first
     hello: bytes  #: pb.Hello, encoded
-    journal: str = ""  #: path of the journal; "": none
+    spool: str = ""  #: path of the spool; "": none
     credentials: Credentials = None
 
 
-def encode_report(masters: Sequence[str], hello: pb.Hello, journal: str, credentials: Credentials) -> str:
-    """Return a `FinalReport` as JSON, which the supervisor passes on. `journal`: path of the journal; "": none."""
-    return json.encode(FinalReport(tuple(masters), hello.SerializeToString(), journal, credentials)).decode()
+def encode_report(masters: Sequence[str], hello: pb.Hello, spool: str, credentials: Credentials) -> str:
+    """Return a `FinalReport` as JSON, which the supervisor passes on. `spool`: path of the spool; "": none."""
+    return json.encode(FinalReport(tuple(masters), hello.SerializeToString(), spool, credentials)).decode()
 
 
 def deliver(report: FinalReport, until_s: float, found: Sequence[report_queue.PendingReport] = ()) -> str:
     """Send the report to the masters in turn, until the leader accepts it, at most until `until_s` (time.monotonic).
 
-    `found`: ended tasks that may not be in the journal. Return "expired", "refused: …" or "no leader reached"."""
+    `found`: ended tasks that may not be in the spool. Return "expired", "refused: …" or "no leader reached"."""
     hello = pb.Hello.FromString(report.hello)
-    author, batches = journal.read(report.journal)
+    author, batches = spool.read(report.spool)
     if author is None or author.incarnation != hello.incarnation:
         batches = []
-    batches += journal.batches(found, len(batches) + 1)
+    batches += spool.batches(found, len(batches) + 1)
     messages = final_report(hello, batches)
     search = LeaderSearch(report.masters, BACKOFF)
     while time.monotonic() < until_s:

@@ -158,8 +158,8 @@ class AgentRunner:
             self._with_background_work = set(filter(agent.has, self._with_background_work))
             self.preparer.cancel_unless(agent.has)
             self._result_copies.cancel_unless(agent.has)
-        if agent.report_queue.unjournaled:
-            context.journal.keep(agent.report_queue)  # before the reports are sent, with one write for all actions
+        if agent.report_queue.unspooled:
+            context.spool.keep(agent.report_queue)  # before the reports are sent, with one write for all actions
         if agent.ended:
             context.ended_attempts.add(context.cluster.id, agent.ended, now())
             if context.task_logs.unended or context.is_dev:
@@ -262,7 +262,7 @@ class AgentRunner:
         self.on_change()
 
     def record_supervisor_crash(self, error: str) -> None:
-        """Write the outcomes of tasks to the journal after the supervisor and all its children have died.
+        """Write the outcomes of tasks to the report spool after the supervisor and all its children have died.
 
         Tasks that had not started are released. If a single task was running and `error` is not empty, that task
         fails. If there were several, any of them may be the cause; the leader retries them."""
@@ -273,7 +273,7 @@ class AgentRunner:
         if error and self._agent.busy_slots == 1 and may_be_retried:
             for driver in self._drivers:
                 driver.fail_running(error)
-        self._context.journal.keep(self._agent.report_queue)
+        self._context.spool.keep(self._agent.report_queue)
 
     # ---- timeouts
 

@@ -4,8 +4,8 @@ The agent never forks a task itself. It takes a sandbox, which is a directory an
 time, and asks the supervisor to start a child in that sandbox. The supervisor later reports the end of the child and
 of all its descendants. The caller then moves the results out of the sandbox and releases it.
 
-    confinement       at startup: turns the `[sandbox]` settings into a policy and a range of uids
-    pool              creates, reuses and removes sandboxes
+    confinement         at startup: turns the `[sandbox]` settings into a policy and a range of uids
+    pool                creates, reuses and removes sandboxes
     supervisor_client   starts the supervisor, sends it requests, and receives its events
 
 `SupervisorClient` also passes each renewal of the lease to the supervisor, and kills a supervisor that stops

@@ -76,8 +76,7 @@ class Sandbox:
         return SandboxSpec(self.path, self.uid, self.gid, self.is_reused, self.has_forks)
 
     def explain(self, error: str, directory: str) -> str:
-        """Extend a task's error with how its sandbox may have caused it. `directory` is the intended start
-        directory."""
+        """Add to an error how the sandbox may have caused it. `directory` is the task's intended start directory."""
         if self.read_only_dir and (self.read_only_dir in error or _SQLITE_CANNOT_WRITE.search(error)):
             reason = (
                 "workers share the directory from which the app was imported, and cannot write there; use a path "
@@ -120,8 +119,7 @@ class Sandbox:
             task_user.give(self._token_fd, self.uid)
 
     def close(self) -> bool:
-        """Remove what `open` and the process created, if it is not much. Return whether the sandbox is clean
-        again."""
+        """Remove what `open` and the process created, if it is not much. Return whether the sandbox is clean."""
         fd, self._token_fd = self._token_fd, -1
         if fd < 0:
             return False
@@ -165,7 +163,7 @@ class SandboxPool:
         self._numbers = itertools.count(1)
         self._used_uids: set[int] = set()
         # uids are assigned round-robin, from a start that another executor on this machine is unlikely to choose
-        self._turn = SystemRandom().randrange(len(uids))
+        self._uid_cursor = SystemRandom().randrange(len(uids))
         self._masters: list[str] = []  #: the lines of the file that MASTERS_FILE names
         self._published: dict[str, bytes] = {}  #: the content of the public files, by path
         top = Path(layout.sandboxes_dir(data_dir))
@@ -177,8 +175,7 @@ class SandboxPool:
                 os.chmod(directory, 0o711)
 
     def take(self, name: str, gid: int = 0) -> Sandbox:
-        """Return a sandbox for a new process. `name` is its working directory, which the caller or process
-        creates."""
+        """Return a sandbox for a new process. `name` is its working directory, which is not created here."""
         sandbox = self._free.pop() if self._free else self._new_sandbox(layout.sandboxes_dir(self._data_dir))
         sandbox.open(name)
         sandbox.gid = gid
@@ -246,8 +243,8 @@ class SandboxPool:
 
     def _next_uid(self) -> int:
         for _ in self.uids:
-            self._turn += 1
-            uid = self.uids[self._turn % len(self.uids)]
+            self._uid_cursor += 1
+            uid = self.uids[self._uid_cursor % len(self.uids)]
             if uid not in self._used_uids:
                 break
         self._used_uids.add(uid)

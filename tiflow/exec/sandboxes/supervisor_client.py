@@ -86,8 +86,7 @@ class SupervisorClient:
         return self._process.pid
 
     def attach(self, on_event: Callable[[protocol.Event], None], on_death: Callable[[], None]) -> None:
-        """Call `on_event` for events of children, and `on_death` if the supervisor dies, in the running event
-        loop."""
+        """In the running loop, call `on_event` for events of children, and `on_death` if the supervisor dies."""
         self._on_event, self._on_death = on_event, on_death
         asyncio.get_running_loop().add_reader(self._sock, self._read)
 
@@ -195,8 +194,8 @@ class SupervisorClient:
     def release_child(self, token: str) -> None:
         """Release a child whose results were all read. It is killed if it is still alive.
 
-        The supervisor must keep the results until they are in the journal. The caller writes the journal before the
-        next iteration of the event loop, so the message is sent then."""
+        The supervisor must keep the results until they are in the report spool. The caller writes the spool
+        before the next iteration of the event loop, so the message is sent then."""
         asyncio.get_running_loop().call_soon(self._send, protocol.ReleaseChild(token))
 
     async def pids(self) -> dict[str, int]:
@@ -240,8 +239,8 @@ class SupervisorClient:
             subprocess.run(procs.tiflow_program("reports.reporter", self._final_report), check=False)
 
     def _kill(self) -> None:
-        """Kill the supervisor and its reaper. The children die with the supervisor; their orphans become our
-        children."""
+        """Kill the supervisor and its reaper. The children die with the supervisor; the agent adopts their
+        orphans."""
         self.was_killed = True
         procs.kill_group(self._process.pid, signal.SIGKILL)
 

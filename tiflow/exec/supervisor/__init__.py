@@ -11,9 +11,10 @@ When the agent has died and all children are gone, the supervisor becomes the re
     protocol    the requests of the agent, and the replies and events of the supervisor
     server      the loop: starts children, signals and reaps them, and watches the lease
     program     in a new child: enters the sandbox and executes a command; and the recipe for that
-    launchers   small children that start commands at a fraction of the cost of a fork
+    prefork     preforked children, which start commands at a fraction of the cost of a fork
     forks       adopts the forks of a fork server as worker processes
     helpers     in a new child: file operations whose cost depends on the job, such as matching its patterns
+    isolation/  in a new child: the kernel features that confine the child to its sandbox
 
 The agent's side is `tiflow.exec.sandboxes.supervisor_client`. Worker processes are forks of the supervisor and can
 read its memory, so the supervisor must never hold a secret.

@@ -1,4 +1,4 @@
-"""Executes the program of a command in a forked process, or writes the recipe with which a launcher does the same.
+"""Executes the program of a command in a forked process, or writes the recipe for a preforked child.
 
 Directories and programs may be on a file system that hangs, so all of this runs in the new process, for which the
 supervisor does not wait.

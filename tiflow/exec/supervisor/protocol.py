@@ -156,7 +156,7 @@ class SignalChild(SupervisorMessage, frozen=True):
 
 
 class ReleaseChild(SupervisorMessage, frozen=True):
-    """Forget a child whose results are all in the journal, and kill it if it is still alive."""
+    """Forget a child whose results are all in the report spool, and kill it if it is still alive."""
 
     token: str
 

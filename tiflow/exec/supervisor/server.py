@@ -39,7 +39,7 @@ from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.supervisor import forks, helpers, program, protocol
 from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
 from tiflow.exec.supervisor.isolation.policy import Policy
-from tiflow.exec.supervisor.launchers import Launchers
+from tiflow.exec.supervisor.prefork import PreforkPool
 from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.protocol.forks import ADOPTED
@@ -72,9 +72,9 @@ class Supervisor:
         self._tokens: dict[int, str] = {}  #: token of each running child, by pid
         self._pids: dict[str, int] = {}  #: the same, by token
         self._worker_pids: set[int] = set()  #: the running children that are worker processes
-        self._launchers = Launchers(cgroups, partial(self._fork, procs.fork_for_exec))
+        self._prefork_pool = PreforkPool(cgroups, partial(self._fork, procs.fork_for_exec))
         self._forks = forks.Forks()
-        self._cgroup_names: dict[int, str] = {}  #: by pid, of the commands that run in launchers
+        self._cgroup_names: dict[int, str] = {}  #: by pid, of the commands that run in preforked children
         #: descriptor of the shared memory, and sandbox, of each worker process
         self._memories: dict[str, tuple[int, str]] = {}
         self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
@@ -115,7 +115,7 @@ class Supervisor:
             if has_reaped or (self._check_at_s is not None and time.monotonic() >= self._check_at_s):
                 self._check_killed()
             self._flush()
-            self._launchers.adjust(self._until_ns)
+            self._prefork_pool.adjust(self._until_ns)
         if self._cgroups is not None:
             self._cgroups.kill_all()
         procs.kill_children()  # the reaper removes their cgroups, so that the report is not delayed
@@ -202,14 +202,14 @@ class Supervisor:
     def _signal(self, pid: int, signum: int) -> None:
         if pid in self._graces:  # the agent kills the command after its grace period, so its timeout is irrelevant
             self._graces[pid] = self._graces[pid][0], 0
-        self._launchers.forget(pid)
+        self._prefork_pool.forget(pid)
         if signum == signal.SIGKILL or pid in self._draining:
             self._kill(pid)
         elif not procs.kill_group(pid, signum):
             procs.kill(pid, signum)  # just forked: it has no process group yet
 
     def _start(self, request: protocol.Start, fds: list[int], *, is_repeat: bool = False) -> None:
-        """Start a child. `is_repeat` means that a launcher has failed to start it."""
+        """Start a child. `is_repeat` means that a preforked child has failed to start it."""
         token = request.token
         until_ns = self._until_ns
         if token.startswith(protocol.HELPER_PREFIX):
@@ -297,7 +297,7 @@ class Supervisor:
         return pid
 
     def _launch(self, command: protocol.StartCommand, fds: list[int]) -> int | None:
-        """Start a command in a launcher, if possible, and return its pid."""
+        """Start a command in a preforked child, if possible, and return its pid."""
         if command.container is not None or command.unpack is not None:
             return None
         enter_sandbox = self._isolator.recipe(command.sandbox)
@@ -305,7 +305,7 @@ class Supervisor:
             return None
         bounded = self._cgroups is not None and self._cgroups.memory
         recipe = program.recipe(command, fds, self._usual_files, enter_sandbox, bounded=bounded)
-        launched = self._launchers.launch(command, fds, recipe)
+        launched = self._prefork_pool.launch(command, fds, recipe)
         if launched is None:
             return None
         pid, cgroup = launched
@@ -313,7 +313,7 @@ class Supervisor:
         return pid
 
     def _start_again(self, pid: int, command: protocol.StartCommand, fds: list[int]) -> None:
-        """Fork a command whose launcher has exited without executing the program."""
+        """Fork a command whose preforked child has exited without executing the program."""
         del self._tokens[pid], self._pids[command.token]
         self._graces.pop(pid, None)
         self._started.pop(command.token, None)
@@ -356,7 +356,7 @@ class Supervisor:
             signal.set_wakeup_fd(-1)
             procs.set_handler(signal.SIGCHLD, procs.DEFAULT_HANDLER)
             procs.set_mask(signal.SIG_UNBLOCK, procs.EXIT_SIGNALS)
-            self._launchers.close()
+            self._prefork_pool.close()
             self._forks.close()
             run()
             os._exit(0)
@@ -470,7 +470,7 @@ class Supervisor:
         if pid in self._tokens:
             self._started.pop(self._tokens[pid], None)  # its exit code is not its outcome
         self._graces.pop(pid, None)
-        self._launchers.forget(pid)
+        self._prefork_pool.forget(pid)
         if pid in self._draining:
             self._draining[pid] = (0, *self._draining[pid][1:])
             self._check_at_s = 0.0
@@ -485,7 +485,7 @@ class Supervisor:
             self._cgroups.kill_all()
         for pid in self._tokens:
             self._kill(pid)
-        self._launchers.stop()
+        self._prefork_pool.stop()
 
     def _expire(self) -> None:
         """Kill the children that have no long lease, or whose long lease has ended too."""
@@ -524,13 +524,13 @@ class Supervisor:
                 was_killed = self._killed.pop(dead[0], None) is not None
                 if self._adopt_fork(dead[0], has_succeeded=not (was_killed or dead[1])):
                     continue
-                unstarted = self._launchers.take_back(dead[0])
+                unstarted = self._prefork_pool.take_back(dead[0])
                 if unstarted is not None:
                     self._start_again(dead[0], *unstarted)
                 elif dead[0] in self._tokens:
                     self._note_or_drain(*dead)
-                elif dead[0] == self._launchers.spawner:
-                    self._launchers.stop()
+                elif dead[0] == self._prefork_pool.server_pid:
+                    self._prefork_pool.stop()
         return ended
 
     def _note_or_drain(self, pid: int, status: int, used: resource.struct_rusage) -> None:
@@ -598,11 +598,11 @@ class Supervisor:
         self._check_draining()
         if self._cgroups is not None:
             self._cgroups.sweep()
-        spawner = self._launchers.spawner
-        strays = {pid for pid in procs.children() if pid not in self._tokens and pid != spawner}
+        fork_server = self._prefork_pool.server_pid
+        strays = {pid for pid in procs.children() if pid not in self._tokens and pid != fork_server}
         if strays:
             spared = {*self._draining, *self._graces}  # a command may have exited since `_reap`
-            spared.add(spawner)  # the group of the launchers that have no command
+            spared.add(fork_server)  # the group of the preforked children that have no command
             spared |= self._forks.servers - self._killed.keys()  # the groups of the forks that await adoption
             strays = {pid for pid in strays if os.getpgid(pid) not in spared}
         new = strays - self._killed.keys()

@@ -69,7 +69,7 @@ class Environments:
         self._built: dict[str, _Built] = {}  #: by key, least recently used first
         self._builds = SharedWork(context.tasks)
         self._building: Counter[str] = Counter()  #: by project
-        self._turn_ended = asyncio.Event()
+        self._permit_released = asyncio.Event()
         self._outcomes: dict[tuple[str, int, int], Exception | None] = {}  #: by key, job uid and attempt
         with suppress(OSError):  # the directory does not exist yet
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
@@ -153,21 +153,21 @@ class Environments:
         return built.path
 
     @asynccontextmanager
-    async def _turn(self, project: str) -> AsyncIterator[None]:
-        """Wait for a turn to build. Builds can hang until their time limit, and must not delay other projects."""
+    async def _build_permit(self, project: str) -> AsyncIterator[None]:
+        """Wait for a permit to build. Builds can hang until their time limit, and must not delay other projects."""
         while self._building[project] and self._building.total() >= BUILDS_MAX:
-            self._turn_ended.clear()
-            await self._turn_ended.wait()
+            self._permit_released.clear()
+            await self._permit_released.wait()
         self._building[project] += 1
         try:
             yield
         finally:
             self._building -= Counter([project])
-            self._turn_ended.set()
+            self._permit_released.set()
 
     async def _build(self, key: str, packages: Packages, assignment: Assignment) -> None:
         name, files = f"packages = {describe(packages)}", files_of(assignment.spec)
-        async with self._turn(assignment.project):
+        async with self._build_permit(assignment.project):
             started_s, sandbox = time.monotonic(), self._sandboxes.take("build")
             build = Build(self._supervisor, sandbox, self._index, self._variables)
             blob = f"{assignment.blob_dir}/{files and files.sha256}"

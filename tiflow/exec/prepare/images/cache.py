@@ -55,7 +55,7 @@ class Images:
         self._config = context.config.images
         self._directory = layout.images_dir(context.data_dir)
         self._work = SharedWork(context.tasks)
-        self._turns = asyncio.Semaphore(PULLS_MAX)
+        self._pull_permits = asyncio.Semaphore(PULLS_MAX)
         #: By image name. A canceled pull must finish cleaning up before the next pull uses the same draft.
         self._drafts: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._sizes: dict[str, int] = {}  #: size of each unpacked image in bytes, by id, least recently used first
@@ -149,7 +149,7 @@ class Images:
             if exit_code == pull.MISSING:
                 # always the same draft, so that a pull replaces the container that a killed one has left
                 draft = hashlib.sha256(f"{self._context.uid} {name}".encode()).hexdigest()[:24]
-                async with self._drafts.setdefault(name, asyncio.Lock()), self._turns:
+                async with self._drafts.setdefault(name, asyncio.Lock()), self._pull_permits:
                     exit_code = await self._run_pull(name, draft, output, errors)
             if exit_code:
                 error = _failure(name, exit_code, errors)

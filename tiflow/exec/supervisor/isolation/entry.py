@@ -2,8 +2,8 @@
 
 Building the mounts or the rules of a sandbox takes longer than a short command, and may hang on a file system. So the
 child builds them, not the supervisor. If the sandbox was used before, the child sends their descriptors to the
-supervisor, so that later children in this sandbox only have to enter them. A recipe is enough for that, so a launcher
-can do it.
+supervisor, so that later children in this sandbox only have to enter them. A recipe is enough for that, so a
+preforked child can do it.
 """
 
 import os
@@ -41,6 +41,8 @@ class SandboxSpec(Struct, frozen=True):
 
 
 class Isolator:
+    """Builds the mounts and rules of sandboxes, and confines children to their sandboxes."""
+
     def __init__(self, policy: Policy, user: TaskUser | None = None, executor: Collection[int] = ()) -> None:
         """Apply to the supervisor itself the restrictions that all its children inherit.
 
@@ -70,8 +72,7 @@ class Isolator:
         return self._user is not None
 
     def prepare(self, sandbox: SandboxSpec) -> None:
-        """Collect what earlier children have built. The supervisor calls this before it starts a child in a
-        sandbox."""
+        """Collect what earlier children have built. The supervisor calls this before it starts a child."""
         if self._is_per_sandbox and sandbox.is_reused and sandbox.path not in self._built:
             with suppress(BlockingIOError):
                 while True:

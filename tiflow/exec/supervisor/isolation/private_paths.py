@@ -8,8 +8,8 @@ does. A path is covered in the mount namespace of a task in one of two ways:
 - A process first adds its paths to the list, and then covers them in all marked namespaces. Only then does it write
   credentials.
 
-In whichever order the two run, at least one of them sees the other. A launcher covers nothing: it checks in the same
-order that nothing is left to cover (`recipes.join_covered`).
+In whichever order the two run, at least one of them sees the other. A preforked child covers nothing: it checks in
+the same order that nothing is left to cover (`recipes.join_covered`).
 """
 
 import fcntl

@@ -1,4 +1,4 @@
-"""Commands that start in launchers. tests/system/security/test_sandbox.py attacks their sandbox."""
+"""Commands that start in preforked children. tests/system/security/test_sandbox.py attacks their sandbox."""
 
 # ruff: noqa: ASYNC240  a test may block
 
@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from tests.support.cluster import SLOWDOWN, descendants
 from tests.support.cluster import eventually as eventually_blocking
-from tests.unit.exec.conftest import Executor, alive, start_in_launcher
+from tests.unit.exec.conftest import Executor, alive, start_in_preforked_child
 from tests.unit.exec.fake_leader import assignment, command, eventually, python
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.recipes import Recipe, instruction
-from tiflow.exec.supervisor import launchers
+from tiflow.exec.supervisor import prefork
 from tiflow.exec.supervisor.isolation.entry import SandboxSpec
-from tiflow.exec.supervisor.launchers import Launchers
+from tiflow.exec.supervisor.prefork import PreforkPool
 from tiflow.exec.supervisor.protocol import StartCommand
 from tiflow.spec.model import NOT_STARTED, Command, Ulimits
 
@@ -34,11 +34,11 @@ COMMAND = StartCommand("c1", SandboxSpec("/d/work/1", 0), ["true"], {}, "")
 
 
 class Site:
-    """Launchers that are children of this process."""
+    """Preforked children whose parent is this process."""
 
     def __init__(self) -> None:
         self.output = os.open(os.devnull, os.O_WRONLY)
-        self.launchers = Launchers(None, self._fork)
+        self.pool = PreforkPool(None, self._fork)
         self._others = set(procs.children())
 
     def _fork(self, run: Callable[[], None]) -> int:
@@ -54,25 +54,25 @@ class Site:
         return set(procs.children()) - self._others
 
     def try_launch(self, recipe: Recipe, order: StartCommand = COMMAND, until_ns: int = sys.maxsize) -> int | None:
-        launched = self.launchers.launch(order, [self.output], [instruction(os.dup2, 1, fd=self.output), *recipe])
-        self.launchers.adjust(until_ns)
+        launched = self.pool.launch(order, [self.output], [instruction(os.dup2, 1, fd=self.output), *recipe])
+        self.pool.adjust(until_ns)
         return launched and launched[0]
 
     def launch(self, *recipe: recipes.Instruction) -> int:
         return eventually_blocking(lambda: self.try_launch(list(recipe)))
 
     def fill(self) -> set[int]:
-        """Return the pids of a full batch of launchers, which have announced themselves."""
-        for _ in range(launchers.COMMANDS_MIN):
+        """Return the pids of a full batch of preforked children, which have announced themselves."""
+        for _ in range(prefork.COMMANDS_MIN):
             assert self.try_launch([]) is None
-        eventually_blocking(lambda: len(self.children()) == launchers.WAITING_MAX + 1)
-        pids = self.children() - {self.launchers.spawner}
-        for launcher in self.launchers._waiting:
-            launcher.sock.recv(1, socket.MSG_PEEK)
+        eventually_blocking(lambda: len(self.children()) == prefork.WAITING_MAX + 1)
+        pids = self.children() - {self.pool.server_pid}
+        for child in self.pool._waiting:
+            child.sock.recv(1, socket.MSG_PEEK)
         return pids
 
     def close(self) -> None:
-        self.launchers.close()
+        self.pool.close()
         os.close(self.output)
         while pids := self.children():
             for pid in pids:
@@ -87,7 +87,7 @@ def site() -> Iterator[Site]:
     made.close()
 
 
-def test_the_spawner_imports_almost_nothing():
+def test_the_fork_server_imports_almost_nothing():
     code = f"import sys; exec(open({recipes.__file__!r}).read(), {{'__name__': 'recipes'}}); print(*sys.modules)"
 
     modules = subprocess.check_output([sys.executable, "-S", "-c", code], text=True).split()
@@ -98,7 +98,7 @@ def test_the_spawner_imports_almost_nothing():
 def test_only_a_command_whose_program_has_not_begun_is_taken_back(site: Site, tmp_path: Path):
     def is_taken_back(pid: int) -> bool:
         os.waitpid(pid, 0)
-        unstarted = site.launchers.take_back(pid)
+        unstarted = site.pool.take_back(pid)
         if unstarted is not None:
             os.close(unstarted[1][0])
         return unstarted is not None
@@ -113,7 +113,7 @@ def test_only_a_command_whose_program_has_not_begun_is_taken_back(site: Site, tm
     assert is_taken_back(site.launch(instruction(recipes.setns, 0, fd=site.output), execute("touch", str(mark))))
     assert not mark.exists(), "a recipe must not go on after a call of the C library has failed"
 
-    site.launchers.forget(stopped := site.launch(execute("/no/such/program")))
+    site.pool.forget(stopped := site.launch(execute("/no/such/program")))
     assert not is_taken_back(stopped)
 
     for pid in waiting & site.children():
@@ -123,42 +123,42 @@ def test_only_a_command_whose_program_has_not_begun_is_taken_back(site: Site, tm
     assert is_taken_back(unread)
 
 
-def test_a_launcher_that_was_reaped_gets_no_command_even_if_its_socket_is_still_open(site: Site, monkeypatch):
-    """The spawner closes its copy of the socket only after the fork."""
+def test_a_preforked_child_that_was_reaped_gets_no_command_even_if_its_socket_is_still_open(site: Site, monkeypatch):
+    """The fork server closes its copy of the socket only after the fork."""
     for pid in site.fill():
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-    monkeypatch.setattr(launchers, "_send", Mock())
+    monkeypatch.setattr(prefork, "_send", Mock())
 
     assert site.try_launch([]) is None
 
 
-def test_the_cgroup_of_a_launcher_gets_the_memory_limit_of_its_command(site: Site, tmp_path: Path):
+def test_the_cgroup_of_a_preforked_child_gets_the_memory_limit_of_its_command(site: Site, tmp_path: Path):
     site.fill()
-    site.launchers._cgroups = Mock(path=str(tmp_path), memory=True)
+    site.pool._cgroups = Mock(path=str(tmp_path), memory=True)
     (tmp_path / "l2").mkdir()
     (tmp_path / "l2/memory.max").touch()
     limited = replace(COMMAND, ulimits=Ulimits(memory_bytes=64 << 20))
 
-    assert site.try_launch([], limited) is None, "the first launcher has no cgroup, and must not run without a limit"
+    assert site.try_launch([], limited) is None, "the first child has no cgroup, and must not run without a limit"
     assert site.try_launch([], limited) is not None
     assert (tmp_path / "l2/memory.max").read_text() == str(64 << 20)
 
 
-def test_the_spawner_and_its_launchers_exit_when_no_command_comes(site: Site, monkeypatch):
+def test_the_fork_server_and_its_preforked_children_exit_when_no_command_comes(site: Site, monkeypatch):
     site.fill()
-    monkeypatch.setattr(launchers, "IDLE_S", 0)
+    monkeypatch.setattr(prefork, "IDLE_S", 0)
 
-    site.launchers.adjust(sys.maxsize)
+    site.pool.adjust(sys.maxsize)
 
     eventually_blocking(lambda: not any(map(alive, site.children())))
 
 
-def test_a_batch_of_launchers_does_not_delay_the_end_of_the_lease(site: Site, monkeypatch):
-    monkeypatch.setattr(site.launchers, "_order", order := Mock())
+def test_a_batch_of_preforked_children_does_not_delay_the_end_of_the_lease(site: Site, monkeypatch):
+    monkeypatch.setattr(site.pool, "_order", order := Mock())
     monkeypatch.setattr(procs, "boot_ns", lambda: order.call_count)
 
-    for _ in range(launchers.COMMANDS_MIN):
+    for _ in range(prefork.COMMANDS_MIN):
         site.try_launch([], until_ns=2)
 
     assert order.call_count == 2
@@ -167,8 +167,8 @@ def test_a_batch_of_launchers_does_not_delay_the_end_of_the_lease(site: Site, mo
 # ---- a real executor
 
 
-def spawned_by(executor: Executor) -> list[int]:
-    """Return the spawner and the launchers that have no command. The spawner comes first."""
+def prefork_pids(executor: Executor) -> list[int]:
+    """Return the fork server and the preforked children that have no command. The fork server comes first."""
     pids = []
     for pid in descendants(executor.supervisor):
         with suppress(OSError):
@@ -178,7 +178,7 @@ def spawned_by(executor: Executor) -> list[int]:
 
 
 @pytest.mark.tier(2)
-async def test_a_command_in_a_launcher_gets_the_same_as_a_forked_one(start, leader, tmp_path):
+async def test_a_command_in_a_preforked_child_gets_the_same_as_a_forked_one(start, leader, tmp_path):
     executor = await start(leader)
     script = (
         "ls /proc/self/fd; grep -E '^Sig(Blk|Ign)' /proc/self/status; cat /proc/self/limits -; nice; pwd; "
@@ -193,7 +193,7 @@ async def test_a_command_in_a_launcher_gets_the_same_as_a_forked_one(start, lead
     leader.assign(forked)
     await leader.until(leader.ends)
 
-    placement = await start_in_launcher(executor, leader, forked)
+    placement = await start_in_preforked_child(executor, leader, forked)
     await leader.until(lambda: leader.ends(placement))
 
     expected = (executor.data_dir / "logs/1/0.1.out").read_text()
@@ -201,7 +201,7 @@ async def test_a_command_in_a_launcher_gets_the_same_as_a_forked_one(start, lead
     assert (executor.data_dir / f"logs/{placement}/0.1.out").read_text() == expected
     assert leader.ends()[1, 0].exit_code == leader.ends()[placement, 0].exit_code == 3
 
-    # these fail in a launcher, or are too large for one
+    # these fail in a preforked child, or are too large for one
     (plain := tmp_path / "plain").write_text(f"cat >>{tmp_path}/ran")
     plain.chmod(0o755)
     leader.assign(assignment(2, Command((str(plain),), stdin="once\n"), 0, 1))
@@ -214,7 +214,7 @@ async def test_a_command_in_a_launcher_gets_the_same_as_a_forked_one(start, lead
 
 
 @pytest.mark.tier(2)
-async def test_commands_go_on_when_the_spawner_or_its_launchers_hang_or_die(start, leader):
+async def test_commands_go_on_when_the_fork_server_or_its_preforked_children_hang_or_die(start, leader):
     executor = await start(leader)
 
     async def check_commands(placement: int, count: int) -> None:
@@ -227,16 +227,16 @@ async def test_commands_go_on_when_the_spawner_or_its_launchers_hang_or_die(star
             procs.kill(pid, signal.SIGKILL)
         await eventually(lambda: not any(map(alive, pids)))
 
-    await start_in_launcher(executor, leader, command(1, "sh", "-c", "true"))
+    await start_in_preforked_child(executor, leader, command(1, "sh", "-c", "true"))
     await leader.until(lambda: any(end.kind == "succeeded" for end in leader.ends().values()))
-    spawner, *waiting = spawned_by(executor)
-    os.kill(spawner, signal.SIGSTOP)
+    fork_server, *waiting = prefork_pids(executor)
+    os.kill(fork_server, signal.SIGSTOP)
     await kill(waiting)
     await check_commands(1, 2)
 
-    await kill([spawner])
+    await kill([fork_server])
     await check_commands(2, 2)
-    await start_in_launcher(executor, leader, command(1, "sh", "-c", "true"))
+    await start_in_preforked_child(executor, leader, command(1, "sh", "-c", "true"))
     assert len(leader.hellos) == 1
 
 
@@ -245,13 +245,13 @@ SLEEP = '(setsid sleep 60 & echo $! >"$0.tmp"); echo $$ >>"$0.tmp"; mv "$0.tmp" 
 
 
 async def start_sleeping_command(executor: Executor, leader, mark: Path) -> list[int]:
-    await start_in_launcher(executor, leader, command(1, "sh", "-c", SLEEP, str(mark)))
+    await start_in_preforked_child(executor, leader, command(1, "sh", "-c", SLEEP, str(mark)))
     await eventually(mark.exists)
     return [int(pid) for pid in mark.read_text().split()]
 
 
 @pytest.mark.tier(2)
-async def test_a_command_in_a_launcher_keeps_its_daemon_and_its_files_to_itself_and_dies_with_the_supervisor(
+async def test_a_command_in_a_preforked_child_keeps_its_daemon_and_its_files_to_itself_and_dies_with_the_supervisor(
     start, leader, tasks, tmp_path
 ):
     executor = await start(leader, slots=2)
@@ -284,11 +284,13 @@ def sockets_of(pid: int) -> list[str]:
 
 
 @pytest.mark.tier(2)
-async def test_a_command_in_a_launcher_is_killed_with_the_lease_when_the_agent_is_stopped(start, lead, tmp_path):
+async def test_a_command_in_a_preforked_child_is_killed_with_the_lease_when_the_agent_is_stopped(
+    start, lead, tmp_path
+):
     leader = await lead(ttl_ms=int(1_500 * SLOWDOWN))
     executor = await start(leader)
     pids = await start_sleeping_command(executor, leader, tmp_path / "mark")
-    pids += spawned_by(executor)
+    pids += prefork_pids(executor)
 
     executor.signal(signal.SIGSTOP)
 

@@ -1,7 +1,7 @@
 """Keeps the reports of ended tasks on disk until the leader has acknowledged them as committed.
 
 Ended tasks do not run again after a crash of the agent: the reporter, or the next agent on the same data directory,
-sends the reports from the journal before it ends the incarnation. Sending a report twice is harmless: the leader
+sends the reports from the spool before it ends the incarnation. Sending a report twice is harmless: the leader
 ignores tasks and placements that have ended already.
 
 The file is a sequence of records: length, CRC-32, body. The first body is the `Hello` that ends the incarnation, the
@@ -24,7 +24,7 @@ from tiflow.exec.agent.report_queue import BATCH_BYTES_MAX, BATCH_REPORTS_MAX, P
 from tiflow.exec.reports import convert
 from tiflow.rpc import tiflow_pb2 as pb
 
-COMPACT_BYTES = 1 << 20  #: a journal is rewritten once it reaches this size and has doubled since the last rewrite
+COMPACT_BYTES = 1 << 20  #: a spool is rewritten once it reaches this size and has doubled since the last rewrite
 RECORD_BYTES_MAX = 16 << 20
 
 _encode = msgpack.Encoder().encode
@@ -34,8 +34,8 @@ _HEAD = struct.Struct("<II")  #: length and CRC-32 of the body
 log = structlog.get_logger()
 
 
-class ReportJournal:
-    """The journal of one agent. After a write error, which is logged once, tasks may run again after a crash."""
+class ReportSpool:
+    """The spool of one agent. After a write error, which is logged once, tasks may run again after a crash."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -47,13 +47,13 @@ class ReportJournal:
         self._broken = False
 
     def begin(self, hello: pb.Hello) -> None:
-        """Start an empty journal. `hello`: the message that ends the incarnation."""
+        """Start an empty spool. `hello`: the message that ends the incarnation."""
         self._hello = hello.SerializeToString()
         self._rewrite(())
 
     def keep(self, queue: ReportQueue) -> None:
         """Append the reports since the last call, with a single write."""
-        reports = queue.take_unjournaled()
+        reports = queue.take_unspooled()
         if reports and self._fd >= 0 and not self._broken:
             data = b"".join(_records(reports))
             try:
@@ -96,12 +96,12 @@ class ReportJournal:
 
     def _fail(self, error: OSError) -> None:
         if not self._broken:
-            log.error("journal_write_failed", path=self.path, error=error.strerror or str(error))
+            log.error("spool_write_failed", path=self.path, error=error.strerror or str(error))
         self._broken = True
 
 
 def read(path: str) -> tuple[pb.Hello | None, list[pb.Events]]:
-    """Return the message that ends the journal's incarnation, and the reports; (None, []) if there is no journal."""
+    """Return the message that ends the spool's incarnation, and the reports; (None, []) if there is no spool."""
     try:
         with open(path, "rb") as file:
             data = file.read()

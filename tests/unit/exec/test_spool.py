@@ -1,11 +1,11 @@
-"""The journal keeps the reports that the leader may not have received."""
+"""The report spool keeps the reports that the leader may not have received."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiflow.exec.agent.report_queue import PendingReport, ReportQueue
-from tiflow.exec.reports import journal
-from tiflow.exec.reports.journal import ReportJournal
+from tiflow.exec.reports import spool
+from tiflow.exec.reports.spool import ReportSpool
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import KeptResult
 
@@ -30,7 +30,7 @@ def unacknowledged(queue):
 )
 def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_factory, steps, compact_bytes):
     path = str(tmp_path_factory.mktemp("journal") / "journal")
-    queue, kept, at = ReportQueue(), ReportJournal(path), {1: 0, 2: 0}
+    queue, kept, at = ReportQueue(), ReportSpool(path), {1: 0, 2: 0}
     kept.begin(HELLO)
     kept.compact_bytes = compact_bytes
 
@@ -55,7 +55,7 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
                 kept.trim(queue)
     kept.keep(queue)
 
-    hello, batches = journal.read(path)
+    hello, batches = spool.read(path)
     assert hello == HELLO
     assert unacknowledged(queue) <= ends(batches)
     assert ends(batches) <= {(placement, i) for placement, stop in at.items() for i in range(stop)}
@@ -63,7 +63,7 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
 
 def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
     path = tmp_path / "journal"
-    queue, kept = ReportQueue(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     sizes = [path.stat().st_size]
     for index in range(3):
@@ -76,7 +76,7 @@ def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
         for tail in (b"", b"\0" * 9, b"\xff" * 9):
             damaged = data[:length] + tail
             path.write_bytes(damaged)
-            hello, batches = journal.read(str(path))
+            hello, batches = spool.read(str(path))
             whole = sum(damaged[:size] == data[:size] for size in sizes)  # a record may end with zeros
             assert (hello == HELLO) == (whole > 0)
             assert ends(batches) == {(1, index) for index in range(whole - 1)}
@@ -84,26 +84,26 @@ def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
 
 def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
     path = tmp_path / "journal"
-    queue, kept = ReportQueue(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     queue.succeeded(1, 0, [b"x"], 5)
     kept.keep(queue)
     good = path.read_bytes()
 
-    path.write_bytes(good + journal._record(b"\x93\xff\xff\xff"))
-    assert ends(journal.read(str(path))[1]) == {(1, 0)}
-    other = journal._encode(
+    path.write_bytes(good + spool._record(b"\x93\xff\xff\xff"))
+    assert ends(spool.read(str(path))[1]) == {(1, 0)}
+    other = spool._encode(
         [PendingReport(1, 1 << 40, 5, "failed"), PendingReport(1, 1, 2, "failed"), PendingReport(-1, 1, 2, "failed")]
     )
-    path.write_bytes(good + journal._record(other) + journal._record(other.replace(b"failed", b"\xff" * 6)))
-    assert ends(journal.read(str(path))[1]) == {(1, 0), (1, 1)}
-    path.write_bytes(journal._record(b"\xff\xff\xff") + good)
-    assert journal.read(str(path)) == (None, [])
+    path.write_bytes(good + spool._record(other) + spool._record(other.replace(b"failed", b"\xff" * 6)))
+    assert ends(spool.read(str(path))[1]) == {(1, 0), (1, 1)}
+    path.write_bytes(spool._record(b"\xff\xff\xff") + good)
+    assert spool.read(str(path)) == (None, [])
 
 
-def test_acknowledged_reports_do_not_make_the_journal_grow(tmp_path):
+def test_acknowledged_reports_do_not_make_the_spool_grow(tmp_path):
     path = tmp_path / "journal"
-    queue, kept = ReportQueue(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
 
     for index in range(3_000):
@@ -115,12 +115,12 @@ def test_acknowledged_reports_do_not_make_the_journal_grow(tmp_path):
         assert path.stat().st_size < 2 * kept.compact_bytes
 
     kept.remove()
-    assert journal.read(str(path)) == (None, [])
+    assert spool.read(str(path)) == (None, [])
 
 
 def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
     path = tmp_path / "gone" / "journal"
-    queue, kept = ReportQueue(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     queue.succeeded(1, 0, [b"x"], 5)
     kept.keep(queue)
@@ -128,20 +128,20 @@ def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
 
     kept.trim(queue)
 
-    hello, batches = journal.read(str(path))
+    hello, batches = spool.read(str(path))
     assert (hello, ends(batches)) == (HELLO, {(1, 0)})
 
 
 def test_many_reports_are_split_into_records_that_can_be_read(tmp_path, monkeypatch):
-    monkeypatch.setattr(journal, "RECORD_BYTES_MAX", 100_000)
+    monkeypatch.setattr(spool, "RECORD_BYTES_MAX", 100_000)
     path = tmp_path / "journal"
-    queue, kept = ReportQueue(), ReportJournal(str(path))
+    queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     for placement in range(100):
         queue.succeeded(placement, 0, [b"x" * 256] * 60, 5)
 
     kept.keep(queue)
-    assert ends(journal.read(str(path))[1]) == unacknowledged(queue)
+    assert ends(spool.read(str(path))[1]) == unacknowledged(queue)
     kept.compact_bytes = kept._compact_at = 0
     kept.trim(queue)
-    assert ends(journal.read(str(path))[1]) == unacknowledged(queue)
+    assert ends(spool.read(str(path))[1]) == unacknowledged(queue)
