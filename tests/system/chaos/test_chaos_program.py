@@ -5,14 +5,11 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-import pytest
-
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 
 NewCluster = Callable[..., Cluster]
 
 
-@pytest.mark.tier(3)
 def test_all_jobs_pass_although_a_leader_and_an_executor_die(new_cluster: NewCluster, popen):
     cluster = new_cluster(executors=2, slots=4)
     running = popen(

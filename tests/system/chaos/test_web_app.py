@@ -16,8 +16,6 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import pytest
-
 from tests.support.cluster import Cluster, eventually
 from tests.support.web_apps import WebApp
 
@@ -95,7 +93,6 @@ class Faults:
         self._cluster.restart(name)
 
 
-@pytest.mark.tier(3)
 def test_accepted_orders_get_their_invoices_within_the_limits(new_cluster: Callable[..., Cluster], tmp_path: Path):
     size = SIZES[os.environ.get("TIFLOW_SHOP_SIZE", "small")]
     cluster = new_cluster(executors=2, slots=CONCURRENCY)

@@ -13,7 +13,6 @@ pytestmark = pytest.mark.tier(2)
 LONG_S = 60 * SLOWDOWN
 
 
-@pytest.mark.tier(3)
 def test_an_archived_job_passes_on_its_result_or_its_exception(new_cluster, tmp_path: Path):
     cluster = new_cluster(masters=1, executors=1, master_config={"metadata": {"retention": "0s"}})
     with tiflow.connect(cluster.master_addrs) as client:

@@ -12,7 +12,6 @@ from tests.support.cluster import REPOSITORY, eventually
 from tests.support.work.decorated import hang_then_fail
 
 
-@pytest.mark.tier(3)
 def test_the_loss_of_an_executor_does_not_use_up_a_retry(new_cluster, tmp_path: Path):
     cluster = new_cluster(masters=1, executors=1)
     with tiflow.connect(cluster.master_addrs):

@@ -285,7 +285,6 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 
-@pytest.mark.tier(3)
 def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(browser: Browser, http: Http):
     first, second = (http("POST", "tokens", {"name": "guest", "role": "viewer"}) for _ in range(2))
     http("PUT", "secrets/default/db", {"value": "hunter2"})
@@ -323,7 +322,6 @@ def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(brows
         assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 
-@pytest.mark.tier(3)
 def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cluster: Cluster, tmp_path: Path):
     start_command(cluster.client(), ["true"], id="opened")
     argv = [sys.executable, "-m", "tiflow", "ui", "opened", "--master-addrs", cluster.master_addrs]
@@ -360,7 +358,6 @@ def test_a_workflow_shows_its_steps_and_takes_a_signal(person: Person, cluster: 
     job.delete()
 
 
-@pytest.mark.tier(3)
 def test_dev_opens_the_dashboard_with_no_token_in_arguments(browser: Browser, popen, tmp_path: Path):
     argv = [sys.executable, "-m", "tiflow", "dev", "--open", "--masters=1", "--executors=0", "--port-base=0"]
     env = os.environ | {"BROWSER": f"ln -s %s {tmp_path}/opened", "http_proxy": "http://127.0.0.1:1", "no_proxy": ""}

@@ -67,7 +67,6 @@ def test_a_rate_limit_is_found_as_the_reason_for_a_queue_and_raised(person: Pers
     person.sees("of 2/h")
 
 
-@pytest.mark.tier(3)
 def test_the_busiest_keys_are_harmless_and_stay_in_their_project(person: Person, cluster: Cluster, http: Http):
     http("PUT", "projects/shop", {})
     limit = {"name": "<b>host", "concurrency": 1, "key": "{item}"}

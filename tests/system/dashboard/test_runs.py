@@ -231,7 +231,6 @@ def test_published_values_and_checkpoints_appear_while_a_job_runs(person: Person
     person.sees("Step 6: charge")
 
 
-@pytest.mark.tier(3)
 def test_markup_and_control_characters_are_only_text(person: Person, cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     client.apps.deploy(write_app(tmp_path, HOSTILE, app="hostile"))
@@ -247,7 +246,6 @@ def test_markup_and_control_characters_are_only_text(person: Person, cluster: Cl
         assert not person.finds_clipped_columns(), view
 
 
-@pytest.mark.tier(3)
 def test_a_viewer_sees_only_its_own_project(visit, cluster: Cluster, http: Http, tmp_path: Path):
     code = """
 gate = tiflow.Limit("{0}-limit", concurrency=1)

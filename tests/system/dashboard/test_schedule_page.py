@@ -123,7 +123,6 @@ def test_a_backfill_that_stops_at_a_failure_shows_how_to_continue(person: Person
     person.sees("tiflow backfill stops --from 2025-02-02T03:00")
 
 
-@pytest.mark.tier(3)
 def test_an_old_dialog_does_not_run_a_time_twice(person: Person, cluster: Cluster, http: Http):
     def run(day: str) -> None:
         cluster.cli("backfill", "once", "--from", f"2025-01-{day}", "--to", f"2025-01-{day}", check=True)

@@ -232,7 +232,6 @@ def test_invalid_values_are_rejected_with_the_name_of_the_key():
         assert INVALID[settings] in stderr, f"{helm}, {settings}: {stderr}"
 
 
-@pytest.mark.tier(3)
 def test_executors_get_only_the_token_for_joining_and_tasks_cannot_read_it(installed: Manifests):
     pod, secrets = installed.pod("StatefulSet", "test-executor"), installed.secrets()
     files = {path: file for volume in pod["volumes"] for path, file in installed.files(volume).items()}

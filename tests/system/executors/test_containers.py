@@ -267,7 +267,6 @@ def test_an_unpacked_image_needs_no_free_disk_space(cluster: Cluster, new_cluste
         start_command(short.client(), ["true"], image=PYTHON).result(60)
 
 
-@pytest.mark.tier(3)
 def test_tasks_go_only_to_executors_that_allow_their_image(new_cluster, podman: Engine):
     others = [f"localhost/other-{number}:*" for number in range(30)]  # longer than an ordinary label may be
     cluster = new_cluster(masters=1, executors=1, env=podman.env, executor_config={"images": {"allowed": others}})
@@ -343,7 +342,6 @@ def test_a_job_waits_for_an_executor_that_runs_containers(new_cluster: Callable[
     assert job.info().state == "waiting"
 
 
-@pytest.mark.tier(3)
 def test_a_container_is_held_to_its_limits(new_cluster, podman: Engine):
     config = {"limits": {"disk": "8MiB"}, "sandbox": {"level": "user"}}
     cluster = new_cluster(masters=1, executors=0, env=podman.env, executor_config=config)
@@ -420,7 +418,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.tier(3)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_container_is_dead_before_its_task_starts_again(new_cluster, podman: Engine, fault: str):
     """The container resists: it ignores SIGTERM, and has a daemon and a process in the background."""

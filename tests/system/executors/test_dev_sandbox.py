@@ -19,7 +19,6 @@ from tiflow.errors import NotFound
 from tiflow.exec.supervisor.isolation.policy import Kernel, Requirements, decide
 
 
-@pytest.mark.tier(3)
 def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
     popen: Callable[..., subprocess.Popen], tmp_path: Path
 ):

@@ -68,7 +68,6 @@ def test_an_executor_stays_drained_under_a_new_leader_and_after_its_own_restart(
     job.cancel()
 
 
-@pytest.mark.tier(3)
 def test_tasks_that_run_at_the_deadline_of_a_drain_are_stopped_and_run_elsewhere(
     new_cluster: NewCluster, tmp_path: Path
 ):

@@ -225,7 +225,6 @@ def test_a_gang_uses_the_devices_beside_a_blocked_task_or_is_a_deadlock(tmp_path
         assert sorted(path.name for path in tmp_path.iterdir()) == ["4-0", "4-1", "4-2", "4-3"]
 
 
-@pytest.mark.tier(3)
 def test_a_process_that_does_not_exit_is_killed_before_any_member_starts(cluster: Cluster):
     def model():
         atexit.register(time.sleep, 3_600)

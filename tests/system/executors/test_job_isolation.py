@@ -34,7 +34,6 @@ def executor() -> Iterator[tuple[Client, dict[str, Any]]]:
         yield client, {name: outcome(client, name) for name in POLITE}
 
 
-@pytest.mark.tier(3)
 @settings(max_examples=10, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(rude=st.lists(st.sampled_from(sorted(RUDE)), min_size=1, max_size=3), polite=st.sampled_from(sorted(POLITE)))
 def test_a_program_is_not_affected_by_the_program_before(

@@ -385,7 +385,6 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
         next(start_map(client, "mine:f", [1], packages=["shop"]).results())
 
 
-@pytest.mark.tier(3)
 def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_path: Path):
     class Index(http.server.SimpleHTTPRequestHandler):
         def send_head(self):

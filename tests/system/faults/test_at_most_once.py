@@ -16,7 +16,7 @@ def lines_of(path: Path) -> list[str]:
     return sorted(path.read_text().splitlines()) if path.exists() else []
 
 
-@pytest.mark.parametrize("sig", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.tier(3))])
+@pytest.mark.parametrize("sig", [signal.SIGKILL, signal.SIGTERM])
 def test_no_kind_of_call_runs_again(new_cluster: NewCluster, tmp_path: Path, sig: signal.Signals):
     cluster: Cluster = new_cluster(masters=1, executors=1, slots=6, executor_config={"drain-timeout": "100ms"})
     ledger, release, reported = tmp_path / "ledger", tmp_path / "release", tmp_path / "reported"

@@ -45,7 +45,6 @@ def test_stalls_of_the_master_are_not_blamed_on_the_executor(
         job.cancel()
 
 
-@pytest.mark.tier(3)
 def test_a_command_that_was_killed_for_its_lease_runs_again(new_cluster: Callable[..., Cluster], tmp_path: Path):
     cluster, path = new_cluster(masters=1, executors=1, master_config=CONFIG), tmp_path / "pids"
     with cluster.client():
@@ -62,7 +61,6 @@ def test_a_command_that_was_killed_for_its_lease_runs_again(new_cluster: Callabl
         assert job.wait(60).state == "succeeded"
 
 
-@pytest.mark.tier(3)
 def test_a_kill_during_an_outage_does_not_count_as_a_loss(new_cluster: Callable[..., Cluster], tmp_path: Path):
     patches = {"m1": "from tiflow.sched.actions import attempts; attempts.LOSSES_MAX = 1"}
     cluster = new_cluster(masters=1, executors=1, slots=2, master_config=CONFIG, patches=patches)

@@ -6,8 +6,6 @@ import subprocess
 from collections.abc import Callable
 from functools import partial
 
-import pytest
-
 import tiflow
 from tests.support import stores
 from tests.support.calls import start_map
@@ -83,7 +81,6 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
     assert list(client.job(late).results()) == [2 * MIB]
 
 
-@pytest.mark.tier(3)
 def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_path, monkeypatch):
     config = CONFIG | {"metadata": {"retention": "0s"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config)
@@ -125,7 +122,6 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
     until_sizes(cluster, [])
 
 
-@pytest.mark.tier(3)
 def test_all_machines_are_replaced_one_by_one(new_cluster: NewCluster, tmp_path):
     full = tmp_path / "full"
     patches = dict.fromkeys(("m1", "m2", "m3"), FULL_DISK.format(path=str(full)))

@@ -15,7 +15,6 @@ from tiflow.errors import AlreadyExists
 WORK = [Path(marks.__file__).parent]
 
 
-@pytest.mark.tier(3)
 @pytest.mark.parametrize("tls", [False, True])
 def test_a_copy_is_refused_while_the_original_lives_and_waits_for_its_lease(new_cluster: Callable[..., Cluster], tls):
     cluster = new_cluster(masters=1, executors=1, tls=tls, executor_config={"drain-timeout": "1s"})

@@ -193,7 +193,6 @@ def test_a_leader_whose_fsync_hangs_is_replaced_before_it_returns(new_cluster: N
     assert_no_job_was_lost(cluster, submissions)
 
 
-@pytest.mark.tier(3)
 def test_a_task_leaves_an_executor_whose_disk_hangs_and_the_executor_returns(tmp_path: Path):
     @tiflow.task
     def write_until_moved(marks: Path) -> int:

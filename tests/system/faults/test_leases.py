@@ -13,8 +13,6 @@ import pytest
 import tiflow
 from tests.support.cluster import Cluster, eventually
 
-pytestmark = pytest.mark.tier(3)
-
 DEFAULTS = {"keepalive-ttl": "auto"}  #: undoes the setting of the test clusters
 SHORT = {"keepalive-ttl": "3s", "keepalive-interval": "300ms"}
 

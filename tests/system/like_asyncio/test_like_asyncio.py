@@ -187,7 +187,7 @@ def client() -> Iterator[tiflow.Client]:
 
 
 @pytest.mark.parametrize("program", SCRIPTS)
-@pytest.mark.parametrize("workers", ["healthy", pytest.param("killed", marks=pytest.mark.tier(3))])
+@pytest.mark.parametrize("workers", ["healthy", "killed"])
 def test_a_workflow_behaves_like_plain_asyncio(client: tiflow.Client, tmp_path: Path, program: str, workers: str):
     with asyncio.Runner(loop_factory=SkippingLoop) as runner:
         plain = runner.run(observe(PlainRun(tmp_path / "plain", program)))

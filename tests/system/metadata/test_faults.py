@@ -35,7 +35,6 @@ def has_error(projector: Projector, *words: str) -> bool:
     return any(word in error for word in words)
 
 
-@pytest.mark.tier(3)
 async def test_a_wrong_password(server: Server) -> None:
     url = create_database(server)
     server.execute("CREATE USER 'late'@'%' IDENTIFIED BY 'old'")
@@ -131,7 +130,6 @@ def kill_one(server: Server, query: str) -> bool:
     return False
 
 
-@pytest.mark.tier(3)
 async def test_a_connection_that_is_lost_during_a_transaction(server: Server) -> None:
     url = create_database(server)
     name = url.rsplit("/", 1)[1]
@@ -171,7 +169,6 @@ def small_disk(directory: Path, megabytes: int) -> Iterator[Path]:
         subprocess.run(["umount", "-l", str(directory)], check=True)
 
 
-@pytest.mark.tier(3)
 async def test_a_full_disk(tmp_path: Path) -> None:
     require_server()
     with small_disk(tmp_path / "d", DISK_MB) as disk:

@@ -20,7 +20,6 @@ def wanted(cluster: Cluster, master: str) -> float | None:
     return samples(cluster.get(master)).get(WANTED)
 
 
-@pytest.mark.tier(3)
 def test_from_zero_to_twenty_executors_and_back_no_task_runs_twice(new_cluster, tmp_path: Path):
     store = {"results": {"store": f"file://{tmp_path}/results"}}
     cluster = new_cluster(
@@ -70,7 +69,6 @@ def test_from_zero_to_twenty_executors_and_back_no_task_runs_twice(new_cluster, 
 SHORT_HANDOVER = "from tiflow.exec import executor; executor.HANDOVER_S_MAX = 0.01"
 
 
-@pytest.mark.tier(3)
 @pytest.mark.parametrize("lease_expires", [False, True])
 def test_a_draining_executor_waits_for_a_leader_to_report_its_last_task(new_cluster, tmp_path: Path, lease_expires):
     cluster = new_cluster(

@@ -6,8 +6,6 @@ from collections.abc import Callable
 from pathlib import Path
 from signal import SIGTERM
 
-import pytest
-
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.work import marks
@@ -18,7 +16,6 @@ TTL_S = 3
 CONFIG = {"keepalive-ttl": f"{TTL_S}s"}
 
 
-@pytest.mark.tier(3)
 def test_jobs_keep_running_while_one_master_becomes_three(new_cluster: Callable[..., Cluster], tmp_path: Path):
     one = new_cluster(masters=1, executors=1, slots=4, master_config=CONFIG)
     three = Cluster(masters=3, executors=0, master_config=CONFIG)
@@ -47,7 +44,6 @@ def test_jobs_keep_running_while_one_master_becomes_three(new_cluster: Callable[
     eventually(lambda: client.admin.executors()[0].state != "alive")
 
 
-@pytest.mark.tier(3)
 def test_the_task_of_an_executor_that_is_cut_off_moves_only_after_the_hold(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):

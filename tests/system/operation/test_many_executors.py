@@ -4,8 +4,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, SLOWDOWN, eventually
 
@@ -13,7 +11,6 @@ COUNT = 110
 PATCH = "from tiflow.master.sessions import leases; leases.STRETCH_MS = 1_000"  # fewer executors reach the limit
 
 
-@pytest.mark.tier(3)
 def test_after_an_election_tasks_continue_and_none_runs_twice(new_cluster, tmp_path: Path):
     config = {"keepalive-ttl": "3s", "keepalive-stretch-max": f"{0.75 + SLOWDOWN / 2}s"}
     cluster = new_cluster(executors=0, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), PATCH))

@@ -33,7 +33,6 @@ def restart(cluster: Cluster, name: str, **options: str) -> None:
     cluster.restart(name)
 
 
-@pytest.mark.tier(3)
 @pytest.mark.parametrize("entry", ["{name}={address}", "{address}"])
 def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
     cluster = Cluster(executors=1, slots=2, tls=True)
@@ -94,7 +93,6 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
         assert client.admin.executors()[0].incarnation == before.incarnation, "no lease was lost"
 
 
-@pytest.mark.tier(3)
 @pytest.mark.skipif(os.getuid() != 0, reason="network namespaces need root")
 def test_a_dead_machine_is_replaced_by_name_while_jobs_run():
     subprocess.run([sys.executable, "-m", "tests.system.operation.test_replacement"], cwd=REPOSITORY, check=True)

@@ -100,7 +100,6 @@ def test_a_backup_of_a_minority_is_restored_only_with_allow_loss(new_cluster: Ca
     assert restore("--allow-loss").returncode == 4  # existing data is never overwritten
 
 
-@pytest.mark.tier(3)
 def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):

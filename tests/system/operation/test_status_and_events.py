@@ -16,7 +16,6 @@ from tiflow.client.admin.events import EventReader
 from tiflow.rpc.api.access import ListTokens
 
 
-@pytest.mark.tier(3)
 def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path: Path, monkeypatch, capfd):
     cluster = new_cluster(executors=1)
     client, first = cluster.client(), cluster.wait_leader()

@@ -137,7 +137,6 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
     assert [app.job(id).result() for id in ("expired", "delayed")] == [1, 1]
 
 
-@pytest.mark.tier(3)
 def test_a_deploy_refuses_a_short_default_keep(app, tmp_path):
     root = write_app(tmp_path, DATABASE.format(path=app.path), settings='defaults = { keep = "1h" }')
 
@@ -152,14 +151,12 @@ def test_an_empty_sweep_leaves_no_job(app):
     eventually(lambda: sweep.id not in [job.id for job in app.client.jobs()], 120)
 
 
-@pytest.mark.tier(3)
 def test_a_task_delivers_its_own_rows(app):
     ids = [app.run("write_in_task") for _ in range(3)]
 
     assert [app.job(id).result() for id in ids] == [3, 3, 3]
 
 
-@pytest.mark.tier(3)
 def test_a_writer_reports_that_the_app_has_no_sweeper(app):
     errors = app.write("""
         database.outbox = tiflow.sqlalchemy.Outbox(database.engine, database.sa.MetaData(), key="a", name="other")
@@ -170,7 +167,6 @@ def test_a_writer_reports_that_the_app_has_no_sweeper(app):
     assert "has no task other_sweep" in errors
 
 
-@pytest.mark.tier(3)
 def test_a_backlog_waits_for_room_in_the_project(app):
     count = int(os.environ.get("TIFLOW_OUTBOX_ROWS", "10000"))
     app.write(f'commit(measure.options(delay="1h"), "a", crash=True, count={count})')

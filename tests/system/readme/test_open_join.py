@@ -52,7 +52,6 @@ def join_with_the_printed_command(executor: Server, hosts: list[Host]) -> None:
     executor.wait_for("session_opened")
 
 
-@pytest.mark.tier(3)
 @pytest.mark.parametrize(
     ("command", "reason"),
     [("tiflow cluster close-joining", "admin closed it"), ("echo value | tiflow secret put default/a", "a secret")],
@@ -73,7 +72,6 @@ def test_joining_closes_for_good_and_an_executor_then_waits_for_a_token(hosts: l
     assert "is closed" in hosts[2].start(EXECUTOR.replace("ip1", "ip2")).wait_for("token_needed")
 
 
-@pytest.mark.tier(3)
 def test_joining_closes_after_an_hour_and_a_clock_that_is_set_back_does_not_reopen_it(hosts: list[Host]):
     clocks = WrongClocks(hosts[0].directory, "master")
     hosts[0].patch(clocks.patches["master"])
@@ -90,7 +88,6 @@ def test_joining_closes_after_an_hour_and_a_clock_that_is_set_back_does_not_reop
     hosts[1].start(EXECUTOR).wait_for("token_needed")
 
 
-@pytest.mark.tier(3)
 def test_a_backup_from_the_first_hour_does_not_reopen_joining(hosts: list[Host]):
     master, data_dir = start_master(hosts[0]), hosts[0].data / "master"
     hosts[0].run(f"tiflow cluster backup open.backup {AT_MASTER}")
@@ -103,7 +100,6 @@ def test_a_backup_from_the_first_hour_does_not_reopen_joining(hosts: list[Host])
     hosts[1].start(EXECUTOR).wait_for("token_needed")
 
 
-@pytest.mark.tier(3)
 @pytest.mark.parametrize("first_start", ["--open-join", "--no-open-join"])
 def test_a_start_without_the_setting_rules_out_open_joining(hosts: list[Host], first_start: str):
     hosts[0].run("tiflow cert ca certs")
@@ -117,7 +113,6 @@ def test_a_start_without_the_setting_rules_out_open_joining(hosts: list[Host], f
     join_with_the_printed_command(hosts[1].start(EXECUTOR), hosts)
 
 
-@pytest.mark.tier(3)
 def test_an_executor_that_joined_without_a_token_can_be_revoked(hosts: list[Host]):
     master = start_master(hosts[0])
     executor = hosts[1].start(f"{EXECUTOR} --name e1")
@@ -144,7 +139,6 @@ def test_an_executor_does_not_trust_a_second_cluster_at_the_same_address(hosts: 
     assert "joined_without_token" not in master.log()
 
 
-@pytest.mark.tier(3)
 @pytest.mark.parametrize("hosts", ["namespaces"], indirect=True)
 def test_each_peer_is_admitted_once_and_only_from_its_address(hosts: list[Host]):
     def ask(host: int, master: int, peer: int) -> str:
@@ -168,7 +162,6 @@ def test_each_peer_is_admitted_once_and_only_from_its_address(hosts: list[Host])
     assert "admits no more" in ask(host=2, master=0, peer=2)
 
 
-@pytest.mark.tier(3)
 @pytest.mark.parametrize("lost", [0, 1])
 def test_a_master_that_lost_its_disk_waits_for_a_copy_of_the_ca(hosts: list[Host], lost: int):
     masters = [hosts[number].start(f"{master_of_three(number)} --peers {PEERS}") for number in range(3)]
@@ -186,7 +179,6 @@ def test_a_master_that_lost_its_disk_waits_for_a_copy_of_the_ca(hosts: list[Host
     hosts[lost].run(f"tiflow job list --master-addrs ${{ip{lost}}}:10240")
 
 
-@pytest.mark.tier(3)
 def test_a_copied_ca_starts_no_hour_and_is_given_to_nobody(hosts: list[Host]):
     """The founder of an old cluster is replaced while the other masters are down, so it cannot ask them."""
     command = f"{master_of_three(0)} --peers {PEERS}"
@@ -202,7 +194,6 @@ def test_a_copied_ca_starts_no_hour_and_is_given_to_nobody(hosts: list[Host]):
     assert "joining_open" not in master.log()
 
 
-@pytest.mark.tier(3)
 def test_a_token_protects_its_name_from_strangers(hosts: list[Host]):
     start_master(hosts[0])
     hosts[0].run(f"tiflow token create reserved --role executor {AT_MASTER}")

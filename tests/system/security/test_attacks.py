@@ -200,7 +200,6 @@ def many_files():
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-@pytest.mark.tier(3)
 @pytest.mark.usefixtures("many_files")
 def test_idle_connections_on_all_ports_are_limited_and_closed(target: Target):
     cluster, pid = target.cluster, target.cluster.pid(target.leader)

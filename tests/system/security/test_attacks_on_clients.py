@@ -143,7 +143,6 @@ UNAFFECTED = {
 }
 
 
-@pytest.mark.tier(3)
 def test_no_command_loads_what_a_hostile_executor_sends(new_cluster, tmp_path: Path, capfd, monkeypatch):
     """The commands run in this process, which can load pickles. So this also covers the methods that they call."""
     texts = [line.text for line in examples.LINES] + PYTHON_LINES

@@ -4,8 +4,6 @@ import socket
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
-import pytest
-
 from tests.support.calls import start_command
 from tests.support.cluster import EARLY, Cluster, eventually
 
@@ -27,7 +25,6 @@ def receive_until_closed(connection: socket.socket) -> bytes:
     return received
 
 
-@pytest.mark.tier(3)
 def test_idle_connections_are_closed_and_sessions_continue(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH})
     host, port = cluster.addresses["m1"].split(":")

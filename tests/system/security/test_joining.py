@@ -41,7 +41,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.tier(3)
 def test_an_executor_joins_once_renews_its_certificate_and_can_be_revoked(cluster: Cluster):
     admin, file, own = cluster.client(), cluster.directory / "e7.token", cluster.data_dir("e7") / "tls"
     file.write_text(cluster.cli("token", "create", "e7", "--role", "executor", check=True).stdout)
@@ -145,7 +144,6 @@ def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
                 masters.call(request)
 
 
-@pytest.mark.tier(3)
 def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_path: Path):
     security = {"ca-key-path": f"{tmp_path}/certificates/ca-key.pem", "executor-cert-ttl": "8s"}
     config = {"security": security}

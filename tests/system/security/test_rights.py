@@ -385,7 +385,6 @@ rate_limits.Allowance._wait = wait
 """
 
 
-@pytest.mark.tier(3)
 def test_a_call_that_waits_for_its_turn_does_not_outlive_its_token(tmp_path: Path):
     held = tmp_path / "held"
     patches = {"m1": HOLD_CALLS.format(path=str(held))}

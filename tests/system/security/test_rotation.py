@@ -160,7 +160,6 @@ def self_signing_cluster(directory: Path) -> Cluster:
     return cluster
 
 
-@pytest.mark.tier(3)
 def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     with self_signing_cluster(tmp_path) as cluster:

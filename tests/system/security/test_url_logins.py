@@ -15,7 +15,6 @@ SECRET = "S3CRET"
 LOGIN = f"ci:{SECRET}%40x@127.0.0.1:1"
 
 
-@pytest.mark.tier(3)
 def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
     # this store keeps its files in the memory of the process, and takes the login for a part of the path
     store = {"results": {"store": f"memory://ci:{SECRET}@store/results"}}

@@ -146,7 +146,6 @@ def logs(cluster: Cluster) -> str:
     return "".join(cluster.log(name) for name in cluster.masters)
 
 
-@pytest.mark.tier(3)
 @pytest.mark.mysql
 def test_a_new_cluster_restores_the_jobs_from_the_database(
     new_cluster: Callable[..., Cluster], own_server: Server, tmp_path: Path
@@ -353,7 +352,6 @@ def test_a_lost_data_directory_is_not_replaced_silently(
     assert not client.job("waiting").info().ended_at_ms
 
 
-@pytest.mark.tier(3)
 def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_and_follow_up(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
@@ -378,7 +376,6 @@ def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_a
     eventually((tmp_path / "reported").exists, within_s=30)
 
 
-@pytest.mark.tier(3)
 def test_after_a_rebuild_the_jobs_of_an_app_continue_when_it_is_deployed_again(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):

@@ -49,7 +49,6 @@ def shift_fence(url: str, by_ms: int) -> None:  # noqa: F811
     engine.dispose()
 
 
-@pytest.mark.tier(3)
 def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     new_cluster: Callable[..., Cluster],
     tmp_path: Path,
@@ -108,7 +107,6 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     assert all(first < second < third < 1 << 53 for first, second, third in fences.values()), fences
 
 
-@pytest.mark.tier(3)
 def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_a_restore(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):

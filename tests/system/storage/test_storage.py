@@ -65,7 +65,6 @@ def lead(cluster: Cluster, client: tiflow.Client, name: str) -> None:
         client.admin.transfer_leadership(name)
 
 
-@pytest.mark.tier(3)
 def test_the_history_survives_the_loss_of_each_disk(new_cluster):
     patches = dict.fromkeys(("m1", "m2", "m3"), SHORT_LOG)
     cluster = new_cluster(executors=1, master_config=ARCHIVE_AT_ONCE, patches=patches, tls=True)
@@ -98,7 +97,6 @@ def test_the_history_survives_the_loss_of_each_disk(new_cluster):
     assert contents(client) == expected
 
 
-@pytest.mark.tier(3)
 def test_backups_contain_the_history(new_cluster, tmp_path):
     scheduled = tmp_path / "scheduled"
     config = ARCHIVE_AT_ONCE | {"backup": {"to": f"file://{scheduled}", "every": "1s", "keep": 2}}

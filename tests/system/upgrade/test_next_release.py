@@ -66,7 +66,6 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return changed(tmp_path_factory.mktemp("next"), *NEXT, *STATE)
 
 
-@pytest.mark.tier(3)
 def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
     new_cluster: Callable[..., Cluster], tmp_path: Path, next_release: Path
 ):
@@ -103,7 +102,6 @@ def test_new_fields_of_the_state_are_set_only_when_all_masters_support_them(next
         older.restore(snapshot(2))
 
 
-@pytest.mark.tier(3)
 def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., Cluster], next_release: Path):
     cluster = new_cluster(masters=3, executors=2)
 

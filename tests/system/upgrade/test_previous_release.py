@@ -178,7 +178,6 @@ for id, seconds in ("same", 3_600), ("changed", 0.04):
 """
 
 
-@pytest.mark.tier(3)
 def test_an_async_workflow_continues_unless_the_new_clock_changes_its_steps(old_cluster):
     site = old_cluster(1, BIDS, LEAVE_BIDS)
     site.stop_and_upgrade()
@@ -235,7 +234,6 @@ eventually(lambda: steps_of(job).steps[-1].name == "end", within_s=60)
 """
 
 
-@pytest.mark.tier(3)
 def test_an_async_workflow_continues_unless_the_new_cancellation_changes_its_steps(old_cluster):
     site = old_cluster(1, TRIPS, LEAVE_TRIPS)
     site.stop_and_upgrade()
@@ -294,7 +292,6 @@ def test_an_upgraded_cluster_finishes_the_work_in_its_data_directories(old_clust
     assert f"this master runs release {NEW}" in site.cli("job", "list").stderr
 
 
-@pytest.mark.tier(3)
 def test_a_backup_of_the_previous_release_is_restored(old_cluster: Callable[[int], OldCluster], tmp_path: Path):
     site = old_cluster(1)
     cluster, backup = site.cluster, str(tmp_path / "backup")
@@ -313,7 +310,6 @@ def test_a_backup_of_the_previous_release_is_restored(old_cluster: Callable[[int
     assert_nothing_is_lost(site)
 
 
-@pytest.mark.tier(3)
 def test_a_cluster_is_rebuilt_from_the_database_of_the_previous_release(old_cluster: Callable[[int], OldCluster]):
     site = old_cluster(1)
     site.stop_and_upgrade()
@@ -332,7 +328,6 @@ def test_a_cluster_is_rebuilt_from_the_database_of_the_previous_release(old_clus
     finish_jobs(client)
 
 
-@pytest.mark.tier(3)
 def test_processes_of_the_two_releases_refuse_each_other_without_harm(old_cluster: Callable[[int], OldCluster]):
     site = old_cluster(3)
     cluster = site.cluster
