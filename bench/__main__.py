@@ -1,40 +1,84 @@
-"""List the benchmarks, or run one: `python -m bench [NAME [ARGUMENT ...]]`."""
+"""List the benchmarks, run one, or check that they work.
+
+python -m bench [NAME [ARGUMENT ...]]
+python -m bench --brief [NAME ...]
+"""
 
 import os
+import subprocess
 import sys
+import time
+from typing import NamedTuple
+
+from bench import MISSED_GOAL
+
+
+class Benchmark(NamedTuple):
+    summary: str
+    brief: str  #: the arguments of a run that takes seconds, and whose figures mean nothing
+
 
 BENCHMARKS = {
-    "speed": "latency and throughput of a cluster; --against COMMIT compares two versions",
-    "calls": "the Python function calls that one submit, start or workflow costs in each process",
-    "peers": "latency, throughput, CPU time and recovery, compared with Celery, Ray, Restate and others",
-    "production": "realistic tasks, disks and networks, compared with the previous release, Celery and Restate",
-    "sustained": "ten minutes at the full rate of `start`, with TLS and archiving",
-    "warm": "the first call of an app after five idle minutes, compared with Celery",
-    "failover": "how long a killed leader or executor delays tasks",
-    "scale": "masters with up to a million jobs and 1,000 executors",
-    "backlog": "200,000 waiting calls: memory, idle CPU, deploys, draining, restarts, and a starved leader",
-    "bulk": "canceling 100,000 jobs, compared with starting them from ten processes",
-    "raft": "consensus compared with etcd: commits, failover, large snapshots",
-    "access": "the cost of authentication and authorization per call",
-    "web": "the REST API, metrics and the dashboard",
-    "cli": "the CPU time of each command",
-    "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
-    "durable": "workflows: timed steps, busy slots and waits, compared with targets and the previous release",
-    "durable.costs": "workflows: steps per second, replays, and the memory of waiting workflows",
-    "async_calls": "10,000 async calls that share four worker processes",
+    "production": Benchmark(
+        "realistic tasks, disks and networks, compared with the previous release, Celery and Restate",
+        "--rounds 1 --scale 0.1 --only tiflow --only celery-tiflow --json .tools/peers/production-brief.json",
+    ),
+    "peers": Benchmark(
+        "latency, throughput, CPU time and recovery, compared with Celery, Ray, Restate and others",
+        "--rounds 1 --only tiflow --only floor --measure workflow "
+        "--measure killed_process --measure killed_scheduler",
+    ),
+    "failover": Benchmark("how long a killed leader or executor delays tasks", "--trials 1"),
+    "durable": Benchmark(
+        "workflows: timed steps, busy slots and waits, compared with targets and the previous release",
+        "--rounds 1 --scale 0.1",
+    ),
+    "bulk": Benchmark("canceling 100,000 jobs, compared with starting them from ten processes", "--jobs 2000"),
+    "backlog": Benchmark(
+        "200,000 waiting calls: memory, idle CPU, deploys, draining, restarts, and a starved leader",
+        "--calls 500 --seconds 1 queued",
+    ),
+    "scale": Benchmark("masters with up to a million jobs and 1,000 executors", "--seconds 2 --niceness 0 20000x3"),
+    "sustained": Benchmark(
+        "ten minutes at the full rate of `start`, with TLS and archiving",
+        "--seconds 3 --short-runs 1",
+    ),
+    "async_calls": Benchmark("10,000 async calls that share four worker processes", "--calls 100"),
+    "calls": Benchmark(
+        "the Python function calls that one submit, start or workflow costs in each process",
+        "start --functions 1",
+    ),
 }
 
 
-def main(args: list[str]) -> None:
-    if not args or args[0] in ("-h", "--help"):
-        print('Usage: make bench NAME=name [ARGS="arguments"]\n')
-        for name, summary in BENCHMARKS.items():
-            print(f"  {name:13} {summary}")
-        return
-    name, *arguments = args
+def command_of(name: str) -> list[str]:
     if name not in BENCHMARKS:
         sys.exit(f"There is no benchmark {name!r}. Choose from: {', '.join(BENCHMARKS)}")
-    os.execv(sys.executable, [sys.executable, "-m", f"bench.{name}", *arguments])
+    return [sys.executable, "-m", f"bench.{name}"]
+
+
+def works(name: str) -> bool:
+    """Run a benchmark briefly. A missed goal does not count as a failure."""
+    command = [*command_of(name), *BENCHMARKS[name].brief.split()]
+    print(f'---- make bench NAME={name} ARGS="{BENCHMARKS[name].brief}"', flush=True)
+    began_s = time.monotonic()
+    code = subprocess.call(command)
+    print(f"---- {name} exited with code {code} after {time.monotonic() - began_s:.0f} s", flush=True)
+    return code in (0, MISSED_GOAL)
+
+
+def main(args: list[str]) -> None:
+    match args:
+        case [] | ["-h" | "--help"]:
+            print('Usage: make bench NAME=name [ARGS="arguments"]\n')
+            for name, benchmark in BENCHMARKS.items():
+                print(f"  {name:13} {benchmark.summary}")
+        case ["--brief", *names]:
+            broken = [name for name in names or BENCHMARKS if not works(name)]
+            if broken:
+                sys.exit(f"These benchmarks do not work: {', '.join(broken)}")
+        case [name, *arguments]:
+            os.execv(sys.executable, [*command_of(name), *arguments])
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 
+from bench import MISSED_GOAL
 from bench.backlog.shop import Backlog, Shop, open_shop
 from bench.processes import cpu_s
 from tests.support.cluster import eventually
@@ -74,7 +75,8 @@ def main() -> None:
             measure(shop, "delete", lambda: len(client.delete_jobs(function=FUNCTION).jobs))
         elections = shop.term() - term
     print(f"canceling is {ratio:.1f} times as fast as starting (goal: {RATIO_MIN}); elections: {elections} (goal: 0)")
-    sys.exit(ratio < RATIO_MIN or elections > 0)
+    if ratio < RATIO_MIN or elections > 0:
+        sys.exit(MISSED_GOAL)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Start tasks at the full rate for ten minutes, with TLS, while the masters archive the jobs that have ended."""
 
+import math
 import os
 import statistics
 import time
@@ -100,7 +101,8 @@ def main(seconds: int, short_runs: int) -> None:
     short_per_s = short_rate(short_runs)
     print(f"short run: {short_per_s:,.0f} tasks/s")
     print("tasks/s  of the short run  m1 (MiB)  m2 (MiB)  m3 (MiB)  archive (MiB)")
-    batch_size = CLIENTS * round(short_per_s * MEASURE_S / CLIENTS)
+    batch_s = min(MEASURE_S, seconds / INTERVALS_MIN)
+    batch_size = CLIENTS * math.ceil(short_per_s * batch_s / CLIENTS)
     intervals = []
     with rounds.scratch_directory() as directory:
         for one in long_run(directory, batch_size, seconds):

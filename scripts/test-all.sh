@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long chaos celery mysql outbox k8s docker pythons newest)
+release_parts=(long chaos bench celery mysql outbox k8s docker pythons newest)
 # These parts mostly compute, so they run beside the others, in the time that those spend waiting.
 background_parts=(seeds release)
 
@@ -20,6 +20,11 @@ part_long() { # the tests that are marked as tier 3: most pages of the docs and 
 
 part_seeds() { # new seeds for the simulations
     nice -n 19 make --no-print-directory sim N=1000
+}
+
+part_bench() { # a brief run of each benchmark, which checks that it works and ignores its figures
+    scripts/test-setup.sh 3
+    $python -m bench --brief "$@"
 }
 
 part_pysyncobj() { # the defects of the unmodified pysyncobj; run it when its version changes

@@ -53,6 +53,7 @@ if [ "$tier" -ge 2 ]; then
 fi
 if [ "$tier" -ge 3 ]; then
     need iptables iptables
+    need cc gcc libc6-dev
     need dockerd docker.io
     need tini tini
     need systemd-analyze systemd

@@ -22,6 +22,7 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from bench import MISSED_GOAL
 from bench.backlog.shop import POOL, Backlog, Shop, open_shop
 from bench.scale.__main__ import restart_s
 from tests.support.memory import CALL_BYTES_MAX, WORKFLOW_BYTES_MAX
@@ -62,7 +63,7 @@ def main() -> int:
             is_met = figure.least <= figure.value <= figure.most
             is_missed |= not is_met
             print(line_of(figure, is_met), flush=True)
-    return int(is_missed)
+    return MISSED_GOAL if is_missed else 0
 
 
 def line_of(figure: Figure, is_met: bool) -> str:
@@ -72,7 +73,7 @@ def line_of(figure: Figure, is_met: bool) -> str:
 
 
 def measure(state: str, calls: int, duration_s: float) -> Iterator[Figure]:
-    start_per_s = start_rate() if state == "queued" else 0.0
+    start_per_s = start_rate(min(calls, CONTROL_CALLS)) if state == "queued" else 0.0
     with open_shop() as shop:
         shop.set_pool(is_working=False)
         usual_ms, usual_percent, term = shop.request_times_ms(), shop.idle_percent(duration_s / 3), shop.term()
@@ -97,15 +98,15 @@ def measure(state: str, calls: int, duration_s: float) -> Iterator[Figure]:
             yield starved_leader(shop, duration_s)
 
 
-def start_rate() -> float:
+def start_rate(calls: int) -> float:
     """Return how many calls per second a cluster without a backlog starts and runs."""
     with open_shop() as shop, shop.starters(CONTROL_PROCESSES, threads=1) as start:
-        start(BACKLOGS["queued"], range(CONTROL_CALLS // 10), CONTROL_CALLS)
+        start(BACKLOGS["queued"], range(calls // 10), calls)
         shop.wait_until_idle()
         began_s = time.monotonic()
-        start(BACKLOGS["queued"], range(CONTROL_CALLS), CONTROL_CALLS)
+        start(BACKLOGS["queued"], range(calls), calls)
         shop.wait_until_idle()
-        return CONTROL_CALLS / (time.monotonic() - began_s)
+        return calls / (time.monotonic() - began_s)
 
 
 def fill(shop: Shop, backlog: Backlog, calls: int) -> tuple[float, float]:

@@ -6,13 +6,12 @@ import time
 
 import click
 
-from bench.durable import trial
-from bench.durable.trial import IN_FLIGHT, SAGAS, STEP_S, WAITS
-from bench.peers import install
-from bench.peers.rounds import own_descendants, run_trial
-from bench.production import catalog, delays, report
+from bench.durable.measurements import IN_FLIGHT, SAGAS, STEP_S, WAITS
+from bench.peers.rounds import own_descendants, run_round
+from bench.production import catalog, delays, report, trial
 from bench.production.report import Target
 
+CLASSES = ("bench.durable.measurements:System", "bench.durable.measurements:Bench")
 #: The rates come first, because they load the app on both executors. Of the previous release, only figures that a
 #: verdict needs or that take no time are measured.
 MEASUREMENTS = {
@@ -47,11 +46,12 @@ TARGETS = (
 
 @click.command(context_settings={"show_default": True})
 @click.option("--rounds", type=click.IntRange(1), default=3, help="Number of rounds.")
+@click.option("--scale", type=click.FloatRange(0.1, 5), default=1.0, help="Multiplies the time for measuring rates.")
 @click.option("--delays", "has_delays", is_flag=True, help="Delay the disk and the network, as `production` does.")
-def main(rounds: int, has_delays: bool) -> None:
+def main(rounds: int, scale: float, has_delays: bool) -> None:
     """Measure workflows on three masters and eight slots, beside the previous release.
 
-    The exit code is 1 if a trial fails, or if a target is missed.
+    The exit code is 1 if a trial fails, and 3 if a target is missed.
     """
     own_descendants()
     caption, prefix = f"{time.strftime('%Y-%m-%d')}, {len(os.sched_getaffinity(0))} cores.", []
@@ -62,14 +62,11 @@ def main(rounds: int, has_delays: bool) -> None:
     for number in range(1, rounds + 1):
         for name in names:
             python, variables = catalog.install_system(name)
-            log, began_s = install.TOOLS / "logs" / f"durable-{name}-{number}.log", time.monotonic()
-            log.unlink(missing_ok=True)
-            figures = run_trial([*prefix, *python, "-m", trial.__name__, *MEASUREMENTS[name]], variables, log)
-            results[name].append({"round": number, **figures})
-            print(f"round {number} of {rounds}, {name}: {time.monotonic() - began_s:.0f} s, {log}", file=sys.stderr)
+            command = [*prefix, *python, "-m", trial.__name__, *CLASSES, str(scale), *MEASUREMENTS[name]]
+            results[name].append(run_round(f"durable-{name}", number, [command], variables))
         names.reverse()  # A machine that becomes slower must not favor the first release.
     print(report.markdown(caption, results, ROWS, TARGETS))
-    sys.exit(report.has_failed(results, TARGETS))
+    sys.exit(report.exit_code(results, TARGETS))
 
 
 if __name__ == "__main__":

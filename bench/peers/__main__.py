@@ -18,6 +18,7 @@ from bench.peers import install, report, targets
 from bench.peers.catalog import CATALOG
 from bench.peers.measurements import MEASUREMENTS
 from bench.peers.rounds import measure
+from tests.support import packages
 
 DOCS = install.REPOSITORY / "docs"
 
@@ -46,7 +47,7 @@ def write_plot(summary: report.Summary, path: Path) -> None:
     try:
         command = [install.python_environment("plot"), "-m", "bench.peers.plot", path]
         subprocess.run(command, input=json.dumps(summary), text=True, check=True, timeout=120)
-    except (install.InstallError, subprocess.SubprocessError) as error:
+    except (packages.InstallError, subprocess.SubprocessError) as error:
         raise click.ClickException(f"the plot was not written: {error}") from None
     print(f"plot: {path}")
 
@@ -89,6 +90,8 @@ def main(
         picture = "![Bar charts of the table below](../images/peers.svg)"
         text = f"{picture}\n\n{run['caption']}\n\n{report.markdown(summary)}"
         page.write_text(report.between_markers(page.read_text(), "peers", text))
+    if any("error" in figures for figures in summary.values()):
+        raise click.ClickException("a trial has failed")
 
 
 if __name__ == "__main__":

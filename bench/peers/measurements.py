@@ -16,8 +16,7 @@ from bench import processes
 from bench.peers.starter import Starters
 from bench.peers.system import START_S_MAX, WORKERS, Client, Gate, System, wait_for_start, wait_until
 from bench.peers.task import Item
-
-Figures = dict[str, float | str]  #: a string says why there is no number
+from bench.trials import Figures
 
 CLIENTS = 10
 CALLERS = (1, 10, 100, 1_000)

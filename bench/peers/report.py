@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from bench.peers.catalog import CATALOG
-from bench.peers.measurements import CALLERS, CLIENTS, MANY_STEPS, MAP_TASKS, STEPS, Figures
+from bench.peers.measurements import CALLERS, CLIENTS, MANY_STEPS, MAP_TASKS, STEPS
+from bench.trials import Figures
 
 FAILED = "failed"
 SKIPPED = "—"

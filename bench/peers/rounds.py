@@ -15,7 +15,9 @@ from pathlib import Path
 from bench import processes
 from bench.peers import install, trial
 from bench.peers.catalog import CATALOG
-from bench.peers.measurements import CLIENTS, MEASUREMENTS, TOO_LATE, Figures
+from bench.peers.measurements import CLIENTS, MEASUREMENTS, TOO_LATE
+from bench.trials import OUTPUT, Figures
+from tests.support import packages
 from tests.support.leftovers import remove_cgroup
 
 TRIAL_S_MAX = 300
@@ -33,22 +35,16 @@ def measure(names: Sequence[str], selected: Sequence[str], rounds: int) -> dict[
     for name in names:
         try:
             installed[name] = install_system(name)
-        except install.InstallError as error:
+        except packages.InstallError as error:
             results[name].append({"error": f"installation failed: {error}"})
         finally:
             processes.kill_descendants()
     for number in range(1, rounds + 1):
         for name, (python, variables) in installed.items():
-            began_s = time.monotonic()
-            log = install.TOOLS / "logs" / f"{name}-{number}.log"
-            log.unlink(missing_ok=True)
-            figures: Figures = {}
             prefix = OWN_NETWORK if CATALOG[name].is_isolated else ()
-            for arguments in _trials(name, _worth_repeating(selected, results[name])):
-                figures |= run_trial([*prefix, python, *arguments], variables, log)
-            results[name].append(figures)
-            outcome = f"failed, see {log}" if "error" in figures else f"{time.monotonic() - began_s:.0f} s"
-            print(f"round {number} of {rounds}, {name}: {outcome}", file=sys.stderr)
+            wanted = _worth_repeating(selected, results[name])
+            commands = [[*prefix, python, *arguments] for arguments in _trials(name, wanted)]
+            results[name].append(run_round(name, number, commands, variables))
     return results
 
 
@@ -74,7 +70,7 @@ def install_system(name: str) -> tuple[str, dict[str, str]]:
     entry = CATALOG[name]
     python = install.python_environment(entry.environment) if entry.environment else sys.executable
     if entry.debian_package:
-        return str(python), install.debian_package(entry.debian_package)
+        return str(python), packages.debian_package(entry.debian_package)
     if entry.npm_package:
         return str(python), install.npm_package(entry.npm_package)
     return str(python), {}
@@ -103,13 +99,26 @@ def _worth_repeating(selected: Sequence[str], earlier: list[Figures]) -> list[st
     return [name for name in selected if not skipped.get(name)]
 
 
-def run_trial(command: list[str], variables: dict[str, str], log: Path) -> Figures:
+def run_round(label: str, number: int, commands: list[list[str]], variables: dict[str, str]) -> Figures:
+    """Run the trials of one system in one round, with a new log. Print the outcome, and return the figures."""
+    began_s = time.monotonic()
+    log = install.TOOLS / "logs" / f"{label}-{number}.log"
+    log.unlink(missing_ok=True)
+    figures: Figures = {"round": number}
+    for command in commands:
+        figures |= _run_trial(command, variables, log)
+    outcome = f"failed, see {log}" if "error" in figures else f"{time.monotonic() - began_s:.0f} s"
+    print(f"round {number}, {label}: {outcome}", file=sys.stderr)
+    return figures
+
+
+def _run_trial(command: list[str], variables: dict[str, str], log: Path) -> Figures:
     """Run a command in a scratch directory, and return the figures that it has recorded."""
     log.parent.mkdir(parents=True, exist_ok=True)
     with scratch_directory() as directory:
-        (directory / trial.OUTPUT).touch()
+        (directory / OUTPUT).touch()
         figures = _run(command, variables, directory, log)
-        for line in (directory / trial.OUTPUT).read_text().splitlines():
+        for line in (directory / OUTPUT).read_text().splitlines():
             figures |= json.loads(line)
         return figures
 

@@ -1,43 +1,32 @@
 """One round of one system, in the Python environment of that system.
 
-Arguments: the adapter as MODULE:CLASS, and the names of the measurements. Figures go to a file after each
-measurement, so they survive a later failure.
+Arguments: the adapter as MODULE:CLASS, and the names of the measurements.
 """
 
-import json
-import os
 import pkgutil
 import sys
-import time
-import traceback
+from itertools import pairwise
 
-from bench import processes
-from bench.peers.measurements import FAULTS, MEASUREMENTS, Figures, repair
-
-OUTPUT = "figures.jsonl"
-
-
-def record(figures: Figures) -> None:
-    with open(OUTPUT, "a") as file:
-        print(json.dumps(figures), file=file)
+from bench import trials
+from bench.peers.measurements import FAULTS, MEASUREMENTS, repair
 
 
 def main(adapter: str, *names: str, **adapter_arguments: object) -> None:
-    processes.adopt_orphans()
-    try:
+    def set_up() -> trials.Measure:
         system = pkgutil.resolve_name(f"bench.peers.systems.{adapter}")(**adapter_arguments)
-        record({"version": system.version})
+        trials.record({"version": system.version})
         client = system.connect()
         system.wait_for_workers(client)
-        for name in names:
-            print(f"{time.strftime('%X')} measuring: {name}", flush=True)
-            record(MEASUREMENTS[name](system, client))
-            if name in FAULTS and name != names[-1]:
+        after_a_fault = {name for previous, name in pairwise(names) if previous in FAULTS}
+
+        def measure(name: str) -> trials.Figures:
+            if name in after_a_fault:
                 repair(system, client)
-    except Exception as error:  # noqa: BLE001  reported in the table
-        traceback.print_exc()
-        record({"error": f"{type(error).__name__}: {error}"})
-    os._exit(0)  # clients may wait forever for a killed scheduler
+            return MEASUREMENTS[name](system, client)
+
+        return measure
+
+    trials.run(set_up, names)
 
 
 if __name__ == "__main__":

@@ -11,12 +11,13 @@ from pathlib import Path
 import click
 
 from bench.peers import install
-from bench.peers.measurements import Figures
 from bench.peers.report import between_markers
-from bench.peers.rounds import own_descendants, run_trial
+from bench.peers.rounds import own_descendants, run_round
 from bench.production import catalog, delays, report, trial
 from bench.production.catalog import CATALOG
 from bench.production.measurements import MEASUREMENTS
+from bench.trials import Figures
+from tests.support import packages
 
 PAGE = install.REPOSITORY / "docs/reference/benchmarks.md"
 
@@ -47,7 +48,7 @@ def measure(
         prefix = delays.command_prefix()
         installed = {name: catalog.install_system(name) for name in names}
         large_app = catalog.install_large_app() if "large" in selected else {}
-    except install.InstallError as error:
+    except packages.InstallError as error:
         raise click.ClickException(f"installation failed: {error}") from None
     for number, name, measurements in plan(names, selected, rounds):
         python, variables = installed[name]
@@ -55,14 +56,9 @@ def measure(
         if "large" in measurements:
             variables = variables | large_app
             label += "-large"
-        log = install.TOOLS / "logs" / f"production-{label}-{number}.log"
-        log.unlink(missing_ok=True)
-        began_s = time.monotonic()
-        command = [*prefix, *python, "-m", trial.__name__, CATALOG[name].adapter, str(scale), *measurements]
-        figures = run_trial(command, variables, log)
-        outcome = f"failed, see {log}" if "error" in figures else f"{time.monotonic() - began_s:.0f} s"
-        print(f"round {number} of {rounds}, {label}: {outcome}", file=sys.stderr)
-        yield name, {"round": number, **figures}
+        classes = f"bench.production.systems.{CATALOG[name].adapter}", "bench.production.measurements:Bench"
+        command = [*prefix, *python, "-m", trial.__name__, *classes, str(scale), *measurements]
+        yield name, run_round(f"production-{label}", number, [command], variables)
 
 
 @click.command(context_settings={"show_default": True})
@@ -104,7 +100,7 @@ def main(
 ) -> None:
     """Compare tiflow with its previous release, Celery and Restate.
 
-    The exit code is 1 if a trial fails, or if tiflow misses a "must".
+    The exit code is 1 if a trial fails, and 3 if tiflow misses a "must".
     """
     if load:
         run = json.loads(load.read_text())
@@ -124,7 +120,7 @@ def main(
     print(text)
     if docs:
         PAGE.write_text(between_markers(PAGE.read_text(), "production", text))
-    sys.exit(report.has_failed(run["results"]))
+    sys.exit(report.exit_code(run["results"]))
 
 
 if __name__ == "__main__":

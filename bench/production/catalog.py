@@ -6,6 +6,7 @@ from typing import NamedTuple
 from bench.peers import install, rounds
 from bench.peers.catalog import CATALOG as PEERS
 from bench.production import delays, work
+from tests.support import packages
 
 
 class Entry(NamedTuple):
@@ -52,9 +53,9 @@ def _install_previous_release() -> dict[str, str]:
     archive, stamp = directory / "source.tar", directory / "installed"
     if not stamp.exists():
         directory.mkdir(parents=True, exist_ok=True)
-        install.run("git", "-C", install.REPOSITORY, "archive", "-o", archive, commit, "tiflow", "tests")
-        install.run("tar", "-xf", archive, "-C", directory)
-        install.run(sys.executable, "-m", "compileall", "-q", directory / "tiflow")
+        packages.run("git", "-C", install.REPOSITORY, "archive", "-o", archive, commit, "tiflow", "tests")
+        packages.run("tar", "-xf", archive, "-C", directory)
+        packages.run(sys.executable, "-m", "compileall", "-q", directory / "tiflow")
         archive.unlink()
         stamp.touch()
     return {"PYTHONPATH": f"{directory}:{install.REPOSITORY}"}

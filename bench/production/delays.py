@@ -2,12 +2,10 @@
 
 import os
 import shlex
-import socket
-import statistics
-import timeit
 from pathlib import Path
 
 from bench.peers import install
+from tests.support import packages
 
 FSYNC_US = 2_000
 ROUND_TRIP_US = 1_000
@@ -28,35 +26,11 @@ def command_prefix() -> list[str]:
     """Build delays.c. Return the words that run a command with the delays."""
     program = install.TOOLS / "delays"
     program.parent.mkdir(parents=True, exist_ok=True)
-    install.run("cc", "-O1", "-o", program, Path(__file__).with_suffix(".c"))
+    packages.run("cc", "-O1", "-o", program, Path(__file__).with_suffix(".c"))
     if not can_delay_network():
         return [str(program), str(FSYNC_US), "0"]
-    variables = install.debian_package("iptables")
-    variables["XTABLES_LIBDIR"] = str(next(install.TOOLS.glob("iptables/root/usr/lib/*/xtables")))
+    variables = packages.debian_package("iptables")
+    variables["XTABLES_LIBDIR"] = str(next(packages.DEBIAN.glob("iptables/root/usr/lib/*/xtables")))
     env = shlex.join(["env", *(f"{name}={value}" for name, value in variables.items())])
     script = f'{env} ip link set lo up && {env} iptables-nft -A OUTPUT -o lo -j NFQUEUE && exec "$@"'
     return ["unshare", "--net", "sh", "-c", script, "sh", str(program), str(FSYNC_US), str(ROUND_TRIP_US // 2)]
-
-
-def probe() -> dict[str, float]:
-    """Measure an fsync and a round trip, so that the report shows which delays were in effect."""
-    with (
-        socket.create_server(("127.0.0.1", 0)) as server,
-        socket.create_connection(server.getsockname()) as near,
-        server.accept()[0] as far,
-        open("probe", "wb", buffering=0) as file,
-    ):
-
-        def round_trip() -> None:
-            near.send(b".")
-            far.send(far.recv(1))
-            near.recv(1)
-
-        def fsync() -> None:
-            os.pwrite(file.fileno(), b".", 0)
-            os.fdatasync(file.fileno())
-
-        return {
-            "round_trip_ms": 1_000 * statistics.median(timeit.repeat(round_trip, number=1, repeat=15)),
-            "fsync_ms": 1_000 * statistics.median(timeit.repeat(fsync, number=1, repeat=15)),
-        }

@@ -8,10 +8,10 @@ from itertools import accumulate
 from pathlib import Path
 
 from bench import processes
-from bench.peers.measurements import Figures
 from bench.production.clients import Clients, Load
 from bench.production.system import SLOTS, System
 from bench.production.work import STEPS, Mark
+from bench.trials import Figures
 
 CLIENTS = 16
 LOOPING_CLIENTS = 10
@@ -124,13 +124,7 @@ class Bench:
 
 
 #: These run in this order. Workflows are last on their cluster, because they can leave additional workers behind.
-MEASUREMENTS = {
-    method.__name__: method
-    for method in (
-        Bench.burst, Bench.ids, Bench.loop, Bench.web, Bench.many, Bench.steady, Bench.slots, Bench.flood,
-        Bench.results, Bench.workflows, Bench.large,
-    )
-}  # fmt: skip
+MEASUREMENTS = ("burst", "ids", "loop", "web", "many", "steady", "slots", "flood", "results", "workflows", "large")
 
 
 def rate(marks: list[Mark]) -> float:

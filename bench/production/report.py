@@ -5,12 +5,13 @@ import statistics
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from bench.peers.measurements import Figures
+from bench import MISSED_GOAL
 from bench.peers.report import SKIPPED, Table, markdown_table, show
 from bench.peers.targets import verdict
 from bench.production.catalog import CATALOG
 from bench.production.measurements import ARRIVALS_PER_S, WEB_CLIENTS
 from bench.production.work import STEPS
+from bench.trials import Figures
 
 Results = dict[str, list[Figures]]  #: the figures of each trial, by the names of `CATALOG`
 
@@ -93,11 +94,13 @@ def is_met(results: Results, target: Target) -> bool | None:
     return RELATIONS[target.relation](own, bound)
 
 
-def has_failed(results: Results, targets: Sequence[Target] = TARGETS) -> bool:
-    """Return whether a trial has failed, or tiflow has missed a requirement that was measured."""
+def exit_code(results: Results, targets: Sequence[Target] = TARGETS) -> int:
+    """Return 1 if a trial has failed, and MISSED_GOAL if tiflow has missed a requirement that was measured."""
     if any("error" in trial for trials in results.values() for trial in trials):
-        return True
-    return any(is_met(results, target) is False for target in targets if target.kind == "must")
+        return 1
+    if any(is_met(results, target) is False for target in targets if target.kind == "must"):
+        return MISSED_GOAL
+    return 0
 
 
 def markdown(caption: str, results: Results, rows: dict[str, str] = ROWS, targets: Sequence[Target] = TARGETS) -> str:

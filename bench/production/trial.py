@@ -1,37 +1,54 @@
 """Measures one cluster of one system, in the Python environment of that system.
 
-Arguments: the adapter as MODULE:CLASS, the scale, and the names of the measurements.
+Arguments: the adapter and the class that measures it, both as MODULE:CLASS, the scale, and the names of the
+measurements, which are methods of that class.
 """
 
 import os
 import pkgutil
+import socket
+import statistics
 import sys
-import time
-import traceback
+import timeit
 
-from bench import processes
-from bench.peers.trial import record
-from bench.production import delays, work
-from bench.production.measurements import MEASUREMENTS, Bench
+from bench import trials
+from bench.production import work
 
 
-def main(adapter: str, scale: str, *names: str) -> None:
-    processes.adopt_orphans()
+def main(adapter: str, measurer: str, scale: str, *names: str) -> None:
+    def set_up() -> trials.Measure:
+        trials.record(probe())
+        system = pkgutil.resolve_name(adapter)()
+        trials.record({"version": system.version})
+        bench = pkgutil.resolve_name(measurer)(system, float(scale))
+        return lambda name: getattr(bench, name)()
+
     os.environ[work.IMPORTS] = ""
-    step = "setup"
-    try:
-        record(delays.probe())
-        system = pkgutil.resolve_name(f"bench.production.systems.{adapter}")()
-        record({"version": system.version})
-        bench = Bench(system, float(scale))
-        for step in names:
-            cpu_s = processes.cpu_s(processes.tree(os.getpid()))
-            print(f"{time.strftime('%X')} measuring: {step}; CPU so far: {cpu_s:.1f} s", flush=True)
-            record(MEASUREMENTS[step](bench))
-    except Exception as error:  # noqa: BLE001  reported in the table
-        traceback.print_exc()
-        record({"error": f"{step}: {type(error).__name__}: {error}"})
-    os._exit(0)  # A normal exit would wait for the clients.
+    trials.run(set_up, names)
+
+
+def probe() -> dict[str, float]:
+    """Measure an fsync and a round trip, so that the report shows which delays were in effect."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as near,
+        server.accept()[0] as far,
+        open("probe", "wb", buffering=0) as file,
+    ):
+
+        def round_trip() -> None:
+            near.send(b".")
+            far.send(far.recv(1))
+            near.recv(1)
+
+        def fsync() -> None:
+            os.pwrite(file.fileno(), b".", 0)
+            os.fdatasync(file.fileno())
+
+        return {
+            "round_trip_ms": 1_000 * statistics.median(timeit.repeat(round_trip, number=1, repeat=15)),
+            "fsync_ms": 1_000 * statistics.median(timeit.repeat(fsync, number=1, repeat=15)),
+        }
 
 
 if __name__ == "__main__":

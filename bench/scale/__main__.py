@@ -7,25 +7,26 @@ python -m bench.scale 100000x10        # jobs x executors
 import argparse
 import os
 import random
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
-from threading import Thread
 
 import tiflow
+from bench import MISSED_GOAL
 from bench.processes import cpu_s
 from bench.scale import history, lag
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually, leader_overview
+from tests.support.many_executors import simulated
 
 SIZES = ("1000x1", "10000x10", "100000x100", "1000000x10", "1000000x1000")
-SUBMITTERS, LISTERS, IDLE_S = 20, 20, 10
+SUBMITTERS, LISTERS = 20, 20
+IDLE_S_MAX = 10
 STATES = ("", "succeeded", "failed", "canceled", "running")
 #: heading, the value above which the run fails, explanation
 COLUMNS = (
@@ -66,7 +67,7 @@ def main() -> int:
     print("\n! marks a missed goal." if missed else "")
     for heading, most, text in COLUMNS:
         print(f"{heading:>13}: {text}" + ("" if most is None else f" (goal: at most {most})"))
-    return int(missed)
+    return MISSED_GOAL if missed else 0
 
 
 def size(text: str) -> tuple[int, int]:
@@ -95,14 +96,16 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
             cluster.status()[leader].term,
         )
         assert client.job(history.job_id(jobs // 2)).info().ended
-        time.sleep(IDLE_S / 2)
-        idle = cpu_percent(pid, partial(time.sleep, IDLE_S))
+        idle_s = min(IDLE_S_MAX, options.seconds)
+        time.sleep(idle_s / 2)
+        idle = cpu_percent(pid, partial(time.sleep, idle_s))
         depths = (0, *(history.FIRST_UID + jobs * tenths // 10 for tenths in (1, 5, 9)))
         pages = [partial(client.jobs, state=state, before_uid=uid) for state in STATES for uid in depths]
         page_ms = max(median(duration_s(page) for _ in range(5)) for page in pages) * 1_000
         (lags := cluster.directory / f"{leader}.lag").touch()
         counts: list[int] = []
         busy = cpu_percent(pid, lambda: counts.extend(load(client, pages, options)))
+        eventually(lambda: lag.read(lags))  # the leader writes them in batches
         lags_ms = [lag_s * 1_000 for lag_s in lag.read(lags)]
         eventually(lambda: leader_overview(client).jobs.keys() <= {"succeeded", "failed"}, within_s=60)
         assert sum(leader_overview(client).jobs.values()) == jobs + counts[0], "jobs were lost or doubled"
@@ -113,34 +116,6 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
         row = [jobs, executors, idle, page_ms, *rates, round(busy), p99(lags_ms), round(max(lags_ms)), place_ms]
         row += [elections, memory, restart_s(cluster, leader)]
     return [*row, len(lost_leases)]
-
-
-@contextmanager
-def simulated(cluster: Cluster, count: int, niceness: int) -> Iterator[list[str]]:
-    """Run simulated executors. After the block, the yielded list holds a line for each lease that was lost."""
-    argv = [
-        "nice",
-        f"-n{niceness}",
-        sys.executable,
-        "-m",
-        "bench.scale.executors",
-        "--join",
-        cluster.master_addrs,
-    ]
-    argv += ["--count", str(count), "--slots", "16"]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        lost_leases = []
-        for line in iter(process.stdout.readline, "ready\n"):
-            assert line, "the simulated executors have crashed"
-            lost_leases.append(line)
-        # A full pipe would block the executors.
-        reader = Thread(target=lost_leases.extend, args=[process.stdout])
-        reader.start()
-        try:
-            yield lost_leases
-        finally:
-            process.stdin.close()
-            reader.join()
 
 
 def load(client: tiflow.Client, pages: list[Callable[[], object]], options: argparse.Namespace) -> list[int]:

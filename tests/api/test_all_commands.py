@@ -99,7 +99,7 @@ def test_the_shell_completes_names(cluster: Cluster, capfd, monkeypatch: pytest.
 @pytest.mark.tier(2)
 @pytest.mark.parametrize("args", ["status", "job list", "job cancel --all --search none --yes"])
 def test_a_command_loads_no_large_library_that_it_does_not_need(cluster: Cluster, args: str):
-    """Imports are most of the CPU time of a command, which `make bench NAME=cli` measures."""
+    """Imports are most of the CPU time of a command."""
     code = f"""
 import sys
 from tiflow.cli.main import main

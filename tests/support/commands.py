@@ -1,7 +1,6 @@
 """A command line for each command, with the type of its JSON. They work in this order on a new cluster."""
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
 from tests.support.cluster import Cluster, eventually
@@ -133,11 +132,6 @@ OTHERS = {
     "dev", "master", "executor", "cert ca", "cert issue", "cert rotate",
     "cluster backup", "cluster restore",
 }  # fmt: skip
-
-
-def new_cluster(directory: Path, *, tls: bool) -> Cluster:
-    signing = {"security": {"ca-key-path": f"{directory}/certificates/ca-key.pem"}} if tls else {}
-    return Cluster(executors=1, slots=4, tls=tls, data_dir=directory, master_config=signing)
 
 
 def prepared(cluster: Cluster) -> Iterator[tuple[Line, list[str]]]:

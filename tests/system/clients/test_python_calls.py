@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from bench.calls import BUDGETS, counted_cluster
+from tests.support.python_calls import BUDGETS, counted_cluster
 
 #: A busy machine only adds calls, so the test ends as soon as the counts have fallen far enough.
 REPETITIONS_MAX = 200
@@ -27,5 +27,5 @@ def test_a_call_stays_within_its_budget_of_python_calls(monkeypatch):
                 "a process was not counted"
             )
             assert sum(totals.values()) <= BUDGETS[operation], (
-                f"{totals}; `python -m bench.calls {operation} --functions 100` lists the functions"
+                f"{totals}; `make bench NAME=calls ARGS='{operation} --functions 100'` lists the functions"
             )

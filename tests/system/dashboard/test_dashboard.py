@@ -12,9 +12,9 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 import tiflow
-from bench.scale.__main__ import simulated
 from tests.support.calls import start_command, start_workflow
 from tests.support.cluster import Cluster, eventually
+from tests.support.many_executors import simulated
 from tests.support.rest import WAITS, Http
 from tests.system.dashboard.browser import DESKTOP, Person
 from tests.system.dashboard.proxy import proxy

@@ -14,7 +14,8 @@ PATCH = "from tiflow.master.sessions import leases; leases.STRETCH_MS = 1_000"  
 def test_after_an_election_tasks_continue_and_none_runs_twice(new_cluster, tmp_path: Path):
     config = {"keepalive-ttl": "3s", "keepalive-stretch-max": f"{0.75 + SLOWDOWN / 2}s"}
     cluster = new_cluster(executors=0, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), PATCH))
-    argv = [sys.executable, "-m", "bench.scale.executors", "--join", cluster.master_addrs, f"--count={COUNT}"]
+    argv = [sys.executable, "-m", "tests.support.simulated_executors"]
+    argv += ["--join", cluster.master_addrs, f"--count={COUNT}"]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, cwd=REPOSITORY):
         cluster.wait_executors(COUNT)
         client, marks = cluster.client(), tmp_path / "marks"

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.peers.install import debian_package
 from tests.support.cluster import eventually
+from tests.support.packages import debian_package
 from tests.support.ports import free_port
 from tests.system.outbox.orders import check_orders
 

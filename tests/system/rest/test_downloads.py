@@ -10,9 +10,9 @@ from http.client import HTTPConnection, HTTPResponse
 import grpc
 import pytest
 
-from bench.web.relay import growth_mb
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
+from tests.support.memory import growth_mb
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.master.archive import backup as backup_file
 from tiflow.rpc.api.read_relay import ReadExecutor

@@ -1,7 +1,7 @@
 """Simulated executors. Each has its own connection and speaks the real session protocol, but runs nothing: it reports
 every task as succeeded at once, without a result. Tasks of jobs whose id begins with `endless` run until revoked.
 
-    python -m bench.scale.executors --join 127.0.0.1:10240 --count 1000 --slots 4
+    python -m tests.support.simulated_executors --join 127.0.0.1:10240 --count 1000 --slots 4
 
 Prints `ready` when all have a lease, and `lease_lost NAME` when one would have killed its tasks. Ends when stdin is
 closed, without a goodbye, like machines that fail.

@@ -1,5 +1,6 @@
 """The arithmetic behind the verdicts of `make bench NAME=production`."""
 
+from bench import MISSED_GOAL
 from bench.production import report
 from bench.production.measurements import busy_percent
 from bench.production.system import SLOTS
@@ -16,9 +17,9 @@ def test_a_verdict_compares_medians_and_a_missing_figure_is_never_met():
     assert verdicts["must", "many_per_s"] is True
     assert verdicts["goal", "many_per_s"] is False
     assert verdicts["must", "slot_mib"] is None
-    assert not report.has_failed(results)
-    assert report.has_failed(results | {"celery": [{"loop_per_s": 101}]})
-    assert report.has_failed(results | {"restate": [{"error": "timed out"}]})
+    assert report.exit_code(results) == 0
+    assert report.exit_code(results | {"celery": [{"loop_per_s": 101}]}) == MISSED_GOAL
+    assert report.exit_code(results | {"restate": [{"error": "timed out"}]}) == 1
 
 
 def test_the_gaps_between_tasks_count_as_unused_slots():

@@ -1,27 +1,24 @@
-"""Measures one cluster of one release. The arguments are the names of the measurements."""
+"""The measurements of workflows, which `bench.production.trial` runs on one cluster of one release."""
 
-import os
-import sys
 import time
-import traceback
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
 import tiflow
 from bench import processes
-from bench.peers.measurements import Figures
 from bench.peers.system import wait_until
-from bench.peers.trial import record
 from bench.production import work
 from bench.production.clients import Clients, Load
 from bench.production.system import WAIT_S_MAX
 from bench.production.systems.tiflow import Tiflow, TiflowCaller
+from bench.trials import Figures
 from tests.support.calls import steps_of
 
 IN_FLIGHT = (10, 100)
 SAGAS, WAITS, WAIT_S = 5, 10, 0.3  #: each wait is long enough for the workflow to give up its process
 GRACE_S = 1.5
+TIMEOUT_S = 6  #: of a wait for a signal; all slots must become busy within this time
 STEP_S = 0.2  #: of each step in a chain
 
 
@@ -36,8 +33,11 @@ class System(Tiflow):
 
 
 class Bench:
-    def __init__(self) -> None:
-        self._system = System()
+    """A cluster with the app. `scale` multiplies the duration of the measurements of rates."""
+
+    def __init__(self, system: System, scale: float) -> None:
+        self._system = system
+        self._scale = scale
         self._cluster = self._system.cluster
         self._client = tiflow.Client(self._system.address)
 
@@ -50,7 +50,7 @@ class Bench:
             for count in IN_FLIGHT:
                 for function in functions:
                     row, load, began_s = f"{function}_{count}_per_s", Load(function, "call"), time.monotonic()
-                    jobs = len(clients.loop(load, count, 0.7))
+                    jobs = len(clients.loop(load, count, 0.7 * self._scale))
                     took_s[row] += time.monotonic() - began_s
                     runs[row] += len(load.marks(jobs * work.STEPS)) // work.STEPS
         return {row: runs[row] / took_s[row] for row in runs}
@@ -69,7 +69,7 @@ class Bench:
     def busy(self) -> Figures:
         """Wake three workflows while all slots stay busy for longer than `grace`."""
         cleanup, blockers, jobs = Load(), Load(), {}
-        for name, timeout_s in {"signal": WAIT_S_MAX, "cancel": WAIT_S_MAX, "timeout": 1.5}.items():
+        for name, timeout_s in {"signal": WAIT_S_MAX, "cancel": WAIT_S_MAX, "timeout": TIMEOUT_S}.items():
             jobs[name] = self._start("listen", str(Path.cwd() / name), timeout_s, _order(cleanup), grace=GRACE_S)
         wait_until(lambda: all(job.info().waiting and steps_of(job).total == 2 for job in jobs.values()), WAIT_S_MAX)
         due_s = {"timeout": max(step.due_at_ms or 0 for step in steps_of(jobs["timeout"]).steps) / 1_000}
@@ -82,7 +82,7 @@ class Bench:
         jobs["signal"].signal("go")
         due_s["cancel"] = time.time()
         jobs["cancel"].cancel()
-        time.sleep(2 * GRACE_S)
+        time.sleep(GRACE_S + max(GRACE_S, due_s["timeout"] - time.time()))
         Path(f"{blockers.file}.go").touch()
         for job in (*blocking, *jobs.values()):
             job.wait(WAIT_S_MAX)
@@ -134,23 +134,3 @@ def _order(load: Load) -> work.Order:
 
 def _imports() -> int:
     return sum(file.stat().st_size for file in Path.cwd().glob("*.imports"))
-
-
-def main(*names: str) -> None:
-    processes.adopt_orphans()
-    os.environ[work.IMPORTS] = ""
-    step = "setup"
-    try:
-        bench = Bench()
-        record({"version": System.version})
-        for step in names:
-            print(f"{time.strftime('%X')} measuring: {step}", flush=True)
-            record(getattr(bench, step)())
-    except Exception as error:  # noqa: BLE001  reported in the table
-        traceback.print_exc()
-        record({"error": f"{step}: {type(error).__name__}: {error}"})
-    os._exit(0)  # A normal exit would wait for the clients.
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
