@@ -47,7 +47,7 @@ def test_a_repeated_request_is_answered_once_even_after_the_job_has_ended():
 
 
 @pytest.mark.parametrize("client", [CLUSTER], indirect=True)
-def test_more_senders_can_wait_at_once_than_a_caller_has_turns():
+def test_more_senders_can_wait_at_once_than_a_caller_has_permits():
     count = 2 * CALLS_MAX
 
     def collect():

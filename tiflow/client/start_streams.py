@@ -31,7 +31,7 @@ from tiflow.rpc.to_masters import ATTEMPT_S_MAX, FIRST_ATTEMPT_S_MAX, MasterChan
 IDLE_MAX = 64  #: streams that are kept for later starts
 #: Starts that a process sends at the same time. A busy leader accepts new streams so slowly that a larger crowd would
 #: time out, and one process must not take all the streams that the leader keeps open for its token.
-TURNS = 32
+PERMITS = 32
 TEMPLATES_MAX = 256
 ROUTE_S = 0.5  #: interval at which the files with the token and the certificates are checked for changes
 #: The result in a stream is used only if the program asks for it this soon after the start. Later, another process
@@ -47,30 +47,30 @@ class _Idle(Struct, gc=False):
     used_s: float
 
 
-class _Turns:
+class _Permits:
     """A semaphore that serves its waiters in order, and survives a fork.
 
-    A thread takes its turn from `free`, and returns it there. It calls a method only if it or another thread waits.
+    A thread takes its permit from `free`, and returns it there. It calls a method only if it or another thread waits.
     """
 
     def __init__(self) -> None:
         self._reset()
-        after_fork(self._reset)  # the threads that had the turns do not exist in the child
+        after_fork(self._reset)  # the threads that had the permits do not exist in the child
 
     def _reset(self) -> None:
-        self.free = [None] * TURNS
+        self.free = [None] * PERMITS
         self.waiters: deque[threading.Lock] = deque()
 
     def wait(self, timeout_s: float) -> float:
-        """Wait for a turn, and return the seconds that this took. Raises Unavailable."""
+        """Wait for a permit, and return the seconds that this took. Raises Unavailable."""
         if _locks_block_all_greenlets():
-            return 0.0  # this adds a turn, so such a process has no limit
+            return 0.0  # this adds a permit, so such a process has no limit
         began_s = time.monotonic()
         waiter = threading.Lock()
         waiter.acquire()
         self.waiters.append(waiter)
         try:
-            with suppress(IndexError):  # a turn may have been returned in the meantime
+            with suppress(IndexError):  # a permit may have been returned in the meantime
                 self.free.pop()
                 self.pass_on()
             if not waiter.acquire(timeout=-1 if timeout_s == math.inf else timeout_s):
@@ -81,7 +81,7 @@ class _Turns:
         except BaseException:
             try:
                 self.waiters.remove(waiter)
-            except ValueError:  # its turn has just come
+            except ValueError:  # it has just received a permit
                 self.pass_on()
             raise
         return time.monotonic() - began_s
@@ -112,7 +112,7 @@ class StartStreams:
     def __init__(self, masters: MasterChannel, *, is_on_executor: bool) -> None:
         self.templates: dict[Hashable, tuple[str, Sequence[Any]]] = {}
         self._masters = masters
-        self._turns = _Turns()
+        self._permits = _Permits()
         #: by the uid of the job whose end a stream will report, or else by a negative number; oldest first
         self._idle: dict[int, _Idle] = {}
         self._route_s = 0.0 if is_on_executor else ROUTE_S
@@ -133,13 +133,13 @@ class StartStreams:
     def start(self, message: StartJobs, on_repeat: Callable[[], None]) -> tuple[StartAnswer, ...]:
         """Send a batch, and return its answers. See `MasterChannel.open_duplex` for `on_repeat` and the errors."""
         refuse_in_workflow()
-        masters, turns, waited_s = self._masters, self._turns, 0.0
+        masters, permits, waited_s = self._masters, self._permits, 0.0
         if masters.outage is not None:
             masters.refuse_in_outage()
         try:
-            turns.free.pop()
+            permits.free.pop()
         except IndexError:
-            waited_s = turns.wait(masters.patience.limit_s(time.monotonic(), masters.timeout_s))
+            waited_s = permits.wait(masters.patience.limit_s(time.monotonic(), masters.timeout_s))
         try:
             if waited_s:
                 masters.refuse_in_outage()
@@ -165,10 +165,10 @@ class StartStreams:
             key = reply.answers[0].uid if reply.reports_end else -id(stream)
             self._keep(key, _Idle(stream, route, time.monotonic()))
         finally:
-            if turns.waiters:
-                turns.pass_on()
+            if permits.waiters:
+                permits.pass_on()
             else:
-                turns.free.append(None)
+                permits.free.append(None)
         return reply.answers
 
     def _find_route(self, address: str) -> object:

@@ -10,7 +10,7 @@ create tasks.
 Second, nothing may occupy the loop for long, because Raft and the leases depend on timely answers:
 
     pacing.py        splits a long loop into slices of a millisecond
-    turns.py         spreads the reads and writes of many sessions over several iterations of the loop
+    throttle.py      spreads the reads and writes of many sessions over several iterations of the loop
     offload.py       moves computations of caller-controlled size to a thread
     interpreter.py   tunes the garbage collector, whose pauses would block the loop
     log/             writes the log in a thread, so that a slow disk or pipe blocks nothing

@@ -17,7 +17,7 @@ LONG_S = 0.02  #: after work that has taken more CPU time than this, its account
 #: `Principal.account` of the current request; "" for the master's own work
 current_account: ContextVar[str] = ContextVar("current_account", default="")
 
-_turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+_account_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 _thread = ThreadPoolExecutor(1, thread_name_prefix="offload")  # more threads would only compete with the event loop
 
 
@@ -25,12 +25,12 @@ async def offload(work: Callable[[], T]) -> T:
     """Run `work` in the offload thread.
 
     Accounts take turns, so a flood mostly delays its own sender. An account also pauses after long work, so that
-    others find the thread free for half of the time, instead of waiting behind long work for each of their turns.
+    others find the thread free for half of the time, instead of waiting behind long work for each of their requests.
 
     `work` must not change shared data. Calls into C code hold the GIL, so each such call must be short.
     """
     loop = asyncio.get_running_loop()
-    turn = _turns.setdefault(current_account.get(), asyncio.Lock())
+    lock = _account_locks.setdefault(current_account.get(), asyncio.Lock())
     took_s = 0.0
 
     def timed() -> T:
@@ -41,17 +41,17 @@ async def offload(work: Callable[[], T]) -> T:
         finally:
             took_s = time.thread_time() - began_s
 
-    def end_turn() -> None:
+    def release_lock() -> None:
         if took_s > LONG_S:
-            loop.call_later(took_s, turn.release)
+            loop.call_later(took_s, lock.release)
         else:
-            turn.release()
+            lock.release()
 
     def on_done(_: object) -> None:
         with suppress(RuntimeError):  # the event loop has been closed
-            loop.call_soon_threadsafe(end_turn)
+            loop.call_soon_threadsafe(release_lock)
 
-    await turn.acquire()
+    await lock.acquire()
     future = _thread.submit(copy_context().run, timed)
-    future.add_done_callback(on_done)  # the turn ends with the work, even if the caller has given up before
+    future.add_done_callback(on_done)  # the lock is held until the work ends, even if the caller gives up
     return await asyncio.wrap_future(future)

@@ -54,7 +54,7 @@ class Starvation:
 starvation = Starvation()
 
 
-async def next_turn() -> None:
+async def next_slice() -> None:
     """Wait for an iteration of the event loop in which no other slice runs."""
     async with _locks.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
         await asyncio.sleep(0)
@@ -62,10 +62,10 @@ async def next_turn() -> None:
 
 async def in_slices(items: Iterable[T]) -> AsyncGenerator[T, None]:
     """Yield the items in slices. The state may change between items, but not between fetching and yielding one."""
-    await next_turn()
+    await next_slice()
     until_s = perf_counter() + SLICE_S
     for item in items:
         yield item
         if perf_counter() > until_s:
-            await next_turn()
+            await next_slice()
             until_s = perf_counter() + SLICE_S

@@ -47,18 +47,18 @@ class _Permits:
     def __init__(self) -> None:
         self._holders: set[_AsyncCall] = set()
         self._changed = threading.Condition()
-        self._turn = threading.Lock()  #: only the first waiting call asks the holders
+        self._asking_lock = threading.Lock()  #: only the first waiting call asks the holders
 
     def acquire(self, call: "_AsyncCall") -> None:
         """Wait until a call may connect. Raises OperationalError if the call is stopped in the meantime."""
         while call not in self._holders:
             if call.has_ended:
                 raise OperationalError("the call has ended while it was waiting for a database connection")
-            if self._turn.acquire(timeout=POLL_S):
+            if self._asking_lock.acquire(timeout=POLL_S):
                 try:
                     self._try_to_add(call)
                 finally:
-                    self._turn.release()
+                    self._asking_lock.release()
 
     def _try_to_add(self, call: "_AsyncCall") -> None:
         with self._changed:

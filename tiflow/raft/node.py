@@ -130,7 +130,7 @@ class RaftNode(RaftDriver):
 
     @property
     def disk(self) -> DiskSpace:
-        """The free space as `propose` sees it. It changes only between two turns of the event loop."""
+        """The free space as `propose` sees it. It changes only between two iterations of the event loop."""
         return self._wal.space
 
     def no_space(self) -> NoSpace:

@@ -95,7 +95,7 @@ class WorkflowHistory:
         self._renewals: tuple[Renewal, ...] = ()
         self._unconfirmed: tuple[FinishedStep, ...] = ()  #: the newest step, if it may not be durable yet
         self.crash: Crash | None = None  #: see `StepReply`
-        self.is_turn_over = False  #: see `StepReply`
+        self.must_yield_slot = False  #: see `StepReply`
         self.losses = self.attempt_floor = 0  #: see `StepReply`
         self.cancel_order = 0  #: see `StepReply`. It never changes, because canceling a job stops its process
         self.has_raised = False  #: whether the function has received `Canceled`
@@ -119,7 +119,7 @@ class WorkflowHistory:
     @property
     def linger_ms(self) -> Millis:
         """How long to wait for a step before suspending the job: roughly what it would cost to resume the job."""
-        if self.is_turn_over:
+        if self.must_yield_slot:
             return 0
         return min(max(LINGER_MS_MIN, int(2_000 * self._replay_s)), LINGER_MS_MAX)
 
@@ -294,7 +294,7 @@ class WorkflowHistory:
 
     def _take(self, reply: StepReply) -> None:
         self.crash, self.losses, self.attempt_floor = reply.crash, reply.losses, reply.attempt_floor
-        self.is_turn_over = reply.is_turn_over
+        self.must_yield_slot = reply.must_yield_slot
         self._renewals = reply.renewals or self._renewals
         self.cancel_order = reply.cancel_order
         self.is_spare = reply.is_spare

@@ -183,7 +183,7 @@ class Replay:
             self.history.wait_for_slot(spec.number)
         assert traits.options is not None
         losses = self.history.losses  # a lost process may have begun this step, which it records only at the end
-        gives_way = traits.timeout_ms and self.history.is_turn_over and self._can_run_elsewhere(task)
+        gives_way = traits.timeout_ms and self.history.must_yield_slot and self._can_run_elsewhere(task)
         if gives_way or self._crash_of(spec):
             shared = self.history.callers.shared_variables()
             self._add(spec, callable_of(task), traits.options, (*given, shared), {}, losses)

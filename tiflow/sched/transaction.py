@@ -31,7 +31,7 @@ class Transaction:
     """Changes the leader's state tentatively. `finish` undoes the changes, and returns them as a log entry.
 
     The leader's state thus contains only committed rows whenever other code runs. A transaction must be finished in
-    the turn of the event loop in which it was created.
+    the iteration of the event loop in which it was created.
 
     Encoding the rows of each action separately is slow. The leader asks for that with `checks_each_action` only after
     it has found that a whole entry is unfit for the log.

@@ -56,7 +56,7 @@ DATA_BYTES_MAX = 64 << 10
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
 JOB_ID_CHARS_MAX = 260  #: with its project
 ROUND_ARGUMENTS_MAX = 1_000  #: more than a deployed function has parameters, so only these many are described
-BEGIN_MAX = 200  #: calls in one request, which the leader begins in one turn of its event loop
+BEGIN_MAX = 200  #: calls in one request, which the leader begins in one iteration of its event loop
 REQUEST_BYTES_MAX = 2 << 20
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000  #: limits of one reply
 LINGER_MS_MIN = 50  #: for workflows whose replay is short
@@ -389,7 +389,7 @@ class StepReply(Record, frozen=True):
     attempt_floor: int = 0  #: for the workflow function: the attempts of new calls are numbered from above this
     cancel_order: int = 0  #: the first `RecordedStep.order` after the job was canceled; 0 if it was not canceled
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
-    is_turn_over: bool = False  #: whether other work should get the slot before the next timed step
+    must_yield_slot: bool = False  #: whether other work should get the slot before the next timed step
     is_spare: bool = False  #: whether the function is in the spare process of its executor, where it runs no step
 
 

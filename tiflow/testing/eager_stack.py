@@ -14,14 +14,14 @@ class Stack:
 
     def __init__(self, function: Callable[[], None]) -> None:
         self._requests: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  #: None ends `run`
-        self._turn = threading.Semaphore(0)
+        self._run_permit = threading.Semaphore(0)
         self._end: Future[None] = Future()
         main = partial(copy_context().run, self._main, function)
         threading.Thread(target=main, name="tiflow-workflow", daemon=True).start()
 
     def run(self) -> None:
         """Continue the function until it pauses or ends. Raises its exception."""
-        self._turn.release()
+        self._run_permit.release()
         for request in iter(self._requests.get, None):
             request()
         if self._end.done():
@@ -35,10 +35,10 @@ class Stack:
 
     def pause(self) -> None:
         self._requests.put(None)
-        self._turn.acquire()
+        self._run_permit.acquire()
 
     def _main(self, function: Callable[[], None]) -> None:
-        self._turn.acquire()
+        self._run_permit.acquire()
         _resolve(self._end, function)
         self._requests.put(None)
 

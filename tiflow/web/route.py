@@ -63,7 +63,7 @@ class MasterApi(Protocol):
     async def compute(self, work: Callable[[], T], by: Caller | None) -> T:
         """Run expensive work in a thread."""
 
-    async def next_turn(self) -> None:
+    async def next_slice(self) -> None:
         """Wait before a slice of work, so that many streams delay the event loop no more than a single stream."""
 
 

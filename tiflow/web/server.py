@@ -186,14 +186,14 @@ class _Connection(asyncio.Protocol):
         self._closes_after_response = False
         self._deadline = asyncio.get_running_loop().call_later(HANDSHAKE_S, self.abort)
 
-    async def parse(self, turn: asyncio.Lock) -> None:
+    async def parse(self, lock: asyncio.Lock) -> None:
         """Pass the input to uvicorn until the connection ends. All connections take turns."""
         while self._transport is not None:
             if not self._unparsed or self._is_paused or self._transport.is_closing():
                 self._changed.clear()
                 await self._changed.wait()
                 continue
-            async with turn:
+            async with lock:
                 self._parse_slice()
                 await asyncio.sleep(0)
 

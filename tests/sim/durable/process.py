@@ -210,7 +210,7 @@ class Process:
     def _take_reply(self, reply: bytes) -> None:
         self._reply, self.is_waiting = reply, False
         if not self.is_check:
-            self.model.counts["ended turns"] += msgpack.decode(reply, type=StepReply).is_turn_over
+            self.model.counts["yielded slots"] += msgpack.decode(reply, type=StepReply).must_yield_slot
 
     def leave(self, error: str = "") -> Never:
         self.pause("before it leaves")

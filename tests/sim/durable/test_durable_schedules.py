@@ -68,7 +68,7 @@ def test_timed_steps_time_out_and_give_way_in_the_process_of_their_workflow(is_a
     changes = {"timed": True, "async": is_async, "crowded": True, "cleanups": True}
     counts = sum((run(seed, changes=changes, steps=PLANTED_STEPS) for seed in range(4)), Counter())
 
-    for what in ("timeouts", "timeouts in canceled jobs", "ended turns"):
+    for what in ("timeouts", "timeouts in canceled jobs", "yielded slots"):
         assert counts[what], counts
 
 
@@ -180,7 +180,7 @@ def test_a_request_whose_job_is_deleted_before_it_is_served_ends_its_process():
         world.report(process)
         world.commit()
         assert world.apply(archive.delete_job, "gone").error is None
-        world.loop.turn()
+        world.loop.run_once()
 
         assert msgpack.decode(session.replies[0].reply, type=steps.StepReply).must_exit
 

@@ -179,7 +179,7 @@ def ask_after_a_restore(world: World, request: StepRequest) -> Call:
 
     world.requests.take(session, [pb.StepCall(placement=process.fence, request=msgpack.encode(request))])
     while not session.replies:
-        world.commit() if world.proposed else world.loop.turn()
+        world.commit() if world.proposed else world.loop.run_once()
 
     assert msgpack.decode(session.replies[0].reply, type=StepReply).must_exit
     return world.job("order")

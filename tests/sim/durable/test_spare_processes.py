@@ -7,7 +7,7 @@ import pytest
 from tests.sim.durable.schedule import run
 from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.replay import Replay
-from tiflow.sched.actions.busy import spare_turns
+from tiflow.sched.actions.busy import spare_quantum
 from tiflow.sched.plan import fit, spares
 
 
@@ -29,7 +29,7 @@ def test_functions_in_spare_processes_run_no_steps_and_violate_no_invariant(monk
         counts["waits for a slot"] += 1
         wait_for_slot(history, number)
 
-    monkeypatch.setattr(spare_turns, "SLOT_WAIT_MS", 0)
+    monkeypatch.setattr(spare_quantum, "SLOT_WAIT_MS", 0)
     monkeypatch.setattr(fit, "room_on", deny_slot)
     monkeypatch.setattr(Replay, "_perform", count_step)
     monkeypatch.setattr(WorkflowHistory, "wait_for_slot", count_wait)

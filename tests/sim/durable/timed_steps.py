@@ -6,7 +6,7 @@ from typing import Any
 from tests.sim.durable.faults import Faults
 from tests.sim.durable.process import Process
 from tests.sim.durable.world import World
-from tiflow.sched.plan.contenders import WORKFLOW_TURN_MS
+from tiflow.sched.plan.contenders import WORKFLOW_QUANTUM_MS
 
 _OPTIONS = ({"timeout": 600}, {"timeout": 600, "retries": 1, "backoff": 0.01})
 
@@ -31,7 +31,7 @@ def disturb(world: World, process: Process) -> None:
     if world.rng.random() < 0.3:
         world.report_start(process)
         process.announce_step()
-        world.clock.now += WORKFLOW_TURN_MS / 1_000
+        world.clock.now += WORKFLOW_QUANTUM_MS / 1_000
     job = world.state.calls.get(process.uid)
     if job is not None and world.rng.random() < 0.04:
         Faults(world).cancel_job(job, force=False)

@@ -295,8 +295,8 @@ class World:
         self._tasks.append(task := self.loop.create_task(work))
         return task
 
-    def _turn(self) -> None:
-        self.loop.turn()
+    def _run_once(self) -> None:
+        self.loop.run_once()
         for task in [task for task in self._tasks if task.done()]:
             self._tasks.remove(task)
             task.result()
@@ -413,7 +413,7 @@ class World:
         if self.proposed or self._leader.idle_ms(self._sched_clock()) == 0:
             events.append(self.commit)
         if self.loop.next_due() <= self.clock.now:
-            events.append(self._turn)
+            events.append(self._run_once)
         events = events or late
         if events:
             self.rng.choice(events)()

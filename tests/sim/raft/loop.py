@@ -101,7 +101,7 @@ class Loop:
         self._clock.shift = self.shift
         asyncio._set_running_loop(self)  # type: ignore[arg-type]
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Run the callbacks that are due now, but not those that they schedule."""
         now = self.time()
         while self._timers and self._timers[0][0] <= now:

@@ -240,9 +240,9 @@ class Member:
         else:
             self.executor.work()
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         self.loop.enter()
-        self.loop.turn()
+        self.loop.run_once()
 
     # --- state
 

@@ -71,7 +71,7 @@ def power_cut_after_kill() -> None:
         assert member.node is not None
         _wait(world, 1.5)  # until the commit hint, which is written once per second, is on disk
         _append(world, leader, 3)
-        world.turn(leader)
+        world.run_once(leader)
         member.slow_until = float("inf")  # so that its event loop does not wait for the write
         while not member.writer.queue:
             world.deliver((leader.name, member.name))

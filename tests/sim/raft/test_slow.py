@@ -42,7 +42,7 @@ class SlowWorld(World):
         now = self.clock.now
         factor = self.rng.uniform(0.5, 1.5) if member.name in self.slow else 0.0
         member.slow_until = float("inf")  # its event loop does not wait for writes
-        self.turn(member)  # timers first, which is the worse order
+        self.run_once(member)  # timers first, which is the worse order
         for wire in self.network.deliverable():
             while wire[1] == member.name and self.network.wires.get(wire):
                 self.deliver(wire)
@@ -50,7 +50,7 @@ class SlowWorld(World):
             del self._written_at[member.name]
             while member.busy:
                 self.work(member)
-        self.turn(member)
+        self.run_once(member)
         member.paused_until = now + self.pause_s * factor
 
 

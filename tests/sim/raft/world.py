@@ -89,7 +89,7 @@ class World:
             self.clock.now = max(now, min(min((m.loop.next_due() for m in running), default=now), now + 0.1))
             return
         if items is due:
-            self.turn(rng.choice(due))
+            self.run_once(rng.choice(due))
         elif items is wires:
             self.deliver(rng.choice(wires))
         elif items is disks:
@@ -111,8 +111,8 @@ class World:
         up = {name for name, m in self.members.items() if m.node is not None and m.paused_until <= now}
         return [(a, b) for a, b, _ in apart if a in up and b in up]
 
-    def turn(self, member: Member) -> None:
-        member.turn()
+    def run_once(self, member: Member) -> None:
+        member.run_once()
         self.check(member)
 
     def work(self, member: Member) -> None:
@@ -314,7 +314,7 @@ class World:
             self.connect(*pair)
         for member in self.members.values():
             while member.node is not None and member.loop.next_due() <= self.clock.now:
-                self.turn(member)
+                self.run_once(member)
                 moved = True
             while member.node is not None and member.busy:
                 self.work(member)

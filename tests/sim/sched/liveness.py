@@ -4,7 +4,7 @@ from collections import Counter, deque
 
 from tests.sim.sched.oracle import Violation, require
 from tests.unit.sched import invariants
-from tiflow.sched.actions.busy.spare_turns import SLOT_WAIT_MS
+from tiflow.sched.actions.busy.spare_quantum import SLOT_WAIT_MS
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.fit import Conditions, Obstacle, Reason

@@ -28,8 +28,8 @@ from tiflow.sched.plan.fit import Conditions
 from tiflow.sched.state.calls import Call, CallRequest, Kind, Outcome
 
 NAMES = ("m1", "m2", "m3")
-EMPTY_TURNS_MAX = 200
-TURNS_MAX = 30_000  #: about ten times what a busy schedule needs
+EMPTY_ITERATIONS_MAX = 200
+ITERATIONS_MAX = 30_000  #: about ten times what a busy schedule needs
 
 
 class Message(Struct, frozen=True):
@@ -95,7 +95,7 @@ class Masters:
         self._senders = deque()  #: for each action, its message and the receiver of its reply
         self._in_flight = None  #: a proposal, and the senders of its actions
         self._alarm = 0  #: only the newest alarm wakes the leader
-        self._empty_turns = 0  #: since the leader last slept or made an entry
+        self._empty_iterations = 0  #: since the leader last slept or made an entry
         self._lead(self._term)
 
     @property
@@ -146,23 +146,23 @@ class Masters:
 
     def wake(self, delay_ms=0):
         self._alarm += 1
-        self.world.after(delay_ms, self._turn, self._alarm)
+        self.world.after(delay_ms, self._run_once, self._alarm)
 
-    def _turn(self, alarm):
+    def _run_once(self, alarm):
         if alarm != self._alarm or self.leader is None or self._in_flight is not None:
             return
-        self.world.counts["turns"] += 1
-        if self.world.counts["turns"] > TURNS_MAX:
+        self.world.counts["iterations"] += 1
+        if self.world.counts["iterations"] > ITERATIONS_MAX:
             raise Violation("the cluster never comes to rest")
         proposal = self._next_entry()
         if proposal.bugs:
             raise proposal.bugs[0]
         if proposal.entry is None:
-            self._empty_turns += 1
-            require(self._empty_turns < EMPTY_TURNS_MAX, "the leader", "spins without making an entry")
+            self._empty_iterations += 1
+            require(self._empty_iterations < EMPTY_ITERATIONS_MAX, "the leader", "spins without making an entry")
             self._rest()
             return
-        self._empty_turns = 0
+        self._empty_iterations = 0
         self.timing.entry_at_ms = self.world.now_ms
         self._in_flight = (proposal, [self._senders.popleft() for _ in proposal.replies])
         self.world.after(self.world.rng.randint(0, self.world.weather.commit_ms_max), self._acknowledge, self._term)
@@ -179,13 +179,13 @@ class Masters:
     def _rest(self):
         idle_ms = self.leader.idle_ms(self.clock)
         if idle_ms == 0 and not self._actions and self._has_backlog():
-            self._empty_turns = 0
+            self._empty_iterations = 0
             self.wake(30)
             return
         if self._actions or idle_ms == 0:
             self.wake()
             return
-        self._empty_turns = 0
+        self._empty_iterations = 0
         may_poll_memory = self.oracle.has_limited_memory and self.leader.planner.next_alarm_ms is not None
         if not may_poll_memory:
             liveness.check_nothing_could_start(self.state, self.conditions)

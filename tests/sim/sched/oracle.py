@@ -383,7 +383,7 @@ class Oracle:
         if call.version and work.program is None and (work.owner is None or work.owner.program is None):
             require(call.version == self.version, work, f"is granted with the old version {call.version}")
         if call.lease.seat.is_spare:
-            self.world.note("spare turns", work)
+            self.world.note("runs in spare processes", work)
             require(work.program and work.items[0].grants, work, "gets a spare process, but is no woken workflow")
             self.spare_attempts.add((call.uid, call.attempt, call.cleanup_from))
         allowances = {}

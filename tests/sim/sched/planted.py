@@ -5,7 +5,7 @@ from tests.sim.sched import catalog
 from tiflow.master.sessions.leases import Leases
 from tiflow.sched import entries
 from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, retries, settling
-from tiflow.sched.actions.busy import grace, holding, newest_arguments, spare_turns
+from tiflow.sched.actions.busy import grace, holding, newest_arguments, spare_quantum
 from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
@@ -136,7 +136,7 @@ PLANTS = {
         changes=CROWDED | {"faults": ("outage", "elect"), "fault_rate": 0.015},
     ),
     "new-run-in-spare": Plant(
-        (Edit(spare_turns, "allowed_from_ms", "return 0", "return int(not workflow.attempt)"),),
+        (Edit(spare_quantum, "allowed_from_ms", "return 0", "return int(not workflow.attempt)"),),
         changes=CROWDED,
     ),
     "spare-granted-twice": Plant(
@@ -199,7 +199,7 @@ PLANTS = {
     ),
     # priorities and shares
     "lowest-priority-first": Plant(
-        (Edit(Planner, "_take_turn", "max(priorities)", "min(priorities)"),),
+        (Edit(Planner, "_visit_next", "max(priorities)", "min(priorities)"),),
         changes=BUSY,
     ),
     "prefetch-ignores-priorities": Plant(

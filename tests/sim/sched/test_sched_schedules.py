@@ -39,7 +39,7 @@ def test_schedules_make_progress_and_break_no_promise():
 def test_workflows_react_and_clean_up_without_free_slots():
     counts = sum((run(seed, changes=CROWDED, steps=SHORT_STEPS) for seed in range(3)), Counter())
 
-    for what in ("spare turns", "spins", "paused graces", "cleanups"):
+    for what in ("runs in spare processes", "spins", "paused graces", "cleanups"):
         assert counts[what], counts
 
 

@@ -385,7 +385,7 @@ rate_limits.Allowance._wait = wait
 """
 
 
-def test_a_call_that_waits_for_its_turn_does_not_outlive_its_token(tmp_path: Path):
+def test_a_call_that_waits_for_a_permit_does_not_outlive_its_token(tmp_path: Path):
     held = tmp_path / "held"
     patches = {"m1": HOLD_CALLS.format(path=str(held))}
     with Cluster(masters=1, executors=0, patches=patches) as cluster, ThreadPoolExecutor() as threads:

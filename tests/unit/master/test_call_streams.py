@@ -65,7 +65,7 @@ same = tiflow.task("builtins:abs", output="log")
 
 
 class Proposer:
-    """Commits the queued actions in the next turn of the event loop, and lets the executor run its calls."""
+    """Commits the queued actions in the next iteration of the event loop, and lets the executor run its calls."""
 
     def __init__(self, masters: Masters) -> None:
         self.is_running = True  #: whether the executor ends its calls

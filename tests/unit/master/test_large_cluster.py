@@ -55,7 +55,7 @@ async def test_few_sessions_write_in_one_iteration(stage: Stage):
     sessions = [one for one in stage.leader.sessions.values() if one is not stage.session]
     stage.tasks += [asyncio.create_task(stage.listen(session)) for session in sessions]
     await stage.until(lambda: sum(one.HasField("blocked") for one in stage.received) == 1_001)
-    await stage.leader.term.turns.wait()
+    await stage.leader.term.throttle.wait()
     stage.received.clear()
 
     for session in sessions:

@@ -11,8 +11,8 @@ from tiflow.master.auth.rate_limits import BYTES_MAX, CALLS_MAX, WAITING_MAX, Al
 
 
 async def enter(allowance: Allowance, size_bytes: int, *, submits: bool) -> None:
-    if turn := allowance.enter(size_bytes, submits=submits):
-        await turn
+    if permit := allowance.enter(size_bytes, submits=submits):
+        await permit
 
 
 async def test_a_flood_waits_for_its_own_calls_only():

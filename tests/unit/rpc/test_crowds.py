@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from tests.support.cluster import eventually
-from tiflow.client.start_streams import TURNS, StartStreams
+from tiflow.client.start_streams import PERMITS, StartStreams
 from tiflow.errors import PermissionDenied, Unavailable
 from tiflow.master.server.grpc_server import ClientServer, ServerCounts
 from tiflow.rpc.api import codec
@@ -48,8 +48,8 @@ class Crowd:
         return self.streams.start(message, mock.Mock())[0].id
 
     def join(self, name: str) -> Future[str]:
-        """Start a job in a new thread, and wait until that thread has sent its request or waits for its turn."""
-        waiters = self.streams._turns.waiters
+        """Start a job in a new thread, and wait until that thread has sent its request or waits for its permit."""
+        waiters = self.streams._permits.waiters
         before = len(self.sent) + len(waiters)
         future = self._threads.submit(self.start, name)
         eventually(lambda: len(self.sent) + len(waiters) > before)
@@ -58,29 +58,29 @@ class Crowd:
 
 @pytest.fixture
 def crowd() -> Iterator[Crowd]:
-    """A crowd whose threads have taken all turns."""
-    with ThreadPoolExecutor(2 * TURNS) as threads:
+    """A crowd whose threads have taken all permits."""
+    with ThreadPoolExecutor(2 * PERMITS) as threads:
         crowd = Crowd(threads)
-        for number in range(TURNS):
+        for number in range(PERMITS):
             threads.submit(crowd.start, f"early-{number}")
-        eventually(lambda: len(crowd.sent) == TURNS)
+        eventually(lambda: len(crowd.sent) == PERMITS)
         yield crowd
-        crowd.answers.release(2 * TURNS)
-    assert len(crowd.streams._turns.free) == TURNS + crowd.sent.count("greenlet")
+        crowd.answers.release(2 * PERMITS)
+    assert len(crowd.streams._permits.free) == PERMITS + crowd.sent.count("greenlet")
 
 
 def test_further_threads_send_their_starts_in_the_order_of_their_arrival(crowd: Crowd):
     names = ["first", "second", "third"]
     for name in names:
         crowd.join(name)
-    assert len(crowd.sent) == TURNS
+    assert len(crowd.sent) == PERMITS
 
     for count in range(1, len(names) + 1):
         crowd.answers.release()
-        eventually(lambda count=count: crowd.sent[TURNS:] == names[:count])
+        eventually(lambda count=count: crowd.sent[PERMITS:] == names[:count])
 
 
-def test_a_start_whose_turn_does_not_come_is_known_not_to_have_happened(crowd: Crowd):
+def test_a_start_whose_permit_does_not_come_is_known_not_to_have_happened(crowd: Crowd):
     crowd.masters.timeout_s = 0.01
 
     with pytest.raises(Unavailable, match="was not started"):
@@ -89,7 +89,7 @@ def test_a_start_whose_turn_does_not_come_is_known_not_to_have_happened(crowd: C
     assert "late" not in crowd.sent
 
 
-def test_a_start_in_a_task_waits_for_its_turn_beyond_the_timeout(crowd: Crowd):
+def test_a_start_in_a_task_waits_for_its_permit_beyond_the_timeout(crowd: Crowd):
     crowd.masters.timeout_s, crowd.masters.patience = 0, Patience(is_in_task=True, has_answered=True)
 
     crowd.join("late")

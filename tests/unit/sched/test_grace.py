@@ -7,7 +7,7 @@ from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
 from tiflow.sched.actions import executors, workflows
 from tiflow.sched.actions.busy import grace
-from tiflow.sched.actions.busy.spare_turns import SLOT_WAIT_MS
+from tiflow.sched.actions.busy.spare_quantum import SLOT_WAIT_MS
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.spec.steps import CALL, StepSpec
 

@@ -1,4 +1,4 @@
-"""Steps in the process of their workflow: their timeouts, how they are shown, and when other work gets a turn."""
+"""Steps in the process of their workflow: their timeouts, how they are shown, and when other work gets the slot."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from tests.unit.sched.runs import Run, cluster_with_workflow
 from tiflow.errors import FailedPrecondition
 from tiflow.master.views.step_pages import all_steps, capture
 from tiflow.sched.actions import workflows
-from tiflow.sched.plan.contenders import WORKFLOW_TURN_MS
+from tiflow.sched.plan.contenders import WORKFLOW_QUANTUM_MS
 from tiflow.sched.state.calls import Code, Outcome
 from tiflow.sched.state.options import DEFAULT_PRIORITY
 from tiflow.spec.steps import CALL, StepSpec
@@ -80,18 +80,18 @@ def test_a_child_continues_after_a_step_was_cut_short_unless_that_step_was_its_c
 
 
 @pytest.mark.parametrize(("priority", "expected"), [(1, (True, True)), (0, (False, True)), (-1, (False, False))])
-def test_the_turn_of_a_workflow_depends_on_the_priority_of_waiting_work(priority, expected) -> None:
+def test_the_quantum_of_a_workflow_depends_on_the_priority_of_waiting_work(priority, expected) -> None:
     cluster = cluster_with_workflow(slots=1)
     run = Run.start(cluster)
     cluster.start(cluster.function("other", priority=DEFAULT_PRIORITY + priority))
-    cluster.advance(WORKFLOW_TURN_MS)  # the workflow has not begun yet
+    cluster.advance(WORKFLOW_QUANTUM_MS)  # the workflow has not begun yet
     cluster.report(run.uid, None)
 
-    at_once = cluster.leader.planner.is_turn_over(run.uid)
-    cluster.advance(WORKFLOW_TURN_MS)
+    at_once = cluster.leader.planner.must_yield_slot(run.uid)
+    cluster.advance(WORKFLOW_QUANTUM_MS)
     run.local(1)
 
-    assert (at_once, cluster.leader.planner.is_turn_over(run.uid)) == expected
+    assert (at_once, cluster.leader.planner.must_yield_slot(run.uid)) == expected
 
 
 @pytest.mark.parametrize("amount", [1, 2])
@@ -105,4 +105,4 @@ def test_a_workflow_does_not_give_way_to_work_that_could_not_use_its_slot(amount
     cluster.start(cluster.function("urgent", priority=DEFAULT_PRIORITY + 1, resources=(("license", amount),)))
 
     assert run.job.lease is not None
-    assert not cluster.leader.planner.is_turn_over(run.uid)
+    assert not cluster.leader.planner.must_yield_slot(run.uid)

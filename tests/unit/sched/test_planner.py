@@ -35,7 +35,7 @@ def functions_of(calls: list[Any]) -> str:
     return "".join(call.request.function for call in calls)
 
 
-# ---- whose turn it is
+# ---- which queue is next
 
 
 def test_a_higher_priority_goes_first_and_equal_calls_go_in_order(site: Site) -> None:
@@ -389,9 +389,7 @@ def test_async_calls_fill_one_process_before_they_take_another_slot(site: Site) 
     ("other", "is_refilled"),
     [({"priority": 50}, False), ({"priority": 49}, True), ({"selectors": (EU,)}, True)],
 )
-def test_an_async_process_ends_its_turn_only_for_work_that_wants_its_slot(
-    site: Site, other: Any, is_refilled: bool
-) -> None:
+def test_an_async_process_yields_only_for_work_that_wants_its_slot(site: Site, other: Any, is_refilled: bool) -> None:
     site.function("fetch", calls_per_worker=10)
     site.join()
     site.start("fetch")

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tiflow.sched.plan.turns import Turns
+from tiflow.sched.plan.round_robin import RoundRobinTree
 from tiflow.sched.state import sorted_set
 from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.sched.state.queues import Queue
@@ -34,25 +34,25 @@ def test_a_sorted_set_behaves_like_a_sorted_list(seed: int, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_every_queue_that_is_not_blocked_gets_a_turn_and_no_other_queue_is_served(seed: int) -> None:
+def test_every_queue_that_is_not_blocked_is_visited_and_no_other_queue_is_served(seed: int) -> None:
     """The model knows what blocks each queue or class. The tree learns that only from visits, as in the planner."""
-    random, turns = Random(seed), Turns(fixed_levels=seed % 2)
+    random, tree = Random(seed), RoundRobinTree(fixed_levels=seed % 2)
     queues, active = set(), set()
     blocker_of = {path: random.choice([None, *BLOCKERS]) for path in PATHS}
     blocker_of |= {path[:2]: random.choice([None, None, *BLOCKERS]) for path in PATHS}
 
     def visit() -> tuple[str, ...] | None:
         for _ in range(2 * len(PATHS)):
-            path = turns.first(())
+            path = tree.first(())
             if path is None:
                 return None
             assert path in queues
             if blocker_of[path[:2]] in active:
-                turns.set_aside(path[:2], blocker_of[path[:2]])
+                tree.set_aside(path[:2], blocker_of[path[:2]])
             elif blocker_of[path] in active:
-                turns.set_aside(path, blocker_of[path])
+                tree.set_aside(path, blocker_of[path])
             else:
-                turns.send_back(path)
+                tree.send_back(path)
                 return path
         raise AssertionError("blocked queues are visited again and again")
 
@@ -61,15 +61,15 @@ def test_every_queue_that_is_not_blocked_gets_a_turn_and_no_other_queue_is_serve
         match random.choice(["add", "add", "remove", "block", "wake", "visit", "check"]):
             case "add":
                 queues.add(path)
-                turns.add(path)
+                tree.add(path)
             case "remove":
                 queues.discard(path)
-                turns.remove(path)
+                tree.remove(path)
             case "block":
                 active.add(blocker)
             case "wake":
                 active.discard(blocker)
-                turns.wake(blocker)
+                tree.wake(blocker)
             case "visit":
                 visit()
             case "check":
@@ -77,8 +77,8 @@ def test_every_queue_that_is_not_blocked_gets_a_turn_and_no_other_queue_is_serve
                 assert {visit() for _ in range(2 * len(PATHS))} == (expected or {None})
 
     for path in PATHS:
-        turns.remove(path)
-    assert (turns.first(()), turns.closed, list(turns.siblings(1))) == (None, {}, [])
+        tree.remove(path)
+    assert (tree.first(()), tree.closed, list(tree.siblings(1))) == (None, {}, [])
 
 
 def test_the_head_of_a_queue_is_always_its_oldest_call() -> None:

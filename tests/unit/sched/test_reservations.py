@@ -183,7 +183,7 @@ def test_large_calls_do_not_starve_small_calls_either(site: Site) -> None:
     assert site.is_running(small)
 
 
-def test_a_class_does_not_keep_its_turn_by_reserving_again_and_again(site: Site) -> None:
+def test_a_class_does_not_stay_first_by_reserving_again_and_again(site: Site) -> None:
     site.join(slots=2, capacity={"cpu": 8_000})
     forever = site.start("small")
     site.start_many(20, "large")

@@ -9,8 +9,8 @@ import pytest
 from tests.unit.sched.planning import Site, keys, limit
 from tests.unit.sched.support import own
 from tiflow.sched.plan import fit
-from tiflow.sched.plan.contenders import WORKFLOW_TURN_MS
-from tiflow.sched.plan.recalls import PREFETCH_TURN_MS, SEARCH_EVERY_MS
+from tiflow.sched.plan.contenders import WORKFLOW_QUANTUM_MS
+from tiflow.sched.plan.recalls import PREFETCH_QUANTUM_MS, SEARCH_EVERY_MS
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import RunTime
 from tiflow.spec.model import Selector
@@ -137,7 +137,7 @@ def test_no_call_is_prefetched_while_a_poorer_function_waits_behind_a_richer_one
     assert allocation_sizes(site) == [1]
 
 
-def test_a_higher_priority_ends_the_turn_of_an_async_process() -> None:
+def test_a_higher_priority_ends_the_quantum_of_an_async_process() -> None:
     site = site_with(1)
     site.start(site.function("fetch", calls_per_worker=10))
     site.call(priority=51)
@@ -152,10 +152,10 @@ def test_a_workflow_gives_way_only_beyond_its_share(runs: int, expected: bool) -
     site.start_many(5)
     run = site.running()[0]
     site.report(run, None)
-    site.advance(WORKFLOW_TURN_MS)
+    site.advance(WORKFLOW_QUANTUM_MS)
     site.start()
 
-    assert site.leader.planner.is_turn_over(run.uid) == expected
+    assert site.leader.planner.must_yield_slot(run.uid) == expected
 
 
 # ---- taking back
@@ -207,7 +207,7 @@ def test_a_range_is_taken_back_once_it_has_made_progress() -> None:
         ("g", {"priority": 100, "resources": (("gpu", 1_000),)}, False),
     ],
 )
-def test_after_their_turn_calls_are_taken_back_for_work_that_would_get_their_slot(
+def test_after_their_quantum_calls_are_taken_back_for_work_that_would_get_their_slot(
     function: str, options: Any, expected: bool
 ) -> None:
     site = site_with(1, f=SHORT_US)
@@ -215,7 +215,7 @@ def test_after_their_turn_calls_are_taken_back_for_work_that_would_get_their_slo
     site.call(function, **options)
     assert not recalled(site)
 
-    site.advance(PREFETCH_TURN_MS)
+    site.advance(PREFETCH_QUANTUM_MS)
     site.start()
 
     assert bool(recalled(site)) == expected
@@ -259,10 +259,10 @@ def test_a_search_does_not_compare_each_allocation_with_work_that_waits_for_othe
 def test_calls_that_turn_out_slow_are_taken_back_although_nothing_is_queued(run_us: int, expected: bool) -> None:
     site = site_with(1, f=1_000)
     site.start_many(30)
-    site.finish(1, every_ms=PREFETCH_TURN_MS // 2, run_us=run_us)
+    site.finish(1, every_ms=PREFETCH_QUANTUM_MS // 2, run_us=run_us)
     assert not recalled(site)
 
-    site.finish(1, every_ms=PREFETCH_TURN_MS, run_us=run_us)
+    site.finish(1, every_ms=PREFETCH_QUANTUM_MS, run_us=run_us)
 
     assert bool(recalled(site)) == expected
 
@@ -291,7 +291,7 @@ def test_functions_take_turns_at_a_key_although_they_hold_slots_elsewhere(elsewh
     assert "ababab" in order
 
 
-def test_a_turn_at_a_limit_takes_no_slot_from_a_function_that_holds_fewer() -> None:
+def test_the_round_robin_at_a_limit_takes_no_slot_from_a_function_that_holds_fewer() -> None:
     site = site_with(5)
     for name in ("rich", "poor"):
         site.start_many(9, site.function(name, limits=(limit("api", 4),)))

@@ -8,7 +8,7 @@ from tests.unit.sched.planning import Site, cpu, limit
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import own
 from tiflow.sched.actions import executors, jobs, templates, workflows
-from tiflow.sched.actions.busy.spare_turns import LOAD_MS_MAX, SLOT_WAIT_MS, TURN_MS
+from tiflow.sched.actions.busy.spare_quantum import LOAD_MS_MAX, QUANTUM_MS, SLOT_WAIT_MS
 from tiflow.sched.plan.contenders import CLASSES_MAX
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Template
@@ -131,7 +131,7 @@ def test_a_function_that_spins_waits_for_a_slot_and_its_imports_do_not_count(sit
     export = wake_without_slot(site, run)
     site.advance(LOAD_MS_MAX // 2)
     site.report(run.uid, None)
-    site.advance(TURN_MS - 1)
+    site.advance(QUANTUM_MS - 1)
     assert run.job.lease.stop is None
 
     site.advance(1)

@@ -106,7 +106,7 @@ async def test_a_slow_bulk_action_tells_what_it_has_done(monkeypatch: pytest.Mon
     assert {id: one.code for id, one in errors.items()} == {"slow": "DEADLINE_EXCEEDED", "left": "UNAVAILABLE"}
 
 
-async def test_each_part_of_results_and_logs_waits_for_its_turn():
+async def test_each_part_of_results_and_logs_waits_for_the_next_slice():
     async def stream(request: Any, by: str) -> Any:
         row = SimpleNamespace(row=0, start=0, stop=999, attempt=1, outcome="failed", error="", results=b"")
         if hasattr(request, "from_row"):
@@ -114,10 +114,10 @@ async def test_each_part_of_results_and_logs_waits_for_its_turn():
         else:
             yield b""
 
-    call = call_of(results.ResultQuery(), stream=stream, next_turn=(turn := AsyncMock()))
+    call = call_of(results.ResultQuery(), stream=stream, next_slice=(next_slice := AsyncMock()))
     for parts in ((await results.get_results(call)).parts, read_executor(call, "e", "Logs", pb.LogsRequest())):
-        turn.reset_mock()
-        assert 0 < len([part async for part in parts]) <= turn.await_count
+        next_slice.reset_mock()
+        assert 0 < len([part async for part in parts]) <= next_slice.await_count
 
 
 @pytest.mark.parametrize(("path", "is_open"), [("/metrics", True), ("/metrics/other", False)])

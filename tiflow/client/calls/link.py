@@ -89,8 +89,8 @@ class Link:
         self._waker, self._woken = socket.socketpair()
         self._is_woken = False
 
-        # Only the holder of `_turn` uses these. That is the network thread, except while it is idle.
-        self._turn = threading.Lock()
+        # Only the holder of `_io_lock` uses these. That is the network thread, except while it is idle.
+        self._io_lock = threading.Lock()
         self._unsent = b""  #: a message that another thread has left to the network thread
         self._interruption: Exception | None = None  #: why another thread has failed to send a message
         self._unopened: deque[CallsJob] = deque()
@@ -137,12 +137,12 @@ class Link:
         """See to it that the calls which were just added are sent. This never waits for the network."""
         if self.conversation.unanswered is not None or not self.conversation.soon:  # the reply wakes the thread
             return
-        if is_lone and self._turn.acquire(blocking=False):
+        if is_lone and self._io_lock.acquire(blocking=False):
             is_sent = False
             try:
                 is_sent = self._send_directly()
             finally:
-                self._turn.release()
+                self._io_lock.release()
                 if not is_sent:
                     with self._lock:
                         self.wake()
@@ -259,7 +259,7 @@ class Link:
     # ---- the network thread
 
     def _converse(self) -> None:
-        self._turn.acquire()
+        self._io_lock.acquire()
         while not self.stopped.is_set():
             try:
                 self._step()
@@ -342,11 +342,11 @@ class Link:
         is_readable = stream is not None and (bool(stream.messages) or stream.has_ended)
         if not is_readable:
             wait_s = None if until_s == math.inf else until_s - time.monotonic()
-            self._turn.release()
+            self._io_lock.release()
             try:
                 ready = self._selector.select(wait_s)
             finally:
-                self._turn.acquire()
+                self._io_lock.acquire()
                 if self._interruption is not None:  # its socket may be closed, which some selectors do not survive
                     raise self._interruption
             for key, _ in ready:

@@ -163,7 +163,7 @@ class SubmitQueue:
             self._resolve(future, error)
 
     def fail(self, job: CallsJob, error: BaseException) -> None:
-        """End the calls of a job that cannot continue. Calls that wait for their turn in that job end, too."""
+        """End the calls of a job that cannot continue. Calls that have yet to join that job end, too."""
         with self._lock:
             claimed = []
             if job.accepts_calls:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.base.bitsets import runs
 from tiflow.daemon.offload import offload
-from tiflow.daemon.pacing import in_slices, next_turn
+from tiflow.daemon.pacing import in_slices, next_slice
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.auth.redaction import shown_tasks
 from tiflow.master.context import Context
@@ -174,7 +174,7 @@ class AttemptService:
         async def ask() -> None:
             while left and loop.time() < until_s:
                 name = left.pop()
-                await next_turn()
+                await next_slice()
                 state = self._context.state
                 uid = state.index.executors.get(name)
                 if uid is None:

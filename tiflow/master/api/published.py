@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import next_slice
 from tiflow.errors import NotLeader, PermissionDenied, Unavailable
 from tiflow.master.api.watch import KEEPALIVE_S
 from tiflow.master.archive.archive import has_expired
@@ -62,7 +62,7 @@ class ValueService:
             yield page
             if page.values and start != NEWEST:
                 start = page.values[-1].position + 1
-                await next_turn()
+                await next_slice()
             elif page.values or page.end or loop.time() >= until_s:
                 return
             if not is_due():

@@ -122,7 +122,7 @@ class ScheduleService:
             return await self._jobs.started_info(receipt)
 
         reader = self._context.leader.items
-        async with reader.turn(schedule.project):
+        async with reader.permit(schedule.project):
             try:
                 items = await reader.read(schedule)
             except Unavailable as error:

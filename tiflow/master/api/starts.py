@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import next_slice
 from tiflow.errors import NotFound, OutcomeUnknown, PermissionDenied, Rejected, TiflowError, Unavailable
 from tiflow.master.api.authorization import authorized
 from tiflow.master.api.calls import admit_by_name
@@ -75,7 +75,7 @@ class _Batch:
         pause_at_s = perf_counter() + SLICE_S
         for given in requests:
             if perf_counter() > pause_at_s:
-                await next_turn()
+                await next_slice()
                 pause_at_s = perf_counter() + SLICE_S
             start = _Start(given, given)
             self._starts.append(start)
@@ -220,7 +220,7 @@ def _with_priority_of(context: Context, waiter: CallingTask, admitted: Admitted)
 async def archived_holder(context: Context, job_id: str) -> Call | None:
     """Return the job that has an id, because the scheduler forgets archived jobs. Raises Unavailable.
 
-    A job in the state counts too, because it may be archived before the start has its turn.
+    A job in the state counts too, because it may be archived before the start is applied.
     """
     if not admission.may_be_archived(job_id, context.proposer.wall_ms()):
         return None

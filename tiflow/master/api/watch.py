@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from msgspec.structs import replace
 
 from tiflow.daemon.eventloop import TIMER_STEP_S
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import next_slice
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info, placed_count
@@ -50,7 +50,7 @@ class Watch:
             self._sent_s = loop.time()
             yield update
             if self._row < update.job.result_rows:
-                await next_turn()
+                await next_slice()
             elif job.outcome is None:
                 await self._wait(loop)
             else:

@@ -45,24 +45,24 @@ class Allowance:
             due_s = max(due_s, self._submission_due_s)
         if self._calls <= CALLS_MAX and due_s <= now_s + BURST_S:
             return None
-        turn = asyncio.get_running_loop().create_future()
+        permit = asyncio.get_running_loop().create_future()
         if self._calls > CALLS_MAX:
-            self._waiting.append(turn)
+            self._waiting.append(permit)
         else:
-            turn.set_result(None)
-        return self._wait(turn, due_s - BURST_S, size_bytes)
+            permit.set_result(None)
+        return self._wait(permit, due_s - BURST_S, size_bytes)
 
     def add_submissions(self, count: int) -> None:
         """Count the further jobs of a batch that has entered as one submission. Later submissions wait for them."""
         self._submission_due_s += count / SUBMISSIONS_PER_S
 
-    async def _wait(self, turn: asyncio.Future[None], until_s: float, size_bytes: int) -> None:
+    async def _wait(self, permit: asyncio.Future[None], until_s: float, size_bytes: int) -> None:
         try:
-            await asyncio.shield(turn)
+            await asyncio.shield(permit)
             await asyncio.sleep(until_s - monotonic())
         except BaseException:
-            if not turn.done():
-                self._waiting.remove(turn)
+            if not permit.done():
+                self._waiting.remove(permit)
             self.leave(size_bytes)
             raise
 

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Iterator
 from itertools import takewhile
 
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views import history
 from tiflow.master.views.jobs import ENDED_STATES, full_error
@@ -55,7 +55,7 @@ class EventLog:
             while len(events) > BATCH_MAX:
                 yield EventBatch(events[:BATCH_MAX])
                 events = events[BATCH_MAX:]
-                await next_turn()
+                await next_slice()
             if events or has_gap or told != leader:
                 yield EventBatch(events, revision, leader, has_gap)
             after, told = revision, leader

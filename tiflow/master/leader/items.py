@@ -35,13 +35,13 @@ class ItemReader:
     def __init__(self, term: Term, channels: Channels) -> None:
         self._term = term
         self._channels = channels
-        self._turns = asyncio.Semaphore(RUNS_MAX)
-        self._turns_of: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._permits = asyncio.Semaphore(RUNS_MAX)
+        self._permits_of: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     @asynccontextmanager
-    async def turn(self, project: str) -> AsyncIterator[None]:
+    async def permit(self, project: str) -> AsyncIterator[None]:
         """Read and log items within this block. Only a few such blocks run at once, which limits their memory."""
-        async with self._turns_of.setdefault(project, asyncio.Semaphore(PROJECT_RUNS_MAX)), self._turns:
+        async with self._permits_of.setdefault(project, asyncio.Semaphore(PROJECT_RUNS_MAX)), self._permits:
             yield
 
     async def read(self, schedule: Schedule) -> Items:

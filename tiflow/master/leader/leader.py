@@ -107,7 +107,7 @@ class Leader:
     async def run(self) -> None:
         """Lead until canceled, or until the leadership is found to be lost.
 
-        Call this in the turn of the event loop that has created the leader, so that its parts miss no log entry.
+        Call this in the iteration of the event loop that has created the leader, so that its parts miss no log entry.
         """
         self.leases.table.begin_term(self._machine.state, asyncio.get_running_loop().time())
         async with self.term.tasks:

@@ -63,7 +63,7 @@ class ItemSupplier:
         schedule = self._term.state.schedules.get(name)
         if schedule is None or not schedule.wants_items:
             return True
-        async with self._reader.turn(schedule.project):
+        async with self._reader.permit(schedule.project):
             items = await self._read(schedule, give_up_s)
             # The items of a backfill go to a regular run if one is due, and a wrong clock must not decide that.
             if items is None or not self._term.clocks.is_trusted():

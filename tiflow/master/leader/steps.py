@@ -200,8 +200,8 @@ class StepRequests:
 
     def _reply(self, state: State, admitted: CheckedSteps) -> StepReply:
         reply = step_requests.reply(state, admitted)
-        if state.index.sched_classes and self._proposer.planner.is_turn_over(admitted.holder.uid):
-            return replace(reply, is_turn_over=True)
+        if state.index.sched_classes and self._proposer.planner.must_yield_slot(admitted.holder.uid):
+            return replace(reply, must_yield_slot=True)
         return reply
 
     async def _linger(self, admitted: CheckedSteps) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from tiflow.daemon.tasks import Scope
-from tiflow.daemon.turns import LoopTurns
+from tiflow.daemon.throttle import LoopThrottle
 from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.master.replica.machine import Listener
 from tiflow.master.replica.replica import Replica
@@ -31,7 +31,8 @@ class Term:
         self.clocks = replica.clocks
         self.sessions: dict[str, Session] = {}  #: by the uid of the executor
         self.available: set[str] = set()  #: the uids of the executors whose sessions take tasks
-        self.turns = LoopTurns()  #: spreads the reads and writes of all sessions over iterations of the event loop
+        #: Spreads the reads and writes of all sessions over iterations of the event loop.
+        self.throttle = LoopThrottle()
         self.tasks = Scope("term")
         self.listeners: list[Listener] = []  #: they receive what each log entry of the term has changed
         #: By fence, the functions that see the report of a short submitted call before it is committed. Each returns

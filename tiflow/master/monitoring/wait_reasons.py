@@ -6,7 +6,7 @@ from time import monotonic, thread_time
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import next_slice
 from tiflow.master.leader.leader import Leader
 from tiflow.master.views.explanations import explain_job, explain_no_room
 from tiflow.sched.state.calls import Call
@@ -67,7 +67,7 @@ class WaitReasons:
         used_s = 0.0
         for job in sorted(waiting, key=lambda job: self._get(job).at_s):
             if used_s < LIST_S_MAX and monotonic() - self._get(job).at_s > FRESH_S:
-                await next_turn()
+                await next_slice()
                 began_s = thread_time()
                 self._known.pop(job.uid, None)
                 self._known[job.uid] = _reason(job, next(_explanations(leader, job.uid), None))

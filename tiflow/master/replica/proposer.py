@@ -3,9 +3,9 @@
 One entry is in flight at a time, because each entry is made from the state after the previous one. The actions that
 arrive in the meantime share the next entry, and each caller receives the reply to its own action.
 
-The renewal of an executor's lease takes about ten turns of the event loop, and each of them may have to wait for an
-entry. So a leader that is short of CPU cuts its entries short, and makes none while it is renewing leases. If it is
-starved (see `daemon.pacing`), it also rests after each late entry.
+The renewal of an executor's lease takes about ten iterations of the event loop, and each of them may have to wait for
+an entry. So a leader that is short of CPU cuts its entries short, and makes none while it is renewing leases. If it
+is starved (see `daemon.pacing`), it also rests after each late entry.
 """
 
 import asyncio

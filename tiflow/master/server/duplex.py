@@ -151,12 +151,12 @@ class DuplexServer:
         is_small = len(data) <= INLINE_BYTES_MAX
         may_be_renewal = kind is SubmitCalls and is_small
         if not may_be_renewal:
-            allowance = await self._router.take_turn(kind, data, caller)
+            allowance = await self._router.acquire_permit(kind, data, caller)
         try:
             message: Any = codec.decode_request(kind, data) if is_small else await decode(kind, data)
             # A client must keep its lease while its other requests wait, so a mere renewal does not wait.
             if may_be_renewal and (message.parts or has_changes(message)):
-                allowance = await self._router.take_turn(kind, data, caller)
+                allowance = await self._router.acquire_permit(kind, data, caller)
             if kind is StartJobs and allowance is not None and len(message.starts) > 1:
                 allowance.add_submissions(len(message.starts) - 1)
             if not stream.is_closed:
@@ -195,7 +195,7 @@ class DuplexServer:
     async def _forward(self, incoming: _Incoming, call: Any, data: bytes) -> None:
         allowance = None
         if incoming.kind is StartJobs or len(data) > INLINE_BYTES_MAX:  # see `_take`
-            allowance = await self._router.take_turn(incoming.kind, data, incoming.caller)
+            allowance = await self._router.acquire_permit(incoming.kind, data, incoming.caller)
         try:
             await call.write(data)
         finally:

@@ -10,7 +10,7 @@ import grpc
 from tiflow import __version__
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
 from tiflow.daemon.tasks import Scope
-from tiflow.daemon.turns import LoopTurns
+from tiflow.daemon.throttle import LoopThrottle
 from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
 from tiflow.master.api.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
@@ -138,7 +138,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         self._counts = counts
         self._master = master
         self._relay = relay
-        self._turns = LoopTurns(OPENED_AT_ONCE)
+        self._throttle = LoopThrottle(OPENED_AT_ONCE)
         self._gate = gate
 
     async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:
@@ -150,7 +150,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         if first is None or first.WhichOneof("body") != "hello":
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message of a session must be Hello")
             return
-        await self._turns.wait()  # all executors reconnect at once after an election
+        await self._throttle.wait()  # all executors reconnect at once after an election
         caller = await self._gate.caller("Sessions/Session", context)
         try:
             leader = self._master.leader

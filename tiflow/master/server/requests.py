@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.base.counting import has_more_values
 from tiflow.daemon.offload import INLINE_BYTES_MAX, current_account, offload
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import next_slice
 from tiflow.errors import (
     Internal,
     InvalidArgument,
@@ -65,7 +65,7 @@ class RequestRouter:
     async def answer(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         """Return the encoded answer to an encoded request. Raises TiflowError."""
         self.check_right(kind, caller)
-        allowance = await self.take_turn(kind, data, caller)
+        allowance = await self.acquire_permit(kind, data, caller)
         try:
             try:
                 reply: bytes = await _guarded(kind, lambda: self._answer_here(kind, data, caller))
@@ -94,8 +94,8 @@ class RequestRouter:
             self._audit.record(principal, caller.peer, kind.__name__, error.code)
             raise
 
-    async def take_turn(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> Allowance | None:
-        """Check the size of a request, and wait for the caller's turn. The request must `leave` the allowance."""
+    async def acquire_permit(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> Allowance | None:
+        """Check the size of a request, and wait for a permit. The request must `leave` the allowance."""
         principal = caller.principal
         if len(data) > INLINE_BYTES_MAX:
             check_request_size(kind, data)
@@ -104,8 +104,8 @@ class RequestRouter:
             return None
         allowance = self.limits.of(principal)
         try:
-            if turn := allowance.enter(len(data), submits=kind.right.submits):
-                await turn
+            if permit := allowance.enter(len(data), submits=kind.right.submits):
+                await permit
                 try:
                     self._gate.authenticator.check(principal)  # it may have been revoked while it waited
                 except Unauthenticated:
@@ -157,7 +157,7 @@ class RequestRouter:
                 f"{kind.__name__}: must have at most {STREAM_REQUEST_BYTES_MAX} bytes, got {len(data)}"
             )
         self.check_right(kind, caller)
-        allowance = await self.take_turn(kind, data, caller)
+        allowance = await self.acquire_permit(kind, data, caller)
         if allowance is not None:
             allowance.leave(len(data))  # open streams have a limit of their own
         parts: AsyncGenerator[Any, None] | None = None
@@ -210,8 +210,8 @@ class RequestRouter:
         current_account.set(by.principal.account if by else "")
         return await offload(work)
 
-    async def next_turn(self) -> None:
-        await next_turn()
+    async def next_slice(self) -> None:
+        await next_slice()
 
     def _check_leader(self, kind: type[Request[Any]]) -> None:
         """Raise NotLeader on a follower, before the request is decoded, unless any master may answer it."""

@@ -7,7 +7,7 @@ from itertools import islice
 import structlog
 
 from tiflow.base.values import OFFSET_MS_MAX
-from tiflow.daemon.turns import LoopTurns
+from tiflow.daemon.throttle import LoopThrottle
 from tiflow.master.sessions.templates import SentTemplates
 from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
@@ -29,9 +29,11 @@ class Session:
     """The state of one stream, which carries changes reliably and in order. It is lost with the stream: a new session
     begins with the complete state (`Hello`)."""
 
-    def __init__(self, executor_uid: str, incarnation: int, name: str = "", turns: LoopTurns | None = None) -> None:
-        """`turns`: shared by all sessions, so that they do not all write in the same iteration of the loop."""
-        self._turns = turns or LoopTurns()
+    def __init__(
+        self, executor_uid: str, incarnation: int, name: str = "", throttle: LoopThrottle | None = None
+    ) -> None:
+        """`throttle`: shared by all sessions, so that they do not all write in the same iteration of the loop."""
+        self._throttle = throttle or LoopThrottle()
         self.name = name
         self.executor_uid = executor_uid
         self.incarnation = incarnation
@@ -118,7 +120,7 @@ class Session:
     def flush(self) -> None:
         """Send the queued messages now."""
         if not self._is_due and (self.outbox or self.closed):
-            self._turns.call(self._wake_writer)
+            self._throttle.call(self._wake_writer)
 
     def _wake_writer(self) -> None:
         self._is_due = True

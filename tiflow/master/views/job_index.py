@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, msgpack
 
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_state, job_type
@@ -107,7 +107,7 @@ class JobIndex:
         """Index the changed jobs in slices, until only a few are left."""
         while len(self._changed) > SLICE_JOBS:
             self._index(SLICE_JOBS)
-            await next_turn()
+            await next_slice()
 
     def _index(self, most: int = 1 << 62) -> None:
         calls = self._machine.state.calls
@@ -254,7 +254,7 @@ class JobIndex:
         workflows = Counter[Shape]()
         for number, uid in enumerate(_descending(self._workflow_uids, 1 << 62), 1):
             if number % SLICE_JOBS == 0:
-                await next_turn()
+                await next_slice()
             state = self._machine.state
             job = state.calls.get(uid)
             if job is None or job.outcome is not None or job.owner or job.request.cause is not None:

@@ -33,7 +33,7 @@ class SendSignal(Request[None], frozen=True):
 
 class WatchReply(Request[bytes], frozen=True):
     """Stream b"" now and then, until `wait_ms` have passed, or until the workflow has answered a signal. The last
-    message is then the encoded reply. This is a stream so that waiting senders do not use up their caller's turns."""
+    message is then the encoded reply. This is a stream so that waiting senders do not use their caller's permits."""
 
     right = Right(SUBMITTER, job="id", uid="uid")
     reads = True

@@ -18,7 +18,7 @@ from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.rules import is_generated_id
 
 BATCH_JOBS = 100
-BATCH_PARTS = 5_000  #: steps and pages after which a batch ends, because each master collects them in one turn
+BATCH_PARTS = 5_000  #: steps and pages after which a batch ends, because each master collects them at once
 #: How long the state remembers an archived id that a user has chosen. The leader looks for such an id in the archive
 #: before it starts a job, and must not wait this long between the search and the start.
 ID_KEPT_MS = 600_000

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, ResourceExhausted
 from tiflow.sched.actions import at_most_once, calls, faults, limits
-from tiflow.sched.actions.busy import spare_turns
+from tiflow.sched.actions.busy import spare_quantum
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.actions.published import note_forgiven_losses
 from tiflow.sched.actions.quotas import is_short_of_memory
@@ -99,7 +99,7 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
     if lease.is_first_holder:
         limits.count_start(state, call)
     if lease.turn_ends_at_ms:
-        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.TURN_MS)
+        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_quantum.QUANTUM_MS)
     if not lease.ttl_ms and not lease.extends_at_ms:
         lease = _with_long_lease(state, call, lease)
     begun_at_ms = lease.begun_at_ms or state.clock.wall_ms

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.sched.actions import limits, published, results
-from tiflow.sched.actions.busy import grace, spare_turns
+from tiflow.sched.actions.busy import grace, spare_quantum
 from tiflow.sched.actions.lookup import earlier_call, first_in_lines, on_failure_of, options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import (
@@ -83,7 +83,7 @@ def wait(state: State, call: Call) -> Call:
     else:
         keys = shared_keys(_queue_keys(state, call)) if state.limits else ()
         if call.kind is Kind.WORKFLOW:
-            call = replace(call, spare_at_ms=spare_turns.allowed_from_ms(state, call))
+            call = replace(call, spare_at_ms=spare_quantum.allowed_from_ms(state, call))
         return state.calls.put(replace(call, phase=Phase.QUEUED, keys=keys))
     if call.kind in OWNER_KINDS:
         review_owned(state, call.uid)

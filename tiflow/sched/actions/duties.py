@@ -17,7 +17,7 @@ from tiflow.sched.actions import (
     templates,
     workflows,
 )
-from tiflow.sched.actions.busy import holding, spare_turns
+from tiflow.sched.actions.busy import holding, spare_quantum
 from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.repairs import run_now
 from tiflow.sched.actions.schedules import backfills, firing, runs
@@ -78,7 +78,7 @@ TIMER_HANDLERS: dict[Timer, Callable[[State, Any], object]] = {
     Timer.DEADLINE: calls.stop_if_overdue,
     Timer.EXPIRY: calls.stop_if_overdue,
     Timer.SLEEP: workflows.end_sleep,
-    Timer.SPARE_TURN: spare_turns.end_turn,
+    Timer.SPARE_QUANTUM: spare_quantum.end_quantum,
     Timer.LONG_LEASE: leases.extend,
     Timer.TEMPLATE: templates.delete_template_if_unused,
     Timer.RELEASE: templates.delete_release_if_unused,

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from tiflow.sched.actions import calls, limits
-from tiflow.sched.actions.busy import holding, spare_turns
+from tiflow.sched.actions.busy import holding, spare_quantum
 from tiflow.sched.actions.quotas import is_crowded, is_short_of_memory
 from tiflow.sched.state.calls import Allocation, Call, Code, Hold, Kind, Lease, Outcome, Phase
 from tiflow.sched.state.cluster import Template
@@ -81,7 +81,7 @@ def _must_finish_rows_first(state: State, items: Call) -> bool:
 
 
 def _update_map(state: State, uid: int) -> None:
-    """Stop or pause a map whose timer or chore has not had its turn yet. Items follow only their own map."""
+    """Stop or pause a map whose timer or chore has not run yet. Items follow only their own map."""
     calls.stop_if_overdue(state, uid)
     owner = state.calls[uid]
     if not owner.owner or owner.request.id:
@@ -152,7 +152,7 @@ def grant(
     elif options.at_most_once:  # a short outage of the masters must not fail the call
         lease = replace(lease, ttl_ms=state.bounds.long_lease_ms)
     if allocation.is_spare:
-        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_turns.LOAD_MS_MAX)
+        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_quantum.LOAD_MS_MAX)
     granted = replace(
         call,
         phase=Phase.RUNNING,

@@ -1,6 +1,6 @@
 """The planner, which decides where and when queued calls run. It sees queues, and never looks behind their heads.
 
-`planner.Planner` runs at the end of each of the leader's transactions. It asks `turns` for the next queue (and
+`planner.Planner` runs at the end of each of the leader's transactions. It asks `round_robin` for the next queue (and
 `shares` who holds the fewest slots), and passes the queue to `placing.serve`, the only code that places calls:
 
 1. `fit` checks the quotas and the limits of the call at the head of the queue.

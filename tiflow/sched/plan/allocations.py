@@ -25,7 +25,8 @@ MEDIUM_US_MAX = 250_000
 #: Short calls are divided among allocations only in batches of this much work. A further batch costs a message and a
 #: wake-up of a process, which takes about as long.
 BATCH_US = 2_000
-PROCESS_TURN_MS = 5_000  #: how long a process for async calls takes new calls although other work waits for its slot
+#: How long a process for async calls takes new calls although other work waits for its slot.
+PROCESS_QUANTUM_MS = 5_000
 LOCAL_BYTES_MIN = 1 << 20  #: smaller data is fetched within milliseconds, so its location does not matter
 _free_slots = attrgetter("free_slots")
 _items = attrgetter("items")
@@ -128,9 +129,9 @@ def open_allocation(state: State, conditions: Conditions, load: Load, demand: De
         return allocation  # the timeout guarantees the end of one call, but not of the calls that would follow it
     if not is_shared:
         return allocation
-    turn_ms = PROCESS_TURN_MS if options.calls_per_worker > 1 else 0
+    quantum_ms = PROCESS_QUANTUM_MS if options.calls_per_worker > 1 else 0
     key = sharing_key(demand.sched_class, demand.template)
-    return replace(allocation, sharing_key=key, refill_until_ms=state.clock.now_ms + turn_ms)
+    return replace(allocation, sharing_key=key, refill_until_ms=state.clock.now_ms + quantum_ms)
 
 
 def _beside_reservation(
@@ -175,14 +176,14 @@ def find_shared(
     if calls_max == 1 or allocations is None:
         return None
     is_async = demand.options.calls_per_worker > 1
-    wanted: set[tuple[str, bool]] = set()  # the allocations are alike, apart from their executors and their turns
+    wanted: set[tuple[str, bool]] = set()  # the allocations are alike, apart from their executors and their quanta
     # Async calls fill the fullest process, so that spare processes become empty. Short calls take the shortest wait.
     for use in sorted(allocations.values(), key=_items, reverse=is_async):
         allocation, load = use.allocation, state.index.loads[use.allocation.executor]
         if use.items >= calls_max or use.blocked == use.items or allocation.executor in shunned:
             continue
-        has_turn = state.clock.now_ms < allocation.refill_until_ms
-        if (allocation.executor, has_turn) in wanted:
+        is_in_quantum = state.clock.now_ms < allocation.refill_until_ms
+        if (allocation.executor, is_in_quantum) in wanted:
             continue
         if not is_async and (use.blocked or (use.begun and is_overdue(state, demand.call, use))):
             continue
@@ -193,9 +194,9 @@ def find_shared(
         reservation = conditions.reservations.binding_on(state, allocation.executor, demand.sched_class)
         if reservation is not None and allocation.is_preemptible and not reservation.lends_to_preemptible:
             continue  # the calls on the allocation may be stopping
-        if (has_turn or reservation is None) and not is_wanted(allocation, demand.sched_class, has_turn):
+        if (is_in_quantum or reservation is None) and not is_wanted(allocation, demand.sched_class, is_in_quantum):
             return use
-        wanted.add((allocation.executor, has_turn))
+        wanted.add((allocation.executor, is_in_quantum))
     return None
 
 

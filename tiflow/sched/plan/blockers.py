@@ -15,7 +15,7 @@ from itertools import count
 
 from tiflow.sched.plan import allocations, fit
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
-from tiflow.sched.plan.turns import Blocker, BlockerGroup, Path, Turns
+from tiflow.sched.plan.round_robin import Blocker, BlockerGroup, Path, RoundRobinTree
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
@@ -80,16 +80,16 @@ class Waker:
         pending: By group, how many of its oldest blockers must still be woken.
     """
 
-    def __init__(self, turns: Turns) -> None:
+    def __init__(self, tree: RoundRobinTree) -> None:
         self.alarms: list[tuple[Millis, int, Blocker]] = []
         self.pending: dict[BlockerGroup, int] = {}
-        self._turns = turns
+        self._tree = tree
         self._alarm_times: dict[Blocker, Millis] = {}  #: the earliest alarm of each blocker
         self._alarm_numbers = count()  #: they break ties, because blockers have no order
 
     def set_aside(self, path: Path, blocker: Blocker, until_ms: Millis) -> None:
         """Set a queue or a scheduling class aside. Unless `until_ms` is 0, wake its blocker at that log time."""
-        self._turns.set_aside(path, blocker)
+        self._tree.set_aside(path, blocker)
         if 0 < until_ms < self._alarm_times.get(blocker, fit.UNLIMITED):
             self._alarm_times[blocker] = until_ms
             heappush(self.alarms, (until_ms, next(self._alarm_numbers), blocker))
@@ -97,8 +97,8 @@ class Waker:
     def wake_groups(self, *groups: BlockerGroup) -> None:
         """Let the next calls of `catch_up` wake all blockers that these groups have now."""
         for group in groups:
-            if group in self._turns.closed:
-                self.pending[group] = len(self._turns.closed[group])
+            if group in self._tree.closed:
+                self.pending[group] = len(self._tree.closed[group])
 
     def catch_up(self, now_ms: Millis) -> set[Blocker]:
         """Wake a slice of the blockers that are due. Return those whose time has come."""
@@ -109,7 +109,7 @@ class Waker:
             _, _, blocker = heappop(self.alarms)
             self._alarm_times.pop(blocker, None)
             timed.add(blocker)
-            self._turns.wake(blocker)
+            self._tree.wake(blocker)
 
         # Room comes first, because a lower priority would take the room while a large group is being woken.
         self._wake_oldest(Awaited.ROOM, WAKES_MAX)
@@ -120,10 +120,10 @@ class Waker:
 
     def _wake_oldest(self, group: BlockerGroup, most: int) -> int:
         """Wake up to `most` pending blockers of a group, and return their number."""
-        blockers = self._turns.closed.get(group, ())
+        blockers = self._tree.closed.get(group, ())
         pending = min(self.pending.pop(group, 0), len(blockers))
         if pending > most:
             self.pending[group] = pending - most
         for _ in range(min(pending, most)):
-            self._turns.wake(next(iter(blockers)))
+            self._tree.wake(next(iter(blockers)))
         return min(pending, most)

@@ -116,7 +116,7 @@ def _place_calls(
 
 
 def _fill(state: State, conditions: Conditions, demand: Demand, allocation: Allocation, count: int) -> None:
-    """Grant up to `count` items from the head of a queue. A call with limits needs its own turn and check."""
+    """Grant up to `count` items from the head of a queue. A call with limits needs its own visit and check."""
     sched_class, first, template, options = demand.sched_class, demand.call, demand.template, demand.options
     if options.limits and not sched_class.has_limits_already:
         count = 1

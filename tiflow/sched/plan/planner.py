@@ -12,9 +12,9 @@ from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason, que
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.recalls import Recalls
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
+from tiflow.sched.plan.round_robin import COMPARED_MAX, Blocker, Path, RoundRobinTree
 from tiflow.sched.plan.shares import Shares, slots_of
 from tiflow.sched.plan.spares import Spares
-from tiflow.sched.plan.turns import COMPARED_MAX, Blocker, Path, Turns
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.queues import SchedulingClass, sched_class_of
 from tiflow.sched.state.state import State
@@ -35,8 +35,8 @@ _ROOM_TABLES = frozenset({"projects", "executors", "drains", "faults"})
 class Planner:
     """Grants calls within the leader's transaction, so each decision sees the effects of all earlier decisions.
 
-    The planner remembers only whose turn it is, what is blocked and what is reserved. None of that is replicated: a
-    new leader creates a new planner, which finds the queues in the state.
+    The planner remembers only which queue is next, what is blocked and what is reserved. None of that is replicated:
+    a new leader creates a new planner, which finds the queues in the state.
 
     Attributes:
         is_behind: Whether the last plan has left work undone, so that another plan should follow at once.
@@ -55,10 +55,10 @@ class Planner:
         self._reservations = conditions.reservations
         self._reservations.clear()
         conditions.claims.clear()
-        self._turns = Turns(fixed_levels=2)  # priorities and projects
-        self._waker = Waker(self._turns)
+        self._tree = RoundRobinTree(fixed_levels=2)  # priorities and projects
+        self._waker = Waker(self._tree)
         self._shares = Shares(state)
-        self._contenders = Contenders(state, conditions, self._turns)
+        self._contenders = Contenders(state, conditions, self._tree)
         self._recalls = Recalls(state, self._contenders)
         self._spares = Spares(state, conditions)
         self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
@@ -72,18 +72,18 @@ class Planner:
 
     def wake_all(self) -> None:
         """Try all blocked queues again."""
-        self._waker.wake_groups(*self._turns.closed)
+        self._waker.wake_groups(*self._tree.closed)
         self._spares.wake_all()
         self.is_behind, self.is_idle = True, False
 
     def classes_by_function(self) -> Iterator[Collection[SchedulingClass]]:
         """Yield the scheduling classes of each function and priority, for `scaling`."""
-        return self._turns.siblings(depth=3)
+        return self._tree.siblings(depth=3)
 
-    def is_turn_over(self, uid: int) -> bool:
+    def must_yield_slot(self, uid: int) -> bool:
         """Whether a running workflow should leave its slot to other work. Call this between two transactions."""
         call = self._state.calls.get(uid)
-        return call is not None and self._contenders.want_turn(call)
+        return call is not None and self._contenders.want_slot_of(call)
 
     def plan(self, transaction: Transaction) -> None:
         """Grant what can start now.
@@ -105,7 +105,7 @@ class Planner:
             self._lifted |= waker.catch_up(state.clock.now_ms)
 
         while state.index.sched_classes and state.index.free and self._has_budget():
-            if not self._take_turn(transaction):
+            if not self._visit_next(transaction):
                 break
         if state.index.sched_classes and not state.index.free:
             self._serve_without_slots(transaction)
@@ -131,7 +131,7 @@ class Planner:
     # ---- serving queues
 
     def _serve_only_queue(self, transaction: Transaction) -> None:
-        """Serve a new queue for as long as no other queue exists. It need not enter the tree to get its turn.
+        """Serve a new queue for as long as no other queue exists. It need not enter the tree to be served.
 
         If the queue is blocked or raises an exception, its next visit finds the same, and sets the queue aside.
         """
@@ -146,13 +146,13 @@ class Planner:
             if reply.error is not None or reply.value is not None:
                 return
 
-    def _take_turn(self, transaction: Transaction) -> bool:
-        """Visit the queue whose turn it is. Return False if all queues are set aside."""
-        priorities = self._turns.choices(())
+    def _visit_next(self, transaction: Transaction) -> bool:
+        """Visit the next queue. Return False if all queues are set aside."""
+        priorities = self._tree.choices(())
         if not priorities:
             return False
         priority = max(priorities)
-        projects = self._turns.choices((priority,))
+        projects = self._tree.choices((priority,))
         is_contested = len(projects) > 1
         project = self._shares.choose(projects) if is_contested else projects[0]
         path = self._next_queue((priority, project))
@@ -163,22 +163,22 @@ class Planner:
     def _next_queue(self, project: Path) -> Path:
         """Return the queue of a project that holds the fewest slots.
 
-        Two kinds of queue can take all of something scarce with few slots, so they must wait for their turns: large
-        calls that have a reservation, and calls that have waited for a limit.
+        Two kinds of queue can take all of something scarce with few slots, so they must keep the round-robin order:
+        large calls that have a reservation, and calls that have waited for a limit.
         """
-        path = self._turns.first(project, self._slots_at)
+        path = self._tree.first(project, self._slots_at)
         assert path is not None
         if path[-2] in self._reservations.by_class:
-            return self._turns.first(project) or path
+            return self._tree.first(project) or path
         if self._lifted and self._lifted_buckets(path):
-            return self._keep_turns_at_limits(project, path)
+            return self._keep_order_at_limits(project, path)
         return path
 
-    def _keep_turns_at_limits(self, project: Path, poorest: Path) -> Path:
+    def _keep_order_at_limits(self, project: Path, poorest: Path) -> Path:
         """Choose a queue again. Of the queues that need the same lifted bucket, only the first may compete."""
         candidates = []
         taken: set[Blocker] = set()
-        for path in chain(islice(self._turns.open_queues(project), COMPARED_MAX), [poorest]):
+        for path in chain(islice(self._tree.open_queues(project), COMPARED_MAX), [poorest]):
             buckets = self._lifted_buckets(path)
             if not taken.isdisjoint(buckets):
                 continue
@@ -193,8 +193,8 @@ class Planner:
         match path[2:]:
             case (function,):
                 return slots_of(self._state, function)
-            case (_, _, ()):  # items that are not sorted by their keys yet; each turn costs rows
-                return 0 if path == self._turns.first(path[:-1]) else UNLIMITED
+            case (_, _, ()):  # items that are not sorted by their keys yet; each visit costs rows
+                return 0 if path == self._tree.first(path[:-1]) else UNLIMITED
             case (function, _, keys):
                 return slots_of(self._state, (function, keys))
         return 0
@@ -219,23 +219,23 @@ class Planner:
             needs_visit = may_start or is_new_and_large(state, conditions, sched_class)
             if not (needs_visit or self._waits_for_key(sched_class)):
                 continue
-            path = self._turns.first(_path_of(sched_class))
+            path = self._tree.first(_path_of(sched_class))
             while path is not None and self._has_budget():
                 is_served = self._visit(transaction, path)
-                previous, path = path, self._turns.first(_path_of(sched_class))
+                previous, path = path, self._tree.first(_path_of(sched_class))
                 if not is_served and path == previous:  # the obstacle concerns the whole scheduling class
                     break
 
     def _is_in_line(self, sched_class: SchedulingClass) -> bool:
         """Whether the next queue of a scheduling class has not been served since it was set aside."""
-        path = self._turns.first(_path_of(sched_class))
-        return path is not None and self._turns.is_in_blocker_line(path)
+        path = self._tree.first(_path_of(sched_class))
+        return path is not None and self._tree.is_in_blocker_line(path)
 
     def _waits_for_key(self, sched_class: SchedulingClass) -> bool:
         """Whether a keyed limit blocks the next queue of a scheduling class."""
         state = self._state
         queues = state.index.sched_classes.get(sched_class, {})
-        path = self._turns.first(_path_of(sched_class)) if any(queues) else None
+        path = self._tree.first(_path_of(sched_class)) if any(queues) else None
         if path is None:
             return False
         head = state.calls[queues[path[-1]].head]
@@ -257,7 +257,7 @@ class Planner:
         if self._reservations.by_class and self._state.projects:  # the shares have changed, on which `binds` depends
             self._waker.wake_groups(Awaited.ROOM)
         self._follow_writes()
-        self._turns.send_back(path)
+        self._tree.send_back(path)
         return True
 
     def _handle_obstacle(self, transaction: Transaction, path: Path, blocked: Blocked) -> None:
@@ -276,16 +276,16 @@ class Planner:
         self._followed_writes = len(state.undo_log)  # a preemption frees no room until the calls have stopped
         if blocked.is_whole_class:
             path = path[:-1]
-        keeps_turn = obstacle.reason is Reason.SLOTS and not state.index.free  # for the next free slot
+        stays_first = obstacle.reason is Reason.SLOTS and not state.index.free  # for the next free slot
         # A new reservation moves the scheduling class out of a blocker's line, or it could wait behind classes that
         # it holds back.
         has_new_reservation = not had_reservation and demand.sched_class in self._reservations.by_class
-        if keeps_turn and not (has_new_reservation and self._turns.is_in_blocker_line(path)):
+        if stays_first and not (has_new_reservation and self._tree.is_in_blocker_line(path)):
             return
         blocker = blocker_of(state, self._conditions, demand, obstacle)
         self._waker.set_aside(path, blocker, obstacle.until_ms)
-        if keeps_turn:
-            self._turns.wake(blocker)
+        if stays_first:
+            self._tree.wake(blocker)
 
     def _pause_after_bug(self, path: Path) -> None:
         sched_class = path[-2]
@@ -320,7 +320,7 @@ class Planner:
 
     def _follow_call(self, old: Call | None, new: Call | None) -> None:
         if new is not None and new.phase is Phase.QUEUED:
-            self._turns.add(_path_of(sched_class_of(new), new.keys))
+            self._tree.add(_path_of(sched_class_of(new), new.keys))
             if new.spare_at_ms:
                 self._spares.wake_at(new.spare_at_ms)
         if old is None:
@@ -329,21 +329,21 @@ class Planner:
             self._spares.wake_at(0)
         if old.phase is Phase.QUEUED:
             self._leave_queue(old)
-        if old.lease is not None and Awaited.ROOM in self._turns.closed:
+        if old.lease is not None and Awaited.ROOM in self._tree.closed:
             self._waker.wake_groups(Awaited.ROOM)
-        if Awaited.MEMORY in self._turns.closed and (old.lease is not None or new is None):
+        if Awaited.MEMORY in self._tree.closed and (old.lease is not None or new is None):
             self._waker.wake_groups(Awaited.MEMORY)
         for bucket in old.holds:
-            if bucket in self._turns.closed.get(bucket[0], ()):
+            if bucket in self._tree.closed.get(bucket[0], ()):
                 self._lifted.add(bucket)
-                self._turns.wake(bucket)
+                self._tree.wake(bucket)
 
     def _leave_queue(self, call: Call) -> None:
         """Forget what was kept for a call that has left its queue, and the queue itself if it is empty."""
         sched_class, reservations = sched_class_of(call), self._reservations
         queues = self._state.index.sched_classes.get(sched_class, ())
         if call.keys not in queues:
-            self._turns.remove(_path_of(sched_class, call.keys))
+            self._tree.remove(_path_of(sched_class, call.keys))
         reservation = reservations.by_class.get(sched_class)
         is_head_gone = not queues or (reservation is not None and reservation.uid == call.uid)
         if is_head_gone and sched_class in reservations.waiting_since_ms:
@@ -361,13 +361,13 @@ class Planner:
         for path in found:
             sched_class, keys = path[-2:]
             if keys in self._state.index.sched_classes.get(sched_class, ()):
-                self._turns.add(path)
+                self._tree.add(path)
         if len(found) < FOUND_QUEUES_MAX:
             self._old_queues = None
 
 
 def _path_of(sched_class: SchedulingClass, *keys: tuple[str, ...]) -> Path:
-    """Return the path of a scheduling class in the tree of turns, or with `keys` the path of one of its queues."""
+    """Return the path of a scheduling class in the round-robin tree, or with `keys` the path of one of its queues."""
     return sched_class.priority, sched_class.project, sched_class.function, sched_class, *keys
 
 

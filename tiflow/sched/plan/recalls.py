@@ -18,7 +18,7 @@ from tiflow.spec.model import Millis
 
 #: How long prefetched calls keep their slot although work of their own priority should get it. They wait this long
 #: only if they are much slower than expected.
-PREFETCH_TURN_MS = 500
+PREFETCH_QUANTUM_MS = 500
 #: The time between two searches, unless a higher priority arrives. No alarm is needed, because an executor that has
 #: prefetched calls soon reports that they have begun or ended, or gives them back.
 SEARCH_EVERY_MS = 100
@@ -50,7 +50,7 @@ class Recalls:
     def _search(self, state: State, classes: list[SchedulingClass]) -> None:
         writes_max = len(state.undo_log) + WRITES_MAX
         cleared = Counter[SchedulingClass]()
-        # Allocations that agree in executor, scheduling class and turn are alike.
+        # Allocations that agree in executor, scheduling class and quantum are alike.
         unwanted: set[tuple[str, SchedulingClass, bool]] = set()
         # These allocations move on first.
         oldest_first = sorted(min(fences) for fences in state.index.prefetched.values())
@@ -58,15 +58,15 @@ class Recalls:
             first = state.calls[state.index.fences[fence]]
             assert first.lease is not None
             allocation, holder = first.lease.seat, sched_class_of(first)
-            has_turn = state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_TURN_MS
-            if (allocation.executor, holder, has_turn) in unwanted:
+            is_in_quantum = state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_QUANTUM_MS
+            if (allocation.executor, holder, is_in_quantum) in unwanted:
                 continue
             if len(unwanted) * len(classes) >= MISSES_MAX:
                 return
             others = [sched_class for sched_class in classes if not _queues_behind(sched_class, holder)]
-            sched_class = self._contenders.first_for(allocation, holder, others, has_turn)
+            sched_class = self._contenders.first_for(allocation, holder, others, is_in_quantum)
             if sched_class is None:
-                unwanted.add((allocation.executor, holder, has_turn))
+                unwanted.add((allocation.executor, holder, is_in_quantum))
                 continue
             if not _take_back(state, allocation):
                 continue
@@ -80,7 +80,7 @@ class Recalls:
 
 
 def take_back_slow(state: State) -> bool:
-    """Clear the allocations whose calls have had their turn and would need another. Return whether more may be left.
+    """Clear the allocations whose calls have used one quantum and need another. Return whether more may be left.
 
     Such calls delay even work that has an allocation of its own, because short calls spread over all slots of their
     executor. Besides, other executors may be idle.
@@ -89,11 +89,11 @@ def take_back_slow(state: State) -> bool:
     for fence in sorted(map(min, state.index.prefetched.values()))[:ALLOCATIONS_MAX]:
         first = state.calls[state.index.fences[fence]]
         assert first.lease is not None
-        if state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_TURN_MS:
+        if state.clock.wall_ms < first.lease.granted_at_ms + PREFETCH_QUANTUM_MS:
             break
         allocation, known = first.lease.seat, state.run_times.get(first.request.function)
         items = sum(state.index.prefetched[allocation.id].values())
-        if known is not None and items * known.run_us > 1_000 * PREFETCH_TURN_MS:
+        if known is not None and items * known.run_us > 1_000 * PREFETCH_QUANTUM_MS:
             _take_back(state, allocation)
         if len(state.undo_log) >= writes_max:
             return True

@@ -205,7 +205,7 @@ class _VacancySearch:
         return vacancies if len(vacancies) == demand.slots == old.allocation_count else []
 
     def _new_vacancies(self) -> list[Vacancy]:
-        """Return the vacancies with the shortest wait, unless the call needs no reservation to get its turn."""
+        """Return the vacancies with the shortest wait, unless the call needs no reservation to be served."""
         demand, loads = self._demand, self._state.index.loads
         if demand.slots == 1 and not demand.options.resources:
             return []

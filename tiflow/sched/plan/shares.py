@@ -27,7 +27,7 @@ def is_owed_slot(state: State, waiting: SchedulingClass, holder: SchedulingClass
     """Whether a waiting scheduling class would go before a holder of its priority, if the holder gave up one slot.
 
     The holder wins a tie, or an odd slot would change hands forever, and would be idle each time. But work that has
-    no slot at all always gets its turn, and so do classes that have their share in common.
+    no slot at all is always owed a slot, and so are classes that have their share in common.
     """
     if waiting.project != holder.project:
         held = slots_per_weight(state, waiting.project)
@@ -47,7 +47,7 @@ class Shares:
     """The project that uses the fewest slots for its weight goes next (weighted max-min fairness).
 
     With fewer slots than projects, most projects use none. Such ties are broken by stride scheduling (Waldspurger and
-    Weihl, 1995): each turn puts a project behind by the inverse of its weight.
+    Weihl, 1995): each grant puts a project behind by the inverse of its weight.
     """
 
     def __init__(self, state: State) -> None:
@@ -55,7 +55,7 @@ class Shares:
         self._debts: dict[str, float] = {}  #: by project, how far it is ahead of the others; no entry means 0
 
     def choose(self, projects: list[str]) -> str:
-        """Return the project whose turn it is. Of equal projects, the first is chosen."""
+        """Return the project to serve next. Of equal projects, the first is chosen."""
         return min(projects, key=self._rank)
 
     def charge(self, project: str, projects: list[str]) -> None:

@@ -2,7 +2,7 @@
 
 A workflow must run its function to notice a timeout, a signal or a cancellation, and its own steps may occupy all
 slots. In a spare process, the function only decides what happens next. It leaves at its next wait, or before a step
-that would run in its process, and `actions.busy.spare_turns` stops it if it takes too long.
+that would run in its process, and `actions.busy.spare_quantum` stops it if it takes too long.
 
 A woken workflow also stays in its ordinary queue, and takes whichever comes first. This module finds it in
 `Index.woken`, so it does not matter how many other calls and scheduling classes are waiting.
@@ -43,8 +43,8 @@ class Spares:
         self._alarm_ms: Millis | None = 0
         self._state = state
         self._conditions = conditions
-        self._turns = 0
-        self._last_turns: dict[str, int] = {}  #: by project
+        self._visits = 0
+        self._last_visits: dict[str, int] = {}  #: by project
         #: The scheduling classes that could not use a spare process even if all were free.
         self._unfit: set[SchedulingClass] = set()
 
@@ -70,14 +70,14 @@ class Spares:
         if self._alarm_ms is not None and self._alarm_ms <= state.clock.now_ms:
             self._alarm_ms = None
             self._unfit.intersection_update(state.index.woken)
-            self._take_turns(transaction)
+            self._serve_projects(transaction)
         self.is_active = bool(state.index.woken)
         if not self.is_active:
             self._alarm_ms = None
-            self._last_turns.clear()
+            self._last_visits.clear()
             self._unfit.clear()
 
-    def _take_turns(self, transaction: Transaction) -> None:
+    def _serve_projects(self, transaction: Transaction) -> None:
         free = {executor.uid: executor for executor in _with_free_spare(self._state)}
         if not free:
             return
@@ -85,12 +85,12 @@ class Spares:
         for sched_class in self._state.index.woken:
             self._add_head(heads, sched_class)
 
-        turns_max = self._turns + GRANTS_MAX
+        visits_max = self._visits + GRANTS_MAX
         while heads and free:
-            if self._turns == turns_max:
+            if self._visits == visits_max:
                 self.wake_at(0)
                 return
-            project = min(heads, key=lambda name: (self._last_turns.get(name, 0), name))
+            project = min(heads, key=lambda name: (self._last_visits.get(name, 0), name))
             *_, uid, sched_class = heappop(heads[project])
             if not heads[project]:
                 del heads[project]
@@ -98,8 +98,8 @@ class Spares:
             if reply.error is not None:
                 self.wake_at(self._state.clock.now_ms + ERROR_PAUSE_MS)
             elif reply.value:
-                self._turns += 1
-                self._last_turns[project] = self._turns
+                self._visits += 1
+                self._last_visits[project] = self._visits
                 self._add_head(heads, sched_class)
 
     def _add_head(self, heads: _Heads, sched_class: SchedulingClass) -> None:

@@ -95,7 +95,7 @@ class Timer(IntEnum):
     BACKFILL = 17
     DELETED_SCHEDULE = 18
     UNARCHIVING = 19
-    SPARE_TURN = 20
+    SPARE_QUANTUM = 20
     LONG_LEASE = 21
 
 
@@ -446,7 +446,7 @@ class Index:
         if lease.extends_at_ms:
             self.timers.update((lease.extends_at_ms, Timer.LONG_LEASE, call.uid), sign)
         if lease.turn_ends_at_ms:
-            self.timers.update((lease.turn_ends_at_ms, Timer.SPARE_TURN, call.uid), sign)
+            self.timers.update((lease.turn_ends_at_ms, Timer.SPARE_QUANTUM, call.uid), sign)
         if call.kind is Kind.WORKFLOW:
             self.usage[call.request.project].granted_runs += sign
         if (call.kind is Kind.WORKFLOW or (call.owner and call.request.key)) and not lease.blocked:

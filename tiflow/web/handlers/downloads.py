@@ -23,7 +23,7 @@ async def read_executor(call: RouteRequest, uid: str, method: str, request: Any)
     relayed = ReadExecutor(uid, method, request.SerializeToString())
     async with aclosing(call.master.stream(relayed, call.by)) as replies:
         async for reply in replies:
-            await call.master.next_turn()
+            await call.master.next_slice()
             yield decode_reply(method, reply)
 
 

@@ -120,7 +120,7 @@ async def _parts(
         else:
             yield b""
         for values in in_parts(page.values, lambda one: len(one.data), PART_BYTES, PART_VALUES):
-            await call.master.next_turn()
+            await call.master.next_slice()
             yield b"".join(json.encode(line_of(one)) + b"\n" for one in values)
         page = await _next_page(call, request, STREAM_PATIENCE_MS)
 

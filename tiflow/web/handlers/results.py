@@ -68,10 +68,10 @@ async def _parts(call: RouteRequest) -> AsyncGenerator[bytes, None]:
                 yield b""
         if not update.rows:
             return
-        await call.master.next_turn()
+        await call.master.next_slice()
         async for part in _page(call, update):
             yield part
-            await call.master.next_turn()
+            await call.master.next_slice()
         uid, from_row = update.job.uid, update.rows[-1].row + 1
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tiflow.base.counting import UNSAFE_KEYS, has_unsafe_keys
 from tiflow.base.masking import masked_settings
 from tiflow.daemon.log import recent_lines
-from tiflow.daemon.pacing import next_turn
+from tiflow.daemon.pacing import next_slice
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.context import Context
 from tiflow.rpc import tiflow_pb2 as pb
@@ -102,7 +102,7 @@ class HostService:
     async def _ask_executor(self, executor: Executor, *, in_full: bool = False) -> HostInfo:
         call: dict[str, Any] = {"timeout": ANSWER_S, "metadata": ((EXPECTED_UID, executor.uid.encode()),)}
         async with self._connections:
-            await next_turn()
+            await next_slice()
             try:
                 # use a temporary channel, because a thousand idle channels would keep pinging
                 async with open_aio_channel(executor.address, self._credentials, _OPTIONS, to_master=False) as to:

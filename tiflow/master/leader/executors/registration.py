@@ -46,7 +46,7 @@ class Registration:
         self._leases = leases
         self._dispatcher = dispatcher
         self._masters = masters
-        self._turns = term.turns
+        self._throttle = term.throttle
 
     async def open_session(self, hello: pb.Hello, caller: Caller) -> Session:
         """Admit an executor: register it or resume its incarnation, and queue all messages that it needs.
@@ -81,7 +81,7 @@ class Registration:
         if old is not None:
             self._term.remove_session(old)
             old.close()
-        session = Session(executor.uid, executor.incarnation, executor.name, self._turns)
+        session = Session(executor.uid, executor.incarnation, executor.name, self._throttle)
         session.draining, session.relay = hello.draining, caller.forwarded
         session.caller, session.key, session.machine = caller, hello.key[:KEY_BYTES], hello.machine[:64]
         self._sessions[executor.uid] = session

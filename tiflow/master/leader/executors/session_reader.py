@@ -51,7 +51,7 @@ class SessionReader:
         reports = TaskReports(self._term, session)
         answering: asyncio.Task[None] | None = None
         async for message in messages:
-            await self._term.turns.wait()
+            await self._term.throttle.wait()
             if session.closed:
                 return
             if message.step_calls:  # first, because the end of a workflow may follow

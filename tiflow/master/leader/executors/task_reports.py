@@ -39,7 +39,7 @@ class TaskReports:
         """Each event is an action of its own, so an event that fails does not undo the others."""
         session, enqueue = self._session, self._term.proposer.enqueue
         record = partial(record_event, executor=session.executor_uid, incarnation=session.incarnation)
-        events = batch.events or [pb.TaskEvent()]  # an empty batch is acknowledged in its turn too
+        events = batch.events or [pb.TaskEvent()]  # an empty batch is acknowledged in order too
         awaited, replies = self._term.awaited_reports, []
         for event in events:
             is_urgent = True

@@ -1,7 +1,7 @@
 """The rules that keep jobs correct while a cluster has no room for them.
 
 - `grace` times the cleanup of a canceled workflow, and pauses that time while the cleanup waits in a queue.
-- `spare_turns` limits how long a woken workflow may use the spare process of an executor.
+- `spare_quantum` limits how long a woken workflow may use the spare process of an executor.
 - `holding` holds back new runs while their project is short of memory.
 - `newest_arguments` updates a job that waits behind another job with its `unique` key.
 """

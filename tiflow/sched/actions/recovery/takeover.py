@@ -119,7 +119,7 @@ def _at_beginning(state: State, lost: Call) -> Call:
     stop = lost.stop
     if lost.cleanup_from:
         stop = Outcome(Code.CANCELED)
-    # An older parent has had its turn, and may have ended without seeing this child. A younger parent has adopted
+    # An older parent has been handled, and may have ended without seeing this child. A younger parent has adopted
     # the child, and is still to come.
     if 0 < lost.owner < lost.uid and stop is None:
         stop = calls.stop_by_owner(state, lost)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Rejected
 from tiflow.sched.actions import attempts, calls, inputs, jobs, published
-from tiflow.sched.actions.busy import holding, spare_turns
+from tiflow.sched.actions.busy import holding, spare_quantum
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, level_of_start
@@ -392,7 +392,7 @@ def wait_for_slot(state: State, holder: LeaseHolder) -> None:
     """Queue a function again before a step that runs in its own process, for which a spare process is of no use."""
     workflow = _workflow_of(state, holder)
     if workflow is not None:
-        spare_turns.require_slot(state, workflow)
+        spare_quantum.require_slot(state, workflow)
         suspend(state, holder, 0)
 
 

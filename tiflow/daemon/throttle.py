@@ -4,14 +4,14 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-TURNS_MAX = 8  #: per iteration; a turn is a read or write of gRPC, which takes about 0.1 ms
+PERMITS_MAX = 8  #: per iteration; a permit allows one read or write of gRPC, which takes about 0.1 ms
 
 
-class LoopTurns:
+class LoopThrottle:
     """Runs callbacks in order: immediately if there are few, and otherwise in later iterations of the loop."""
 
-    def __init__(self, turns_max: int = TURNS_MAX) -> None:
-        self._left = self._turns_max = turns_max
+    def __init__(self, permits_max: int = PERMITS_MAX) -> None:
+        self._left = self._permits_max = permits_max
         self._waiting: deque[Callable[[], object]] = deque()
 
     def call(self, function: Callable[[], object]) -> None:
@@ -24,15 +24,15 @@ class LoopTurns:
         function()
 
     async def wait(self) -> None:
-        """Wait for a turn."""
+        """Wait for a permit."""
         if self._left > 1:
             self._left -= 1
             return
-        turn = asyncio.Event()
-        self.call(turn.set)
-        await turn.wait()
+        permit = asyncio.Event()
+        self.call(permit.set)
+        await permit.wait()
 
     def _refill(self) -> None:
-        self._left = self._turns_max
+        self._left = self._permits_max
         while self._left and self._waiting:
             self.call(self._waiting.popleft())

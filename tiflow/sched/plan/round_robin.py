@@ -1,4 +1,4 @@
-"""Decides whose turn it is, and keeps blocked queues out of the way until their blocker changes.
+"""Decides which queue is next, and keeps blocked queues out of the way until their blocker changes.
 
 The queues are the leaves of a tree whose levels are priority, project, function, scheduling class and keys. Of the
 children of a node, the one that holds the fewest slots goes first, and equal children take turns. So a function with
@@ -51,7 +51,7 @@ class _Node:
         return min(slots, key=slots.__getitem__)
 
 
-class Turns:
+class RoundRobinTree:
     """The tree. All paths that are added must have the same length.
 
     Attributes:
@@ -92,13 +92,13 @@ class Turns:
             self._move(node, path[-1], None)
 
     def choices(self, prefix: Path) -> list[Any]:
-        """Return the children of a node that are not set aside, in the order of their turns."""
+        """Return the children of a node that are not set aside, in round-robin order."""
         return list(self._nodes[prefix].lines.get(_READY, ()))
 
     def first(self, prefix: Path, slots_at: Callable[[Path], int] | None = None) -> Path | None:
-        """Return the path of the queue below a node whose turn it is; None if all queues there are set aside.
+        """Return the path of the next queue below a node; None if all queues there are set aside.
 
-        `slots_at` returns how many slots a node or a queue holds. Without it, only the order of the turns counts.
+        `slots_at` returns how many slots a node or a queue holds. Without it, only the round-robin order counts.
         """
         node, path = self._nodes.get(prefix), prefix
         if node is None or not node.open:
@@ -162,7 +162,7 @@ class Turns:
                         yield from self.open_names(path, depth - len(path))
 
     def send_back(self, path: Path) -> None:
-        """End the turn of a queue, and of each node above it."""
+        """Move a queue, and each node above it, behind its siblings."""
         for depth, name in enumerate(path):
             node = self._nodes.get(path[:depth])
             if node is None:

@@ -6,11 +6,11 @@ from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 
-#: How long a woken workflow waits for a slot first. If its next step runs in its own process, a turn in the spare
+#: How long a woken workflow waits for a slot first. If its next step runs in its own process, a run in the spare
 #: process only costs a further replay.
 SLOT_WAIT_MS = 200
 LOAD_MS_MAX = 60_000  #: from the grant until the function begins, for packages and imports
-TURN_MS = 2_000  #: from the beginning of the function
+QUANTUM_MS = 2_000  #: from the beginning of the function
 
 
 def allowed_from_ms(state: State, workflow: Call) -> Millis:
@@ -27,7 +27,7 @@ def require_slot(state: State, workflow: Call) -> None:
         state.workflows.put(replace(state.workflows[workflow.uid], needs_slot_after=workflow.attempt))
 
 
-def end_turn(state: State, uid: int) -> None:
+def end_quantum(state: State, uid: int) -> None:
     """Stop a function that keeps other workflows from a spare process. This interrupts no step, and uses no retry."""
     workflow = state.calls[uid]
     lease = workflow.lease
