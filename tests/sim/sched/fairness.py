@@ -79,12 +79,15 @@ class Fairness:
                 self._compare("functions", sched_class, slots[sched_class.function], other, slots[other.function])
 
     def _check_keys(self, state, call, limit, slots):
-        function, claims = call.request.function, self._masters.conditions.claims
+        function, reservations = call.request.function, self._masters.conditions.limit_reservations
         for keys in state.index.sched_classes[sched_class_of(call)]:
             if len(keys) != 1 or keys == call.keys:
                 continue
             bucket = (limit, *keys)
-            if fit.bucket_obstacle(state, bucket) is None and claims.holder_of(bucket, state.clock.now_ms) is None:
+            if (
+                fit.bucket_obstacle(state, bucket) is None
+                and reservations.holder_of(bucket, state.clock.now_ms) is None
+            ):
                 self._compare("keys", call.keys, slots[function, call.keys], keys, slots[function, keys])
 
     def _compare(self, level, served, served_slots, waiting, waiting_slots):

@@ -14,7 +14,7 @@ from tiflow.sched.actions import executors, grants, jobs, limits
 from tiflow.sched.actions.limits import encode_keys
 from tiflow.sched.actions.templates import put_template
 from tiflow.sched.leader import SchedulerLeader
-from tiflow.sched.plan import blockers, placing, planner, warmth
+from tiflow.sched.plan import placing, planner, wait_channels, warmth
 from tiflow.sched.plan.fit import Reason
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Faults, Template
@@ -134,7 +134,7 @@ def test_a_rate_counts_from_the_reported_start_and_wakes_the_leader_when_it_allo
 
 
 def test_resuming_a_limit_wakes_all_its_keys(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blockers, "WAKES_MAX", 2)
+    monkeypatch.setattr(wait_channels, "WAKES_MAX", 2)
     site.function("sync", limits=(limit("account", 1, key="account"),))
     site.join(slots=30)
     site.start_all([site.starting("sync", limit_keys=keys(account=number % 7)) for number in range(21)])

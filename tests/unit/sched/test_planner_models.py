@@ -12,7 +12,7 @@ from tiflow.sched.state.queues import Queue
 from tiflow.sched.state.sorted_set import SortedSet
 
 PATHS = list(product("ab", "cd", "efg"))
-BLOCKERS = [("room", 1), ("room", 2), ("limit", 1)]
+CHANNELS = [("room", 1), ("room", 2), ("limit", 1)]
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -38,8 +38,8 @@ def test_every_queue_that_is_not_blocked_is_visited_and_no_other_queue_is_served
     """The model knows what blocks each queue or class. The tree learns that only from visits, as in the planner."""
     random, tree = Random(seed), RoundRobinTree(fixed_levels=seed % 2)
     queues, active = set(), set()
-    blocker_of = {path: random.choice([None, *BLOCKERS]) for path in PATHS}
-    blocker_of |= {path[:2]: random.choice([None, None, *BLOCKERS]) for path in PATHS}
+    channel_of = {path: random.choice([None, *CHANNELS]) for path in PATHS}
+    channel_of |= {path[:2]: random.choice([None, None, *CHANNELS]) for path in PATHS}
 
     def visit() -> tuple[str, ...] | None:
         for _ in range(2 * len(PATHS)):
@@ -47,17 +47,17 @@ def test_every_queue_that_is_not_blocked_is_visited_and_no_other_queue_is_served
             if path is None:
                 return None
             assert path in queues
-            if blocker_of[path[:2]] in active:
-                tree.set_aside(path[:2], blocker_of[path[:2]])
-            elif blocker_of[path] in active:
-                tree.set_aside(path, blocker_of[path])
+            if channel_of[path[:2]] in active:
+                tree.set_aside(path[:2], channel_of[path[:2]])
+            elif channel_of[path] in active:
+                tree.set_aside(path, channel_of[path])
             else:
                 tree.send_back(path)
                 return path
         raise AssertionError("blocked queues are visited again and again")
 
     for _ in range(150):
-        path, blocker = random.choice(PATHS), random.choice(BLOCKERS)
+        path, channel = random.choice(PATHS), random.choice(CHANNELS)
         match random.choice(["add", "add", "remove", "block", "wake", "visit", "check"]):
             case "add":
                 queues.add(path)
@@ -66,14 +66,14 @@ def test_every_queue_that_is_not_blocked_is_visited_and_no_other_queue_is_served
                 queues.discard(path)
                 tree.remove(path)
             case "block":
-                active.add(blocker)
+                active.add(channel)
             case "wake":
-                active.discard(blocker)
-                tree.wake(blocker)
+                active.discard(channel)
+                tree.wake(channel)
             case "visit":
                 visit()
             case "check":
-                expected = {path for path in queues if not {blocker_of[path], blocker_of[path[:2]]} & active}
+                expected = {path for path in queues if not {channel_of[path], channel_of[path[:2]]} & active}
                 assert {visit() for _ in range(2 * len(PATHS))} == (expected or {None})
 
     for path in PATHS:

@@ -118,7 +118,9 @@ def test_calls_that_each_need_one_thing_never_starve_a_call_that_needs_both(site
     assert site[both].started_at_ms
 
 
-def test_a_claim_ends_if_its_call_cannot_start_and_is_not_renewed_while_a_limit_stays_taken(site: Site) -> None:
+def test_a_limit_reservation_ends_if_its_call_cannot_start_and_is_not_renewed_while_a_limit_stays_taken(
+    site: Site,
+) -> None:
     site.machine_with()
     a, b = limit("a", 1), limit("b", 1)
     first = site.call(limits=(a,))
@@ -139,7 +141,7 @@ def test_a_claim_ends_if_its_call_cannot_start_and_is_not_renewed_while_a_limit_
     assert site.is_running(other)
 
 
-def test_a_claim_holds_nothing_back_while_the_room_of_its_call_stays_taken(site: Site) -> None:
+def test_a_limit_reservation_holds_nothing_back_while_the_room_of_its_call_stays_taken(site: Site) -> None:
     site.machine_with()
     limits = (limit("a", 1),)
     site.start("large")  # it never ends

@@ -10,11 +10,11 @@
 3. `actions.grants` writes the leases.
 
 The planner writes to the state as it goes, so it keeps no account of what a plan has taken so far. If a step finds an
-obstacle, `blockers` sets the queue aside until that obstacle may have gone.
+obstacle, `wait_channels` sets the queue aside until that obstacle may have gone.
 
 Only a blocked call enters `reserving`. That module compares the `vacancies` of the executors, preempts
 calls of a lower priority, and makes the `reservations` that keep small calls from overtaking a large call forever.
-`claims` do the same for a call that needs several limits, or a limit and room, at the same time.
+`limit_reservations` do the same for a call that needs several limits, or a limit and room, at the same time.
 
 Finally, `recalls` takes back prefetched calls whose slots other work should get, and `spares` gives the spare process
 of each executor to a woken workflow that has found no slot.

@@ -11,9 +11,9 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from tiflow.sched.plan import fit, shares
-from tiflow.sched.plan.blockers import Awaited
 from tiflow.sched.plan.fit import Conditions, Demand
 from tiflow.sched.plan.round_robin import RoundRobinTree
+from tiflow.sched.plan.wait_channels import Awaited
 from tiflow.sched.state.calls import Allocation, Call
 from tiflow.sched.state.queues import SchedulingClass, sched_class_of
 from tiflow.sched.state.state import State

@@ -16,7 +16,7 @@ from tiflow.sched.actions.limits import buckets_of
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.actions.quotas import has_room_to_run
 from tiflow.sched.plan import gpus
-from tiflow.sched.plan.claims import Claims
+from tiflow.sched.plan.limit_reservations import LimitReservations
 from tiflow.sched.plan.reservations import Reservations
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Executor, Template
@@ -47,7 +47,7 @@ class Reason(Enum):
     LIMIT_PAUSED = auto()  #: a bucket
     CONCURRENCY = auto()  #: a bucket
     RATE = auto()  #: a bucket
-    LIMIT_RESERVED = auto()  #: a bucket whose free places are held back for calls that have a reservation or a claim
+    LIMIT_RESERVED = auto()  #: a bucket whose free places are held back for calls that have a reservation
 
     # These reasons hold on an executor even if it is idle.
     OFFLINE = auto()
@@ -93,7 +93,7 @@ class Conditions(Struct, frozen=True):
     #: returns how many bytes of a call's data each executor already has, by uid
     local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
     reservations: Reservations = field(default_factory=Reservations)  #: only the planner changes them
-    claims: Claims = field(default_factory=Claims)  #: likewise
+    limit_reservations: LimitReservations = field(default_factory=LimitReservations)  #: likewise
     #: By function, the executors that have had no room for its data. It uses them only as a last resort.
     refusing: dict[str, frozenset[str]] = {}
     full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
@@ -188,7 +188,7 @@ def queue_obstacle(state: State, call: Call, options: CallOptions) -> Obstacle |
 
 
 def reserved_limit_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
-    """Return the bucket whose free places a call must leave to calls that have a reservation or a claim."""
+    """Return the bucket whose free places a call must leave to calls that have a reservation."""
     reservations, sched_class = conditions.reservations, demand.sched_class
     for bucket in demand.buckets:
         holders = [one for one in reservations.by_class.values() if bucket in one.buckets]
@@ -197,12 +197,12 @@ def reserved_limit_obstacle(state: State, conditions: Conditions, demand: Demand
         if obstacle is not None:
             return Obstacle(Reason.LIMIT_RESERVED, bucket, obstacle.until_ms)
 
-        claim = conditions.claims.holder_of(bucket, state.clock.now_ms)
-        if claim is None or claim.sched_class == sched_class or claim.sched_class.priority < sched_class.priority:
+        holder = conditions.limit_reservations.holder_of(bucket, state.clock.now_ms)
+        if holder is None or holder.sched_class == sched_class or holder.sched_class.priority < sched_class.priority:
             continue
         obstacle = bucket_obstacle(state, bucket, reserved + 1)
         if obstacle is not None:
-            return Obstacle(Reason.LIMIT_RESERVED, bucket, min(claim.until_ms, obstacle.until_ms or UNLIMITED))
+            return Obstacle(Reason.LIMIT_RESERVED, bucket, min(holder.until_ms, obstacle.until_ms or UNLIMITED))
     return None
 
 

@@ -36,7 +36,7 @@ def choose(load: Load, resources: Resources) -> tuple[int, ...]:
 
 
 def _free_shares(load: Load) -> list[int]:
-    """Return what is free on each device. A reservation may claim more of a device than is free."""
+    """Return what is free on each device. A reservation may hold more of a device than is free."""
     assert load.executor is not None
     devices = load.executor.capacity.get("gpu", 0) // DEVICE
     return [max(0, DEVICE - load.devices[device]) for device in range(devices)]

@@ -53,7 +53,7 @@ def serve(
         obstacle = fit.queue_obstacle(state, call, options)
         if obstacle is not None:
             return Blocked(obstacle, demand, is_whole_class=False)
-    if options.limits and (conditions.reservations.by_class or conditions.claims.by_class):
+    if options.limits and (conditions.reservations.by_class or conditions.limit_reservations.by_class):
         obstacle = fit.reserved_limit_obstacle(state, conditions, demand)
         if obstacle is not None:
             _, key = obstacle.subject
@@ -68,9 +68,9 @@ def serve(
         is_placed = _place_gang(state, conditions, demand)
     else:
         is_placed = _place_calls(state, conditions, demand, queues[keys].items, is_wanted, serial)
-    if is_placed and options.limits and conditions.claims.by_class:
+    if is_placed and options.limits and conditions.limit_reservations.by_class:
         for bucket in demand.buckets:
-            conditions.claims.note_free(bucket)
+            conditions.limit_reservations.note_free(bucket)
     if is_placed:
         return None
     return Blocked(fit.project_obstacle(state, conditions, demand) or Obstacle(Reason.SLOTS), demand)

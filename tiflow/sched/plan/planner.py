@@ -6,15 +6,15 @@ from operator import attrgetter
 
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan import allocations, placing
-from tiflow.sched.plan.blockers import Awaited, Waker, blocker_of
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason, queue_obstacle
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.recalls import Recalls
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
-from tiflow.sched.plan.round_robin import COMPARED_MAX, Blocker, Path, RoundRobinTree
+from tiflow.sched.plan.round_robin import COMPARED_MAX, Path, RoundRobinTree, WaitChannel
 from tiflow.sched.plan.shares import Shares, slots_of
 from tiflow.sched.plan.spares import Spares
+from tiflow.sched.plan.wait_channels import Awaited, Waker, channel_of
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.queues import SchedulingClass, sched_class_of
 from tiflow.sched.state.state import State
@@ -54,7 +54,7 @@ class Planner:
         self._conditions = conditions
         self._reservations = conditions.reservations
         self._reservations.clear()
-        conditions.claims.clear()
+        conditions.limit_reservations.clear()
         self._tree = RoundRobinTree(fixed_levels=2)  # priorities and projects
         self._waker = Waker(self._tree)
         self._shares = Shares(state)
@@ -64,7 +64,7 @@ class Planner:
         self._old_queues: Iterator[Path] | None = _paths_of_queues(state)  #: None once all of them are in the tree
 
         # These five belong to the present plan.
-        self._lifted: set[Blocker] = set()  #: the blockers that time or the end of a call has lifted
+        self._lifted: set[WaitChannel] = set()  #: the wait channels that time or the end of a call has woken
         self._followed_writes = 0  #: a position in the undo log
         self._visits_min = 0
         self._visits_max = 0
@@ -177,7 +177,7 @@ class Planner:
     def _keep_order_at_limits(self, project: Path, poorest: Path) -> Path:
         """Choose a queue again. Of the queues that need the same lifted bucket, only the first may compete."""
         candidates = []
-        taken: set[Blocker] = set()
+        taken: set[WaitChannel] = set()
         for path in chain(islice(self._tree.open_queues(project), COMPARED_MAX), [poorest]):
             buckets = self._lifted_buckets(path)
             if not taken.isdisjoint(buckets):
@@ -199,7 +199,7 @@ class Planner:
                 return slots_of(self._state, (function, keys))
         return 0
 
-    def _lifted_buckets(self, path: Path) -> set[Blocker]:
+    def _lifted_buckets(self, path: Path) -> set[WaitChannel]:
         state = self._state
         sched_class, keys = path[-2:]
         options = options_of(state, state.calls[state.index.sched_classes[sched_class][keys].head])
@@ -229,7 +229,7 @@ class Planner:
     def _is_in_line(self, sched_class: SchedulingClass) -> bool:
         """Whether the next queue of a scheduling class has not been served since it was set aside."""
         path = self._tree.first(_path_of(sched_class))
-        return path is not None and self._tree.is_in_blocker_line(path)
+        return path is not None and self._tree.is_in_channel_line(path)
 
     def _waits_for_key(self, sched_class: SchedulingClass) -> bool:
         """Whether a keyed limit blocks the next queue of a scheduling class."""
@@ -277,15 +277,15 @@ class Planner:
         if blocked.is_whole_class:
             path = path[:-1]
         stays_first = obstacle.reason is Reason.SLOTS and not state.index.free  # for the next free slot
-        # A new reservation moves the scheduling class out of a blocker's line, or it could wait behind classes that
-        # it holds back.
+        # A new reservation moves the scheduling class out of a wait channel's line, or it could wait behind classes
+        # that it holds back.
         has_new_reservation = not had_reservation and demand.sched_class in self._reservations.by_class
-        if stays_first and not (has_new_reservation and self._tree.is_in_blocker_line(path)):
+        if stays_first and not (has_new_reservation and self._tree.is_in_channel_line(path)):
             return
-        blocker = blocker_of(state, self._conditions, demand, obstacle)
-        self._waker.set_aside(path, blocker, obstacle.until_ms)
+        channel = channel_of(state, self._conditions, demand, obstacle)
+        self._waker.set_aside(path, channel, obstacle.until_ms)
         if stays_first:
-            self._tree.wake(blocker)
+            self._tree.wake(channel)
 
     def _pause_after_bug(self, path: Path) -> None:
         sched_class = path[-2]
@@ -300,7 +300,7 @@ class Planner:
     # ---- keeping up with the state
 
     def _follow_writes(self) -> None:
-        """Add and remove queues, and wake blockers, as the new writes of the transaction require."""
+        """Add and remove queues, and wake wait channels, as the new writes of the transaction require."""
         state = self._state
         for table, key, old in state.undo_log[self._followed_writes :]:
             if table is state.calls:
@@ -349,10 +349,10 @@ class Planner:
         if is_head_gone and sched_class in reservations.waiting_since_ms:
             self._stop_waiting(sched_class)
 
-        claim = self._conditions.claims.by_class.get(sched_class)
-        if claim is not None and claim.keys == call.keys:
-            self._conditions.claims.remove(claim)
-            if claim.until_ms:
+        limit_reservation = self._conditions.limit_reservations.by_class.get(sched_class)
+        if limit_reservation is not None and limit_reservation.keys == call.keys:
+            self._conditions.limit_reservations.remove(limit_reservation)
+            if limit_reservation.until_ms:
                 self._waker.wake_groups(Awaited.ROOM)
 
     def _find_old_queues(self, paths: Iterator[Path]) -> None:

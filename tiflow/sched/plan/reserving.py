@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import calls
 from tiflow.sched.plan import allocations, fit, gpus
-from tiflow.sched.plan.claims import Claim
 from tiflow.sched.plan.fit import Conditions, Demand, Reason
+from tiflow.sched.plan.limit_reservations import LimitReservation
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.reservations import PATIENCE_MS, Reservation
 from tiflow.sched.plan.vacancies import Departure, Occupant, Vacancy, in_the_way, vacancies_on
@@ -57,7 +57,7 @@ def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
     """
     reservations, demand, reason = conditions.reservations, blocked.demand, blocked.obstacle.reason
     if reason in (Reason.CONCURRENCY, Reason.RATE, Reason.SLOTS) and demand.buckets:
-        _claim_limits(state, conditions, demand)
+        _reserve_limits(state, conditions, demand)
     old = reservations.by_class.get(demand.sched_class)
     if old is not None and not blocked.is_whole_class and state.calls[old.uid].keys != demand.call.keys:
         return False  # the reservation is for another queue of the scheduling class
@@ -75,19 +75,23 @@ def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
     return has_displaced or (old is not None and new != old)
 
 
-def _claim_limits(state: State, conditions: Conditions, demand: Demand) -> None:
-    """Note which needs of a blocked call are free now, and hold back its limits if the rules of `claims` allow."""
-    claims, now_ms = conditions.claims, state.clock.now_ms
-    if demand.sched_class not in claims.by_class:
-        claims.add(Claim(demand.sched_class, demand.call.keys, demand.buckets, now_ms), state.next_uid)
-    claim = claims.by_class[demand.sched_class]
-    if claim.buckets != demand.buckets:
+def _reserve_limits(state: State, conditions: Conditions, demand: Demand) -> None:
+    """Note which needs of a blocked call are free now, and hold back its limits if `limit_reservations` allows it."""
+    reservations, now_ms = conditions.limit_reservations, state.clock.now_ms
+    if demand.sched_class not in reservations.by_class:
+        reservations.add(
+            LimitReservation(demand.sched_class, demand.call.keys, demand.buckets, now_ms), state.next_uid
+        )
+    reservation = reservations.by_class[demand.sched_class]
+    if reservation.buckets != demand.buckets:
         return
-    for bucket in claim.buckets:
+    for bucket in reservation.buckets:
         if fit.bucket_obstacle(state, bucket) is None:
-            claims.note_free(bucket)
-    if claims.is_due(claim, now_ms) and _has_had_room(state, conditions, demand, claim.first_new_allocation):
-        claims.hold(claim, now_ms, state.next_uid)
+            reservations.note_free(bucket)
+    if reservations.is_due(reservation, now_ms) and _has_had_room(
+        state, conditions, demand, reservation.first_new_allocation
+    ):
+        reservations.hold(reservation, now_ms, state.next_uid)
 
 
 def _has_had_room(state: State, conditions: Conditions, demand: Demand, first_new_allocation: int) -> bool:

@@ -1,12 +1,13 @@
-"""Decides which queue is next, and keeps blocked queues out of the way until their blocker changes.
+"""Decides which queue is next, and keeps blocked queues out of the way until they are woken.
 
 The queues are the leaves of a tree whose levels are priority, project, function, scheduling class and keys. Of the
 children of a node, the one that holds the fewest slots goes first, and equal children take turns. So a function with
 a million keys gets no more slots than a function with one.
 
-A blocked child is set aside in a line of its parent, under whatever blocks it. Waking the blocker only opens that
-line. The planner then tries the children of the line, and the first child that is still blocked closes the
-line again. A limit that frees one place therefore costs two visits, however many queues wait in the line.
+A blocked child is set aside in a line of its parent, under a wait channel that names what the child waits for. Waking
+the channel only opens that line. The planner then tries the children of the line, and the first child that is still
+blocked closes the line again. A limit that frees one place therefore costs two visits, however many queues wait in
+the line.
 
 An only child is set aside together with its parent. So a thousand functions that each have one class wait in one line
 of their project, and so do a thousand classes that each have one key.
@@ -18,13 +19,14 @@ from itertools import chain, islice
 from typing import Any, TypeAlias
 
 Path: TypeAlias = tuple[Any, ...]  #: the names of the nodes from the root down
-BlockerGroup: TypeAlias = Hashable  #: names the blockers that one event may lift, such as all buckets of a limit
-Blocker: TypeAlias = tuple[BlockerGroup, Hashable]
+ChannelGroup: TypeAlias = Hashable  #: names the wait channels that one event wakes, such as all buckets of a limit
+WaitChannel: TypeAlias = tuple[ChannelGroup, Hashable]
 #: Only this many children are compared by their slots. A served child goes to the back, so all children move up.
 COMPARED_MAX = 64
-_READY: Blocker = ("ready", None)  #: the line of the children that are not known to be blocked; it is always open
-_WOKEN: Blocker = ("woken", None)  #: the line of the exhausted nodes in which a line has opened; it is always open
-_EXHAUSTED: Blocker = ("exhausted", None)  #: the line of the nodes that have no open line; it is never open
+_READY: WaitChannel = ("ready", None)  #: the line of the children that are not known to be blocked; it is always open
+#: The line of the exhausted nodes in which a line has opened; it is always open.
+_WOKEN: WaitChannel = ("woken", None)
+_EXHAUSTED: WaitChannel = ("exhausted", None)  #: the line of the nodes that have no open line; it is never open
 
 
 class _Node:
@@ -35,9 +37,9 @@ class _Node:
     def __init__(self, parent: "_Node | None", path: Path) -> None:
         self.parent = parent
         self.path = path
-        self.line_of: dict[Any, Blocker] = {}  #: by the name of the child
-        self.lines: dict[Blocker, OrderedDict[Any, None]] = {}
-        self.open: OrderedDict[Blocker, None] = OrderedDict()  #: the open lines, which take turns too
+        self.line_of: dict[Any, WaitChannel] = {}  #: by the name of the child
+        self.lines: dict[WaitChannel, OrderedDict[Any, None]] = {}
+        self.open: OrderedDict[WaitChannel, None] = OrderedDict()  #: the open lines, which take turns too
 
     def poorest_child(self, slots_at: Callable[[Path], int]) -> Path:
         """Return the first of the children in open lines that hold the fewest slots."""
@@ -55,15 +57,15 @@ class RoundRobinTree:
     """The tree. All paths that are added must have the same length.
 
     Attributes:
-        closed: By group and blocker, the nodes in which the line of the blocker is closed. The blocker that was
-            closed first comes first. No group and no blocker is empty. Only this class writes to it.
+        closed: By group and wait channel, the nodes in which the line of the channel is closed. The channel that was
+            closed first comes first. No group and no channel is empty. Only this class writes to it.
     """
 
     def __init__(self, fixed_levels: int) -> None:
         """The nodes of the top `fixed_levels` levels are never set aside, so `choices` can list them."""
         self._fixed_levels = fixed_levels
         self._nodes: dict[Path, _Node] = {(): _Node(None, ())}  #: without the leaves
-        self.closed: dict[BlockerGroup, OrderedDict[Blocker, dict[_Node, None]]] = {}
+        self.closed: dict[ChannelGroup, OrderedDict[WaitChannel, dict[_Node, None]]] = {}
 
     def add(self, path: Path) -> None:
         """Add a queue, unless it is in the tree."""
@@ -78,7 +80,7 @@ class RoundRobinTree:
             node = self._nodes[path[:length]] = _Node(node, path[:length])
         self._move(node, path[-1], _READY)
 
-        # The fork, or a node above it, may have been set aside because of a blocker that does not concern this queue.
+        # The fork, or a node above it, may have been set aside on a wait channel that does not concern this queue.
         had_one_child = len(fork.line_of) == 2
         while had_one_child and fork.parent is not None:
             self._move(fork.parent, fork.path[-1], _READY)
@@ -112,8 +114,8 @@ class RoundRobinTree:
             node = self._nodes.get(path)
         return path
 
-    def is_in_blocker_line(self, path: Path) -> bool:
-        """Whether a node or queue of the tree, or a node above it, is in the open or closed line of a blocker."""
+    def is_in_channel_line(self, path: Path) -> bool:
+        """Whether a node or queue of the tree, or a node above it, is in the open or closed line of a wait channel."""
         lines = (self._nodes[path[:depth]].line_of[name] for depth, name in enumerate(path))
         return any(line not in (_READY, _WOKEN, _EXHAUSTED) for line in lines)
 
@@ -143,18 +145,18 @@ class RoundRobinTree:
         for path in paths:
             yield self._nodes[path].line_of
 
-    def closed_heads(self, group: BlockerGroup) -> Iterator[Path]:
+    def closed_heads(self, group: ChannelGroup) -> Iterator[Path]:
         """Yield the path of the first queue in each closed line of a group. The tree must not change meanwhile."""
-        for blocker, nodes in self.closed.get(group, {}).items():
+        for channel, nodes in self.closed.get(group, {}).items():
             for node in nodes:
-                path = (*node.path, next(iter(node.lines[blocker])))
+                path = (*node.path, next(iter(node.lines[channel])))
                 yield self.first(path) or path
 
-    def closed_names(self, group: BlockerGroup, depth: int) -> Iterator[Any]:
+    def closed_names(self, group: ChannelGroup, depth: int) -> Iterator[Any]:
         """Yield the names at a depth that wait in the closed lines of a group. The tree must not change meanwhile."""
-        for blocker, nodes in self.closed.get(group, {}).items():
+        for channel, nodes in self.closed.get(group, {}).items():
             for node in nodes:
-                for name in node.lines[blocker]:
+                for name in node.lines[channel]:
                     path = (*node.path, name)
                     if len(path) >= depth:
                         yield path[depth - 1]
@@ -176,8 +178,8 @@ class RoundRobinTree:
             else:
                 self._move(node, name, _READY)
 
-    def set_aside(self, path: Path, blocker: Blocker) -> None:
-        """Skip a queue, or a node with all its queues, until the blocker is woken."""
+    def set_aside(self, path: Path, channel: WaitChannel) -> None:
+        """Skip a queue, or a node with all its queues, until the wait channel is woken."""
         node = self._nodes.get(path[:-1])
         if node is None or path[-1] not in node.line_of:
             return
@@ -185,21 +187,21 @@ class RoundRobinTree:
             if len(node.line_of) > 1 or not node.open:
                 break
             node, path = node.parent, node.path
-        node.open.pop(blocker, None)
-        blockers = self.closed.setdefault(blocker[0], OrderedDict())
-        blockers.setdefault(blocker, {})[node] = None
-        self._move(node, path[-1], blocker)
+        node.open.pop(channel, None)
+        channels = self.closed.setdefault(channel[0], OrderedDict())
+        channels.setdefault(channel, {})[node] = None
+        self._move(node, path[-1], channel)
 
-    def wake(self, blocker: Blocker) -> None:
-        """Open the lines of a blocker. They go before the ready children, which could otherwise always overtake."""
-        blockers = self.closed.get(blocker[0])
-        if blockers is None:
+    def wake(self, channel: WaitChannel) -> None:
+        """Open the lines of a wait channel. They go before the ready children, which could otherwise always overtake."""
+        channels = self.closed.get(channel[0])
+        if channels is None:
             return
-        for node in list(blockers.get(blocker, ())):
-            self._forget_closed(node, blocker)
-            self._open(node, blocker)
+        for node in list(channels.get(channel, ())):
+            self._forget_closed(node, channel)
+            self._open(node, channel)
 
-    def _open(self, node: _Node, line: Blocker) -> None:
+    def _open(self, node: _Node, line: WaitChannel) -> None:
         node.open[line] = None
         if _READY in node.open:
             node.open.move_to_end(_READY)
@@ -211,7 +213,7 @@ class RoundRobinTree:
             self._open(node.parent, _WOKEN)
             self._move(node.parent, node.path[-1], _WOKEN)
 
-    def _move(self, node: _Node, name: Any, line: Blocker | None) -> None:
+    def _move(self, node: _Node, name: Any, line: WaitChannel | None) -> None:
         """Move a child to a line, or remove it if `line` is None. Then update the ancestors to match."""
         while True:
             old_line = node.line_of.get(name)
@@ -243,10 +245,10 @@ class RoundRobinTree:
                 return
             node = node.parent
 
-    def _forget_closed(self, node: _Node, blocker: Blocker) -> None:
-        blockers = self.closed[blocker[0]]
-        del blockers[blocker][node]
-        if not blockers[blocker]:
-            del blockers[blocker]
-        if not blockers:
-            del self.closed[blocker[0]]
+    def _forget_closed(self, node: _Node, channel: WaitChannel) -> None:
+        channels = self.closed[channel[0]]
+        del channels[channel][node]
+        if not channels[channel]:
+            del channels[channel]
+        if not channels:
+            del self.closed[channel[0]]

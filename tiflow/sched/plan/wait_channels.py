@@ -1,7 +1,7 @@
 """Names what a blocked queue waits for, and wakes the queue when that may have changed.
 
-The queues of a project and a priority that have the same blocker wait in one line, of which only the first is tried.
-So a blocker must be specific enough that no queue in its line can start if the first one cannot.
+The queues of a project and a priority that have the same wait channel wait in one line, of which only the first is
+tried. So a channel must be specific enough that no queue in its line can start if the first one cannot.
 
 Besides SIGNIFICANT_BITS, there is one exception. A scheduling class may use reserved room if it has waited longer
 than the owner of the reservation, but it does not leave its line for that, because each new reservation would have to
@@ -15,12 +15,12 @@ from itertools import count
 
 from tiflow.sched.plan import allocations, fit
 from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
-from tiflow.sched.plan.round_robin import Blocker, BlockerGroup, Path, RoundRobinTree
+from tiflow.sched.plan.round_robin import ChannelGroup, Path, RoundRobinTree, WaitChannel
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 
-WAKES_MAX = 1_000  #: blockers that one plan wakes for alarms, and for each group
+WAKES_MAX = 1_000  #: wait channels that one plan wakes for alarms, and for each group
 #: Requests that agree in this many leading bits wait in one line. Otherwise, calls that each ask for their own amount
 #: of memory would all be tried whenever a call ends. The price is that a call may wait behind an older call of its
 #: project that is up to an eighth larger.
@@ -28,7 +28,7 @@ SIGNIFICANT_BITS = 4
 
 
 class Awaited(Enum):
-    """The groups of blockers. In addition, the buckets of each limit are a group, whose name is the limit's id."""
+    """The groups of wait channels. In addition, the buckets of each limit are a group, whose name is the limit's id."""
 
     ROOM = auto()  #: the end of a lease or of a reservation
     EXECUTOR = auto()  #: an executor that could run the call at all
@@ -36,7 +36,7 @@ class Awaited(Enum):
     OTHER = auto()
 
 
-def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: Obstacle) -> Blocker:
+def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: Obstacle) -> WaitChannel:
     """Return what a queue with this obstacle waits for."""
     sched_class, options = demand.sched_class, demand.options
     if obstacle.reason in fit.LIMIT_REASONS:
@@ -48,7 +48,7 @@ def blocker_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
         return Awaited.ROOM, sched_class
     if obstacle.reason is Reason.RUN_HELD:
         return Awaited.MEMORY, sched_class.project
-    # They spare some scheduling classes of the project.
+    # These reasons spare some scheduling classes of the project.
     if obstacle.reason in (Reason.PROJECT_MEMORY, Reason.PROJECT_STALLED):
         return Awaited.OTHER, sched_class
     if obstacle.reason not in fit.ROOM_REASONS:
@@ -73,43 +73,43 @@ def _rounded(amount: int) -> int:
 
 
 class Waker:
-    """Wakes blockers when their time has come, and wakes groups of blockers in slices.
+    """Wakes wait channels when their time has come, and wakes groups of channels in slices.
 
     Attributes:
-        alarms: A heap of the log times at which blockers end by themselves.
-        pending: By group, how many of its oldest blockers must still be woken.
+        alarms: A heap of the log times at which channels are woken.
+        pending: By group, how many of its oldest channels must still be woken.
     """
 
     def __init__(self, tree: RoundRobinTree) -> None:
-        self.alarms: list[tuple[Millis, int, Blocker]] = []
-        self.pending: dict[BlockerGroup, int] = {}
+        self.alarms: list[tuple[Millis, int, WaitChannel]] = []
+        self.pending: dict[ChannelGroup, int] = {}
         self._tree = tree
-        self._alarm_times: dict[Blocker, Millis] = {}  #: the earliest alarm of each blocker
-        self._alarm_numbers = count()  #: they break ties, because blockers have no order
+        self._alarm_times: dict[WaitChannel, Millis] = {}  #: the earliest alarm of each wait channel
+        self._alarm_numbers = count()  #: they break ties, because wait channels have no order
 
-    def set_aside(self, path: Path, blocker: Blocker, until_ms: Millis) -> None:
-        """Set a queue or a scheduling class aside. Unless `until_ms` is 0, wake its blocker at that log time."""
-        self._tree.set_aside(path, blocker)
-        if 0 < until_ms < self._alarm_times.get(blocker, fit.UNLIMITED):
-            self._alarm_times[blocker] = until_ms
-            heappush(self.alarms, (until_ms, next(self._alarm_numbers), blocker))
+    def set_aside(self, path: Path, channel: WaitChannel, until_ms: Millis) -> None:
+        """Set a queue or a scheduling class aside. Unless `until_ms` is 0, wake its wait channel at that log time."""
+        self._tree.set_aside(path, channel)
+        if 0 < until_ms < self._alarm_times.get(channel, fit.UNLIMITED):
+            self._alarm_times[channel] = until_ms
+            heappush(self.alarms, (until_ms, next(self._alarm_numbers), channel))
 
-    def wake_groups(self, *groups: BlockerGroup) -> None:
-        """Let the next calls of `catch_up` wake all blockers that these groups have now."""
+    def wake_groups(self, *groups: ChannelGroup) -> None:
+        """Let the next calls of `catch_up` wake all wait channels that these groups have now."""
         for group in groups:
             if group in self._tree.closed:
                 self.pending[group] = len(self._tree.closed[group])
 
-    def catch_up(self, now_ms: Millis) -> set[Blocker]:
-        """Wake a slice of the blockers that are due. Return those whose time has come."""
+    def catch_up(self, now_ms: Millis) -> set[WaitChannel]:
+        """Wake a slice of the wait channels that are due. Return those whose time has come."""
         timed = set()
         for _ in range(WAKES_MAX):
             if not self.alarms or self.alarms[0][0] > now_ms:
                 break
-            _, _, blocker = heappop(self.alarms)
-            self._alarm_times.pop(blocker, None)
-            timed.add(blocker)
-            self._tree.wake(blocker)
+            _, _, channel = heappop(self.alarms)
+            self._alarm_times.pop(channel, None)
+            timed.add(channel)
+            self._tree.wake(channel)
 
         # Room comes first, because a lower priority would take the room while a large group is being woken.
         self._wake_oldest(Awaited.ROOM, WAKES_MAX)
@@ -118,12 +118,12 @@ class Waker:
             wakes_left -= self._wake_oldest(next(iter(self.pending)), wakes_left)
         return timed
 
-    def _wake_oldest(self, group: BlockerGroup, most: int) -> int:
-        """Wake up to `most` pending blockers of a group, and return their number."""
-        blockers = self._tree.closed.get(group, ())
-        pending = min(self.pending.pop(group, 0), len(blockers))
+    def _wake_oldest(self, group: ChannelGroup, most: int) -> int:
+        """Wake up to `most` pending wait channels of a group, and return their number."""
+        channels = self._tree.closed.get(group, ())
+        pending = min(self.pending.pop(group, 0), len(channels))
         if pending > most:
             self.pending[group] = pending - most
         for _ in range(min(pending, most)):
-            self._tree.wake(next(iter(blockers)))
+            self._tree.wake(next(iter(channels)))
         return min(pending, most)

@@ -1,0 +1,90 @@
+"""Holds back places in limits for a call whose limits and room are each free at times, but never all at once.
+
+Calls that need only one of these things would otherwise always take it first. A reservation keeps other calls
+waiting, so it takes effect only after each need of its call has been free, and lasts only as long as the call has
+already waited. A call thus holds nothing back while one of its needs stays taken, for example by a workflow whose
+steps need the other.
+"""
+
+from msgspec import Struct
+
+from tiflow.sched.plan.reservations import PATIENCE_MS
+from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.queues import SchedulingClass
+from tiflow.spec.model import Millis
+
+
+class LimitReservation(Struct):
+    """The limits that the head of a blocked queue needs."""
+
+    sched_class: SchedulingClass
+    keys: tuple[str, ...]
+    buckets: tuple[Bucket, ...]
+    since_ms: Millis  #: log time at which the call was first blocked
+    #: Allocations from this id on were opened while the reservation watched. Their room has thus been free, although
+    #: the call may have been set aside at that moment.
+    first_new_allocation: int = 0
+    until_ms: Millis = 0  #: log time until which a place in each bucket is held back
+
+
+class LimitReservations:
+    """All limit reservations. They exist only in the memory of the leader.
+
+    Attributes:
+        by_class: A scheduling class has at most one reservation, which is for the queue that was blocked first.
+    """
+
+    def __init__(self) -> None:
+        self.by_class: dict[SchedulingClass, LimitReservation] = {}
+        #: The reservation that has last held back a place in each bucket.
+        self._holders: dict[Bucket, LimitReservation] = {}
+        #: The scheduling classes that have not seen each bucket free; no set is empty.
+        self._unseen: dict[Bucket, set[SchedulingClass]] = {}
+
+    def clear(self) -> None:
+        self.by_class.clear()
+        self._holders.clear()
+        self._unseen.clear()
+
+    def holder_of(self, bucket: Bucket, now_ms: Millis) -> LimitReservation | None:
+        """Return the reservation that holds back a place in a bucket now; None if there is none."""
+        reservation = self._holders.get(bucket)
+        if reservation is None or reservation.until_ms <= now_ms:
+            return None
+        return reservation
+
+    def add(self, reservation: LimitReservation, next_allocation: int) -> None:
+        """Store a reservation, and begin to watch its needs."""
+        self.by_class[reservation.sched_class] = reservation
+        reservation.first_new_allocation = next_allocation
+        for bucket in reservation.buckets:
+            self._unseen.setdefault(bucket, set()).add(reservation.sched_class)
+
+    def note_free(self, bucket: Bucket) -> None:
+        self._unseen.pop(bucket, None)
+
+    def is_due(self, reservation: LimitReservation, now_ms: Millis) -> bool:
+        """Whether a reservation has waited long enough, each of its buckets has been free, and no reservation holds one."""
+        if now_ms - reservation.since_ms < PATIENCE_MS:
+            return False
+        for bucket in reservation.buckets:
+            if reservation.sched_class in self._unseen.get(bucket, ()) or self.holder_of(bucket, now_ms) is not None:
+                return False
+        return True
+
+    def hold(self, reservation: LimitReservation, now_ms: Millis, next_allocation: int) -> None:
+        """Hold back the places of a reservation for as long as its call has waited."""
+        waited_ms = now_ms - reservation.since_ms
+        reservation.until_ms = now_ms + waited_ms
+        self._holders.update(dict.fromkeys(reservation.buckets, reservation))
+        self.add(reservation, next_allocation)  # before it holds them again, each need must be free again
+
+    def remove(self, reservation: LimitReservation) -> None:
+        del self.by_class[reservation.sched_class]
+        for bucket in reservation.buckets:
+            if self._holders.get(bucket) is reservation:
+                del self._holders[bucket]
+            classes = self._unseen.get(bucket, set())
+            classes.discard(reservation.sched_class)
+            if not classes:
+                self._unseen.pop(bucket, None)
