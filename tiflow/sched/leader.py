@@ -15,7 +15,7 @@ from tiflow.sched.actions.schedules import firing
 from tiflow.sched.actions.workflows import deadlocks
 from tiflow.sched.entries import UnfitForLog
 from tiflow.sched.plan import recalls, succession
-from tiflow.sched.plan.fit import ROUNDS_MIN, Conditions
+from tiflow.sched.plan.demands import ROUNDS_MIN, Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.index import Alarm
 from tiflow.sched.state.state import Clock, State

@@ -13,7 +13,7 @@ from tiflow.sched.actions import executors
 from tiflow.sched.actions.admin.cluster import set_origin
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Bounds, Executor
 from tiflow.sched.state.index import Timer

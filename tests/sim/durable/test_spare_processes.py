@@ -9,6 +9,7 @@ from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.replay import Replay
 from tiflow.sched.actions.busy import spare_quantum
 from tiflow.sched.plan import fit, spares
+from tiflow.sched.plan.obstacles import Obstacle, Reason
 
 
 @pytest.mark.tier(2)
@@ -18,7 +19,7 @@ def test_functions_in_spare_processes_run_no_steps_and_violate_no_invariant(monk
 
     def deny_slot(state, conditions, load, demand, shunned):
         if demand.call.spare_at_ms and not spares.needs_more_than_a_process(state, demand.call):
-            return fit.Obstacle(fit.Reason.SLOTS)
+            return Obstacle(Reason.SLOTS)
         return room_on(state, conditions, load, demand, shunned)
 
     def count_step(replay: Replay, *step):

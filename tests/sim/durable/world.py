@@ -38,7 +38,7 @@ from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Applied, Machine
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state import state as sched_state
 from tiflow.sched.state.calls import Call, Code

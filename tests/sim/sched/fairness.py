@@ -11,7 +11,8 @@ from unittest import mock
 from tests.sim.sched.oracle import require
 from tiflow.sched.actions import grants
 from tiflow.sched.actions.lookup import find_project
-from tiflow.sched.plan import fit, placing
+from tiflow.sched.plan import fit, limit_admission, placing
+from tiflow.sched.plan.demands import demand_of
 from tiflow.sched.state.queues import sched_class_of
 
 
@@ -49,7 +50,7 @@ class Fairness:
         is_joining = allocation.id in load.allocations
         if conditions.reservations.by_class or (is_joining and load.free_slots > 0):
             return
-        demands = list(filter(None, (fit.demand_of(state, other) for other in state.index.sched_classes)))
+        demands = list(filter(None, (demand_of(state, other) for other in state.index.sched_classes)))
         has_rates = any(state.limits[limit.name].rate for demand in demands for limit in demand.options.limits)
         slots = _slots_beside(state, allocation)
         for demand in demands:
@@ -85,7 +86,7 @@ class Fairness:
                 continue
             bucket = (limit, *keys)
             if (
-                fit.bucket_obstacle(state, bucket) is None
+                limit_admission.bucket_obstacle(state, bucket) is None
                 and reservations.holder_of(bucket, state.clock.now_ms) is None
             ):
                 self._compare("keys", call.keys, slots[function, call.keys], keys, slots[function, keys])

@@ -6,8 +6,9 @@ from tests.sim.sched.oracle import Violation, require
 from tests.unit.sched import invariants
 from tiflow.sched.actions.busy.spare_quantum import SLOT_WAIT_MS
 from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.plan.explain import explain
-from tiflow.sched.plan.fit import Conditions, Obstacle, Reason
+from tiflow.sched.plan.obstacles import Obstacle, Reason
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.calls import Hold, Kind, Phase
 from tiflow.sched.state.state import State

@@ -24,7 +24,7 @@ from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.leader import SchedulerLeader
 from tiflow.sched.machine import Machine
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state.calls import Call, CallRequest, Kind, Outcome
 
 NAMES = ("m1", "m2", "m3")

@@ -9,7 +9,7 @@ from tiflow.sched.actions.busy import grace, holding, newest_arguments, spare_qu
 from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
-from tiflow.sched.plan import allocations, fit, gpus, shares, spares
+from tiflow.sched.plan import allocations, fit, gpus, limit_admission, shares, spares
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.callees import Callee
@@ -164,7 +164,7 @@ PLANTS = {
     ),
     # the planner
     "rate-ignores-grants": Plant(
-        (Edit(fit, "bucket_obstacle", " - index.unbegun[bucket]", ""),),
+        (Edit(limit_admission, "bucket_obstacle", " - index.unbegun[bucket]", ""),),
         changes=_CALLS | {"functions": ("rated",)},
     ),
     "plain-call-ignores-dedication": Plant(

@@ -18,7 +18,7 @@ from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
 from tiflow.sched.actions.admin.projects import set_project
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state.cluster import Executor, Project
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import Timing

@@ -34,7 +34,7 @@ from tiflow.python.encoding import plain_arguments
 from tiflow.sched.actions import jobs, workflows
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state import sharing
 from tiflow.sched.state.calls import Call, Code, Phase
 from tiflow.sched.state.cluster import RunTime

@@ -14,7 +14,7 @@ from tiflow.master.replica.proposer import LogTime, Proposer
 from tiflow.raft.api import Member
 from tiflow.raft.storage.disk import DiskSpace
 from tiflow.sched.actions import executors, jobs, templates
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state.calls import CallRequest, Phase
 from tiflow.sched.state.cluster import Executor, Template
 from tiflow.sched.state.state import Clock

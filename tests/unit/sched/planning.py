@@ -7,7 +7,7 @@ from typing import Any
 from tests.unit.sched.support import Cluster, own
 from tiflow.sched.actions import limits
 from tiflow.sched.plan.explain import WaitAnalysis, explain
-from tiflow.sched.plan.fit import Reason
+from tiflow.sched.plan.obstacles import Reason
 from tiflow.sched.state.calls import Call, Code, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.limits import LimitSpec, Rate

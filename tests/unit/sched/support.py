@@ -14,7 +14,7 @@ from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import ArchiveUpdate, Machine
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state.calls import Call, CallRequest, Code, Outcome
 from tiflow.sched.state.cluster import Bounds, Executor, Release, Template
 from tiflow.sched.state.options import CallOptions, Overrides

@@ -15,7 +15,7 @@ from tiflow.sched.actions.limits import encode_keys
 from tiflow.sched.actions.templates import put_template
 from tiflow.sched.leader import SchedulerLeader
 from tiflow.sched.plan import placing, planner, wait_channels, warmth
-from tiflow.sched.plan.fit import Reason
+from tiflow.sched.plan.obstacles import Reason
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Faults, Template
 from tiflow.sched.state.options import CallOptions, FollowUp, Overrides

@@ -8,7 +8,7 @@ from tests.unit.sched.planning import Site, cpu, limit
 from tests.unit.sched.support import own
 from tiflow.sched.actions import attempts, jobs, limits
 from tiflow.sched.plan import reservations
-from tiflow.sched.plan.fit import Reason
+from tiflow.sched.plan.obstacles import Reason
 from tiflow.sched.plan.reservations import PATIENCE_MS
 from tiflow.sched.state.calls import Code, Phase
 

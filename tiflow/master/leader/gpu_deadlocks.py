@@ -9,7 +9,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.lookup import call_with_fence, options_of, template_of
 from tiflow.sched.plan import fit
-from tiflow.sched.plan.fit import Demand
+from tiflow.sched.plan.demands import Demand
 from tiflow.sched.state.calls import Allocation, Call, Kind, Phase
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.queues import sched_class_of

@@ -35,7 +35,7 @@ from tiflow.master.work import payloads
 from tiflow.sched.actions.admin.secrets import is_usable
 from tiflow.sched.actions.submissions import expire_client, expire_job
 from tiflow.sched.machine import Applied
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.calls import Call
 from tiflow.spec.deployed.apps import DESCRIBE_APP

@@ -8,7 +8,7 @@ from tiflow.master.leader.waits import Waits
 from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.plan import fit
-from tiflow.sched.plan.fit import Conditions, Demand
+from tiflow.sched.plan.demands import Conditions, Demand
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.queues import sched_class_of

@@ -14,8 +14,7 @@ from tiflow.master.sessions.usage import total_used
 from tiflow.master.views.executors import executor_state, requested_of
 from tiflow.master.views.schedules import problem_of
 from tiflow.raft.node import RaftNode
-from tiflow.sched.plan import fit
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions, demand_of
 from tiflow.sched.plan.scaling import group_loads
 from tiflow.sched.state.calls import Kind, Phase
 from tiflow.sched.state.queues import SchedulingClass
@@ -87,7 +86,7 @@ def _waiting_by_limit(state: State) -> Counter[str]:
     if not state.limits:
         return calls
     for sched_class, items in islice(state.index.class_items.items(), CLASSES_MAX):
-        demand = fit.demand_of(state, sched_class)
+        demand = demand_of(state, sched_class)
         if demand is None or not demand.options.limits or sched_class.has_limits_already:
             continue
         calls.update({limit.name: items for limit in demand.options.limits})

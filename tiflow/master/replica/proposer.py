@@ -31,7 +31,7 @@ from tiflow.raft.node import RaftNode
 from tiflow.sched import leader
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.leader import Action
-from tiflow.sched.plan.fit import Conditions
+from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.state import Clock, State
 from tiflow.sched.transaction import Transaction

@@ -24,7 +24,8 @@ from tiflow.sched.actions.quotas import memory_quota, memory_remedy
 from tiflow.sched.actions.recovery.leases import durations_ms
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.plan import explain, fit, gpus, spares
-from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.sched.plan.demands import Conditions, Demand
+from tiflow.sched.plan.obstacles import Obstacle, Reason
 from tiflow.sched.state.calls import HELD_BACK, Call, Code, Kind, Phase
 from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.loads import Load

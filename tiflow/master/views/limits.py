@@ -22,7 +22,7 @@ from tiflow.master.work import payloads
 from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.limits import is_key_hidden, keys_of
-from tiflow.sched.plan.fit import Demand, demand_of
+from tiflow.sched.plan.demands import Demand, demand_of
 from tiflow.sched.state.calls import HELD_BACK, Call, Phase
 from tiflow.sched.state.cluster import LimitRow
 from tiflow.sched.state.index import Bucket

@@ -3,7 +3,8 @@
 `planner.Planner` runs at the end of each of the leader's transactions. It asks `round_robin` for the next queue (and
 `shares` who holds the fewest slots), and passes the queue to `placing.serve`, the only code that places calls:
 
-1. `fit` checks the quotas and the limits of the call at the head of the queue.
+1. `fit` checks the pauses and quotas of the call at the head of the queue, and `limit_admission` checks its limits.
+   Both take the records in `demands`, and return `obstacles`.
 2. `allocations` chooses an executor on which `fit` finds room, or an allocation that short or async calls can share
    as long as no `contenders` want its slot. `gpus` assigns the devices. Calls that run one at a time follow their
    `warmth`.

@@ -8,7 +8,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from tiflow.sched.plan import fit, gpus
-from tiflow.sched.plan.fit import Conditions, Demand
+from tiflow.sched.plan.demands import Conditions, Demand, demand_of
 from tiflow.sched.plan.reservations import Reservation
 from tiflow.sched.state.calls import Allocation, Call, Kind
 from tiflow.sched.state.loads import SUSPECT_LOSSES, AllocationUse, Load
@@ -151,7 +151,7 @@ def _beside_reservation(
 def has_shared(state: State, sched_class: SchedulingClass) -> bool:
     if not state.index.shared_allocations:
         return False
-    demand = fit.demand_of(state, sched_class)
+    demand = demand_of(state, sched_class)
     return demand is not None and count_shared(state, demand) > 0
 
 

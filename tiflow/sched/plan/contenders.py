@@ -11,7 +11,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from tiflow.sched.plan import fit, shares
-from tiflow.sched.plan.fit import Conditions, Demand
+from tiflow.sched.plan.demands import Conditions, Demand, demand_of
 from tiflow.sched.plan.round_robin import RoundRobinTree
 from tiflow.sched.plan.wait_channels import Awaited
 from tiflow.sched.state.calls import Allocation, Call
@@ -71,7 +71,7 @@ class Contenders:
             # The tree already has the scheduling classes of an entry that is not committed.
             if sched_class not in state.index.sched_classes:
                 continue
-            demand = fit.demand_of(state, sched_class)
+            demand = demand_of(state, sched_class)
             if demand is not None and self._needs_allocation(demand, allocation, holder.project):
                 return sched_class
         return None

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import limits
 from tiflow.sched.actions.lookup import options_of, template_of
-from tiflow.sched.plan import fit
-from tiflow.sched.plan.fit import Conditions, Demand, Obstacle
+from tiflow.sched.plan import fit, limit_admission
+from tiflow.sched.plan.demands import Conditions, Demand
+from tiflow.sched.plan.obstacles import Obstacle
 from tiflow.sched.plan.reservations import Reservation
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.queues import sched_class_of
@@ -33,7 +34,9 @@ def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | 
     sched_class = sched_class_of(call)
     keys = limits.keys_of(state, call, template, options)  # a deploy may have changed them
     demand = Demand(sched_class, replace(call, keys=keys or ()), template, options)
-    obstacle = fit.class_obstacle(state, conditions, demand) or fit.queue_obstacle(state, demand.call, options)
+    obstacle = fit.class_obstacle(state, conditions, demand) or limit_admission.queue_obstacle(
+        state, demand.call, options
+    )
 
     shunned = fit.shunned_executors(state, conditions, demand)
     executors, total_room = Counter[Obstacle](), 0
@@ -43,7 +46,7 @@ def explain(state: State, conditions: Conditions, call: Call) -> WaitAnalysis | 
             total_room += room
         else:
             executors[room] += 1
-    obstacle = obstacle or fit.reserved_limit_obstacle(state, conditions, demand)
+    obstacle = obstacle or limit_admission.reserved_limit_obstacle(state, conditions, demand)
     obstacle = obstacle or fit.project_obstacle(state, conditions, demand)
     reservation = conditions.reservations.by_class.get(sched_class)
     return WaitAnalysis(obstacle, executors, total_room, demand.slots, reservation)

@@ -1,143 +1,25 @@
 """Decides whether the call at the head of a queue can start. Each function returns room, or the obstacle.
 
-Placing, reserving, autoscaling and the explanations of waiting calls use only these functions, so they cannot
-disagree.
+Placing, reserving, autoscaling and the explanations of waiting calls use only these functions and those of
+`limit_admission`, so they cannot disagree.
 """
 
-from bisect import bisect_left
-from collections.abc import Callable, Container, Mapping
-from enum import Enum, auto
-from typing import Any
-
-from msgspec import Struct, field
+from collections.abc import Container, Mapping
 
 from tiflow.sched.actions.busy import holding
-from tiflow.sched.actions.limits import buckets_of
-from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.actions.quotas import has_room_to_run
-from tiflow.sched.plan import gpus
-from tiflow.sched.plan.limit_reservations import LimitReservations
-from tiflow.sched.plan.reservations import Reservations
+from tiflow.sched.plan import gpus, limit_admission
+from tiflow.sched.plan.demands import Conditions, Demand
+from tiflow.sched.plan.obstacles import UNLIMITED, Obstacle, Reason
 from tiflow.sched.state.calls import Call, Kind
-from tiflow.sched.state.cluster import Executor, Template
-from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.loads import SUSPECT_LOSSES, Load
 from tiflow.sched.state.options import CallOptions
-from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
-from tiflow.spec.model import ExecutorGroup, Millis
+from tiflow.spec.model import ExecutorGroup
 from tiflow.spec.selectors import selects
 
-ROUNDS_MIN = 4  #: see `Conditions.is_entry_late`
-UNLIMITED = 1 << 62
 MEMORY_CHECK_MS = 1_000  #: how often a project without memory is checked again
-
-
-class Reason(Enum):
-    """Why a call cannot start. The comments name the subject of the obstacle."""
-
-    # These reasons hold on every executor.
-    CLUSTER_PAUSED = auto()
-    APP_PAUSED = auto()  #: the app
-    PROJECT_MEMORY = auto()  #: the project
-    RUN_HELD = auto()  #: the project, which keeps its remaining memory for the runs that have begun
-    PROJECT_STALLED = auto()  #: the project, many of whose tasks wait for room for their values
-    PROJECT_SLOTS = auto()  #: the project
-    SECRET = auto()  #: the name of a secret that is missing, or whose key the leader lacks
-    LIMIT_PAUSED = auto()  #: a bucket
-    CONCURRENCY = auto()  #: a bucket
-    RATE = auto()  #: a bucket
-    LIMIT_RESERVED = auto()  #: a bucket whose free places are held back for calls that have a reservation
-
-    # These reasons hold on an executor even if it is idle.
-    OFFLINE = auto()
-    DRAINED = auto()
-    SELECTOR = auto()  #: the selector
-    CAPACITY = auto()  #: the name of the resource
-    DEDICATED_PROJECTS = auto()  #: the executor is dedicated to other projects
-    DEDICATED_LABEL = auto()  #: the label that the call would have to select, as NAME=VALUE
-
-    # These reasons hold until other calls end.
-    SLOTS = auto()
-    RESOURCE = auto()  #: the name of the resource
-    MAX_PER_EXECUTOR = auto()
-    SHUNNED = auto()  #: the executor is excluded or has lost the call, and another executor suits the call
-    DISK = auto()  #: the project, whose files use too much of the executor's disk
-    RESERVED = auto()  #: the uid of the call for which the room is held back
-    WARM_EXECUTOR = auto()  #: the uid of the busy executor that has run the previous call; see `warmth`
-
-
-LIMIT_REASONS = frozenset({Reason.LIMIT_PAUSED, Reason.CONCURRENCY, Reason.RATE})
-#: The reasons with which the planner says that no executor has room for a call, or that its project may take none.
-ROOM_REASONS = frozenset({Reason.SLOTS, Reason.PROJECT_SLOTS})
-
-
-class Obstacle(Struct, frozen=True):
-    reason: Reason
-    subject: Any = None
-    until_ms: Millis = 0  #: log time at which the obstacle ends by itself; 0 if that is unknown
-
-
-class Warmth(Struct):
-    """Where the previous call of a bucket has run."""
-
-    executor: str
-    until_ms: Millis = 0  #: log time until which the next call waits for that executor; 0 if no call has waited yet
-
-
-class Conditions(Struct, frozen=True):
-    """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret's key arrives."""
-
-    connected: Container[str]  #: the uids of the executors that have a session
-    is_secret_usable: Callable[[str], bool] = lambda name: True
-    #: returns how many bytes of a call's data each executor already has, by uid
-    local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
-    reservations: Reservations = field(default_factory=Reservations)  #: only the planner changes them
-    limit_reservations: LimitReservations = field(default_factory=LimitReservations)  #: likewise
-    #: By function, the executors that have had no room for its data. It uses them only as a last resort.
-    refusing: dict[str, frozenset[str]] = {}
-    full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
-    #: returns whether a call runs in a worker process that stays warm, which a command does not
-    has_worker: Callable[[Call], bool] = lambda call: False
-    #: returns whether a call only imports a new version of an app, which must be possible in a paused cluster
-    checks_deploy: Callable[[Call], bool] = lambda call: False
-    warmth: dict[Bucket, Warmth] = {}  #: only the planner changes it
-    #: Returns whether the log entry that is being made has taken too long, because the leader is short of CPU. Each
-    #: loop that adds to the entry then ends, once it has had ROUNDS_MIN rounds.
-    is_entry_late: Callable[[], bool] = lambda: False
-
-
-class Demand(Struct, frozen=True):
-    """The call at the head of a queue, with the version and the options that it would run with."""
-
-    sched_class: SchedulingClass
-    call: Call
-    template: Template
-    options: CallOptions
-
-    @property
-    def slots(self) -> int:
-        """How many slots the call needs at the same time."""
-        if self.options.gang and self.call.kind is Kind.ITEMS:
-            return self.call.count
-        return 1
-
-    @property
-    def buckets(self) -> tuple[Bucket, ...]:
-        """The buckets of limits that the call has yet to acquire."""
-        if self.sched_class.has_limits_already:
-            return ()
-        return buckets_of(self.options, self.call.keys)
-
-
-def demand_of(state: State, sched_class: SchedulingClass) -> Demand | None:
-    """Return the head of a scheduling class's oldest queue; None if a deploy has removed its function."""
-    queue = next(iter(state.index.sched_classes[sched_class].values()))
-    call = state.calls[queue.head]
-    template = template_of(state, call)
-    if template is None:
-        return None
-    return Demand(sched_class, call, template, options_of(state, call))
 
 
 def class_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
@@ -157,14 +39,8 @@ def class_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obst
     for name in demand.options.secrets:
         if not conditions.is_secret_usable(name):
             return Obstacle(Reason.SECRET, name)
-    if demand.sched_class.has_limits_already:
-        return None
-    for limit in demand.options.limits:
-        if limit.key and not state.limits[limit.name].is_paused:
-            continue
-        obstacle = bucket_obstacle(state, (limit.name, ""))
-        if obstacle is not None:
-            return obstacle
+    if demand.options.limits and not demand.sched_class.has_limits_already:
+        return limit_admission.class_obstacle(state, demand.options)
     return None
 
 
@@ -176,67 +52,6 @@ def _stalled_max(state: State, call: Call) -> int:
     if call.owner in state.workflows or (call.kind is Kind.WORKFLOW and call.started_at_ms):
         return 4 * state.bounds.stalled_max
     return state.bounds.stalled_max
-
-
-def queue_obstacle(state: State, call: Call, options: CallOptions) -> Obstacle | None:
-    """Return the keyed limit that keeps the queue of a call from starting."""
-    for limit, key in zip(options.limits, call.keys, strict=False):
-        obstacle = bucket_obstacle(state, (limit.name, key))
-        if obstacle is not None:
-            return obstacle
-    return None
-
-
-def reserved_limit_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
-    """Return the bucket whose free places a call must leave to calls that have a reservation."""
-    reservations, sched_class = conditions.reservations, demand.sched_class
-    for bucket in demand.buckets:
-        holders = [one for one in reservations.by_class.values() if bucket in one.buckets]
-        reserved = sum(reservations.binds(state, one, sched_class) for one in holders)
-        obstacle = bucket_obstacle(state, bucket, reserved)
-        if obstacle is not None:
-            return Obstacle(Reason.LIMIT_RESERVED, bucket, obstacle.until_ms)
-
-        holder = conditions.limit_reservations.holder_of(bucket, state.clock.now_ms)
-        if holder is None or holder.sched_class == sched_class or holder.sched_class.priority < sched_class.priority:
-            continue
-        obstacle = bucket_obstacle(state, bucket, reserved + 1)
-        if obstacle is not None:
-            return Obstacle(Reason.LIMIT_RESERVED, bucket, min(holder.until_ms, obstacle.until_ms or UNLIMITED))
-    return None
-
-
-def bucket_obstacle(state: State, bucket: Bucket, reserved: int = 0) -> Obstacle | None:
-    """Return why a bucket of a limit allows no further attempt, if `reserved` of its places are held back."""
-    limit, index, clock = state.limits[bucket[0]], state.index, state.clock
-    if limit.is_paused:
-        return Obstacle(Reason.LIMIT_PAUSED, bucket)
-    if 0 < limit.concurrency <= index.held[bucket] + reserved:
-        return Obstacle(Reason.CONCURRENCY, bucket)
-    rate = limit.rate
-    if rate is None:
-        return None
-    places = rate.count - index.unbegun[bucket] - reserved
-    if places <= 0:
-        return Obstacle(Reason.RATE, bucket)
-    times_ms = index.starts.get(bucket, [])
-    if len(times_ms) - bisect_left(times_ms, clock.measured_ms - rate.window_ms) < places:
-        return None
-    left_ms = times_ms[-places] + rate.window_ms + 1 - clock.measured_ms
-    return Obstacle(Reason.RATE, bucket, clock.now_ms + left_ms)
-
-
-def bucket_room(state: State, bucket: Bucket) -> int:
-    """Return how many more attempts a bucket allows at the same time, once its rate's window has passed."""
-    limit = state.limits[bucket[0]]
-    if limit.is_paused:
-        return 0
-    room = UNLIMITED
-    if limit.concurrency:
-        room = limit.concurrency - state.index.held[bucket]
-    if limit.rate is not None:
-        room = min(room, limit.rate.count - state.index.unbegun[bucket])
-    return max(0, room)
 
 
 def free_quota(state: State, name: str) -> int:

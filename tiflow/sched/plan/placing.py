@@ -8,9 +8,10 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import gangs, grants
 from tiflow.sched.actions.lookup import options_of, template_of
-from tiflow.sched.plan import allocations, fit, warmth
+from tiflow.sched.plan import allocations, fit, limit_admission, warmth
 from tiflow.sched.plan.allocations import IsWanted
-from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.sched.plan.demands import ROUNDS_MIN, Conditions, Demand
+from tiflow.sched.plan.obstacles import Obstacle, Reason
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Allocation, Call
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.index import Bucket
@@ -50,11 +51,11 @@ def serve(
     if obstacle is not None:
         return Blocked(obstacle, demand)
     if keys:
-        obstacle = fit.queue_obstacle(state, call, options)
+        obstacle = limit_admission.queue_obstacle(state, call, options)
         if obstacle is not None:
             return Blocked(obstacle, demand, is_whole_class=False)
     if options.limits and (conditions.reservations.by_class or conditions.limit_reservations.by_class):
-        obstacle = fit.reserved_limit_obstacle(state, conditions, demand)
+        obstacle = limit_admission.reserved_limit_obstacle(state, conditions, demand)
         if obstacle is not None:
             _, key = obstacle.subject
             return Blocked(obstacle, demand, is_whole_class=not key)
@@ -128,7 +129,7 @@ def _fill(state: State, conditions: Conditions, demand: Demand, allocation: Allo
         if not count or first.keys not in state.index.sched_classes.get(sched_class, ()):
             return
         rounds += 1
-        if rounds >= fit.ROUNDS_MIN and conditions.is_entry_late():
+        if rounds >= ROUNDS_MIN and conditions.is_entry_late():
             return
         call = state.calls[state.index.sched_classes[sched_class][first.keys].head]
         if (call.request.unique or call.lost_on) and allocations.capacity(state, replace(demand, call=call)) == 1:

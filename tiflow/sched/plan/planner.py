@@ -7,7 +7,9 @@ from operator import attrgetter
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan import allocations, placing
 from tiflow.sched.plan.contenders import Contenders
-from tiflow.sched.plan.fit import ROUNDS_MIN, UNLIMITED, Conditions, Reason, queue_obstacle
+from tiflow.sched.plan.demands import ROUNDS_MIN, Conditions
+from tiflow.sched.plan.limit_admission import queue_obstacle
+from tiflow.sched.plan.obstacles import UNLIMITED, Reason
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.recalls import Recalls
 from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve

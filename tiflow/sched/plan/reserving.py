@@ -18,9 +18,10 @@ from operator import attrgetter, itemgetter
 from msgspec.structs import replace
 
 from tiflow.sched.actions import calls
-from tiflow.sched.plan import allocations, fit, gpus
-from tiflow.sched.plan.fit import Conditions, Demand, Reason
+from tiflow.sched.plan import allocations, fit, gpus, limit_admission
+from tiflow.sched.plan.demands import Conditions, Demand, demand_of
 from tiflow.sched.plan.limit_reservations import LimitReservation
+from tiflow.sched.plan.obstacles import UNLIMITED, Reason
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.reservations import PATIENCE_MS, Reservation
 from tiflow.sched.plan.vacancies import Departure, Occupant, Vacancy, in_the_way, vacancies_on
@@ -46,7 +47,7 @@ def is_new_and_large(state: State, conditions: Conditions, sched_class: Scheduli
     """Whether a scheduling class may need a reservation, and has not asked for one since it was last served."""
     if sched_class in conditions.reservations.waiting_since_ms:
         return False
-    demand = fit.demand_of(state, sched_class)
+    demand = demand_of(state, sched_class)
     return demand is not None and (demand.slots > 1 or bool(demand.options.resources))
 
 
@@ -86,7 +87,7 @@ def _reserve_limits(state: State, conditions: Conditions, demand: Demand) -> Non
     if reservation.buckets != demand.buckets:
         return
     for bucket in reservation.buckets:
-        if fit.bucket_obstacle(state, bucket) is None:
+        if limit_admission.bucket_obstacle(state, bucket) is None:
             reservations.note_free(bucket)
     if reservations.is_due(reservation, now_ms) and _has_had_room(
         state, conditions, demand, reservation.first_new_allocation
@@ -215,7 +216,7 @@ class _VacancySearch:
             return []
         # Executors whose oldest allocation is young are the likeliest to have room soon. The ids of allocations rise
         # with time.
-        uids = sorted(loads, key=lambda uid: min(loads[uid].allocations, default=fit.UNLIMITED), reverse=True)
+        uids = sorted(loads, key=lambda uid: min(loads[uid].allocations, default=UNLIMITED), reverse=True)
         candidates = self._candidates(chain(self._old_executors, uids), demand.slots)
         if demand.slots == 1 and not any(_has_smaller_allocation(load, demand) for load in candidates.values()):
             return []

@@ -18,8 +18,9 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import limits
 from tiflow.sched.actions.lookup import options_of, template_of
-from tiflow.sched.plan import fit
-from tiflow.sched.plan.fit import Conditions, Demand
+from tiflow.sched.plan import fit, limit_admission
+from tiflow.sched.plan.demands import Conditions, Demand, demand_of
+from tiflow.sched.plan.obstacles import LIMIT_REASONS
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.index import Bucket, Timer
@@ -92,7 +93,7 @@ class _Backlog:
     def add_class(self, sched_class: SchedulingClass, weight: float) -> None:
         """Add the calls of a scheduling class, which stands for `weight` classes."""
         queues = self._state.index.sched_classes.get(sched_class)
-        demand = fit.demand_of(self._state, sched_class) if queues else None
+        demand = demand_of(self._state, sched_class) if queues else None
         if not queues or demand is None:
             return
         # The other scheduling classes may well have the same keys.
@@ -112,7 +113,7 @@ class _Backlog:
         state, sched_class, options = self._state, demand.sched_class, demand.options
         group = _best_group(self._groups, sched_class.project, options)
         obstacle = fit.class_obstacle(state, self._conditions, demand)
-        if group is None or (obstacle is not None and obstacle.reason not in fit.LIMIT_REASONS):
+        if group is None or (obstacle is not None and obstacle.reason not in LIMIT_REASONS):
             return
         calls = items * weight
         if not sched_class.has_limits_already:
@@ -134,7 +135,10 @@ class _Backlog:
             keys = ()
         weights = {bucket: weight if bucket[1] else 1.0 for bucket in limits.buckets_of(options, keys)}
         for bucket, bucket_weight in weights.items():
-            calls = min(calls, (fit.bucket_room(self._state, bucket) - self._calls_by_bucket[bucket]) * bucket_weight)
+            calls = min(
+                calls,
+                (limit_admission.bucket_room(self._state, bucket) - self._calls_by_bucket[bucket]) * bucket_weight,
+            )
         for bucket, bucket_weight in weights.items():
             self._calls_by_bucket[bucket] += calls / bucket_weight
         return calls

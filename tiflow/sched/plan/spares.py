@@ -15,7 +15,7 @@ from typing import TypeAlias
 from tiflow.sched.actions import grants
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.plan import fit
-from tiflow.sched.plan.fit import Conditions, Demand
+from tiflow.sched.plan.demands import Conditions, Demand
 from tiflow.sched.state.calls import Allocation, Call
 from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.queues import SchedulingClass

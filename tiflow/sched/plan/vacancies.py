@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan import fit, gpus
-from tiflow.sched.plan.fit import Demand
+from tiflow.sched.plan.demands import Demand
 from tiflow.sched.state.calls import Allocation, Call, Code
 from tiflow.sched.state.loads import AllocationUse, Load
 from tiflow.sched.state.state import State

@@ -14,7 +14,8 @@ from heapq import heappop, heappush
 from itertools import count
 
 from tiflow.sched.plan import allocations, fit
-from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason
+from tiflow.sched.plan.demands import Conditions, Demand
+from tiflow.sched.plan.obstacles import LIMIT_REASONS, ROOM_REASONS, UNLIMITED, Obstacle, Reason
 from tiflow.sched.plan.round_robin import ChannelGroup, Path, RoundRobinTree, WaitChannel
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.state import State
@@ -39,7 +40,7 @@ class Awaited(Enum):
 def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: Obstacle) -> WaitChannel:
     """Return what a queue with this obstacle waits for."""
     sched_class, options = demand.sched_class, demand.options
-    if obstacle.reason in fit.LIMIT_REASONS:
+    if obstacle.reason in LIMIT_REASONS:
         bucket: Bucket = obstacle.subject
         return bucket
     if obstacle.reason is Reason.LIMIT_RESERVED:
@@ -51,7 +52,7 @@ def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
     # These reasons spare some scheduling classes of the project.
     if obstacle.reason in (Reason.PROJECT_MEMORY, Reason.PROJECT_STALLED):
         return Awaited.OTHER, sched_class
-    if obstacle.reason not in fit.ROOM_REASONS:
+    if obstacle.reason not in ROOM_REASONS:
         return Awaited.OTHER, (obstacle.reason, obstacle.subject)
 
     shape: Hashable = (options.selectors, demand.slots, options.max_per_executor)
@@ -90,7 +91,7 @@ class Waker:
     def set_aside(self, path: Path, channel: WaitChannel, until_ms: Millis) -> None:
         """Set a queue or a scheduling class aside. Unless `until_ms` is 0, wake its wait channel at that log time."""
         self._tree.set_aside(path, channel)
-        if 0 < until_ms < self._alarm_times.get(channel, fit.UNLIMITED):
+        if 0 < until_ms < self._alarm_times.get(channel, UNLIMITED):
             self._alarm_times[channel] = until_ms
             heappush(self.alarms, (until_ms, next(self._alarm_numbers), channel))
 

@@ -5,7 +5,8 @@ if another executor has a free slot.
 """
 
 from tiflow.sched.plan import fit
-from tiflow.sched.plan.fit import Conditions, Demand, Obstacle, Reason, Warmth
+from tiflow.sched.plan.demands import Conditions, Demand, Warmth
+from tiflow.sched.plan.obstacles import Obstacle, Reason
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.state import State

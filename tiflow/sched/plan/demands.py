@@ -1,0 +1,81 @@
+"""The inputs of each decision of the planner: what a call demands, and the conditions that only the leader knows."""
+
+from collections.abc import Callable, Container, Mapping
+
+from msgspec import Struct, field
+
+from tiflow.sched.actions.limits import buckets_of
+from tiflow.sched.actions.lookup import options_of, template_of
+from tiflow.sched.plan.limit_reservations import LimitReservations
+from tiflow.sched.plan.reservations import Reservations
+from tiflow.sched.state.calls import Call, Kind
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.options import CallOptions
+from tiflow.sched.state.queues import SchedulingClass
+from tiflow.sched.state.state import State
+from tiflow.spec.model import Millis
+
+ROUNDS_MIN = 4  #: see `Conditions.is_entry_late`
+
+
+class Warmth(Struct):
+    """Where the previous call of a bucket has run."""
+
+    executor: str
+    until_ms: Millis = 0  #: log time until which the next call waits for that executor; 0 if no call has waited yet
+
+
+class Conditions(Struct, frozen=True):
+    """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret's key arrives."""
+
+    connected: Container[str]  #: the uids of the executors that have a session
+    is_secret_usable: Callable[[str], bool] = lambda name: True
+    #: returns how many bytes of a call's data each executor already has, by uid
+    local_bytes: Callable[[Call], Mapping[str, int]] = lambda call: {}
+    reservations: Reservations = field(default_factory=Reservations)  #: only the planner changes them
+    limit_reservations: LimitReservations = field(default_factory=LimitReservations)  #: likewise
+    #: By function, the executors that have had no room for its data. It uses them only as a last resort.
+    refusing: dict[str, frozenset[str]] = {}
+    full: dict[str, set[str]] = {}  #: by project, the executors on which its files use too much of the disk
+    #: returns whether a call runs in a worker process that stays warm, which a command does not
+    has_worker: Callable[[Call], bool] = lambda call: False
+    #: returns whether a call only imports a new version of an app, which must be possible in a paused cluster
+    checks_deploy: Callable[[Call], bool] = lambda call: False
+    warmth: dict[Bucket, Warmth] = {}  #: only the planner changes it
+    #: Returns whether the log entry that is being made has taken too long, because the leader is short of CPU. Each
+    #: loop that adds to the entry then ends, once it has had ROUNDS_MIN rounds.
+    is_entry_late: Callable[[], bool] = lambda: False
+
+
+class Demand(Struct, frozen=True):
+    """The call at the head of a queue, with the version and the options that it would run with."""
+
+    sched_class: SchedulingClass
+    call: Call
+    template: Template
+    options: CallOptions
+
+    @property
+    def slots(self) -> int:
+        """How many slots the call needs at the same time."""
+        if self.options.gang and self.call.kind is Kind.ITEMS:
+            return self.call.count
+        return 1
+
+    @property
+    def buckets(self) -> tuple[Bucket, ...]:
+        """The buckets of limits that the call has yet to acquire."""
+        if self.sched_class.has_limits_already:
+            return ()
+        return buckets_of(self.options, self.call.keys)
+
+
+def demand_of(state: State, sched_class: SchedulingClass) -> Demand | None:
+    """Return the head of a scheduling class's oldest queue; None if a deploy has removed its function."""
+    queue = next(iter(state.index.sched_classes[sched_class].values()))
+    call = state.calls[queue.head]
+    template = template_of(state, call)
+    if template is None:
+        return None
+    return Demand(sched_class, call, template, options_of(state, call))

@@ -1,0 +1,85 @@
+"""Decides whether the concurrency and the rate of its limits let a call start.
+
+A bucket is a limit together with one of its keys. A limit without keys has a single bucket, whose key is empty.
+"""
+
+from bisect import bisect_left
+
+from tiflow.sched.plan.demands import Conditions, Demand
+from tiflow.sched.plan.obstacles import UNLIMITED, Obstacle, Reason
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.index import Bucket
+from tiflow.sched.state.options import CallOptions
+from tiflow.sched.state.state import State
+
+
+def class_obstacle(state: State, options: CallOptions) -> Obstacle | None:
+    """Return the limit that keeps all queues of a scheduling class from starting, whatever their keys are."""
+    for limit in options.limits:
+        if limit.key and not state.limits[limit.name].is_paused:
+            continue
+        obstacle = bucket_obstacle(state, (limit.name, ""))
+        if obstacle is not None:
+            return obstacle
+    return None
+
+
+def queue_obstacle(state: State, call: Call, options: CallOptions) -> Obstacle | None:
+    """Return the keyed limit that keeps the queue of a call from starting."""
+    for limit, key in zip(options.limits, call.keys, strict=False):
+        obstacle = bucket_obstacle(state, (limit.name, key))
+        if obstacle is not None:
+            return obstacle
+    return None
+
+
+def reserved_limit_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obstacle | None:
+    """Return the bucket whose free places a call must leave to calls that have a reservation."""
+    reservations, sched_class = conditions.reservations, demand.sched_class
+    for bucket in demand.buckets:
+        holders = [one for one in reservations.by_class.values() if bucket in one.buckets]
+        reserved = sum(reservations.binds(state, one, sched_class) for one in holders)
+        obstacle = bucket_obstacle(state, bucket, reserved)
+        if obstacle is not None:
+            return Obstacle(Reason.LIMIT_RESERVED, bucket, obstacle.until_ms)
+
+        holder = conditions.limit_reservations.holder_of(bucket, state.clock.now_ms)
+        if holder is None or holder.sched_class == sched_class or holder.sched_class.priority < sched_class.priority:
+            continue
+        obstacle = bucket_obstacle(state, bucket, reserved + 1)
+        if obstacle is not None:
+            return Obstacle(Reason.LIMIT_RESERVED, bucket, min(holder.until_ms, obstacle.until_ms or UNLIMITED))
+    return None
+
+
+def bucket_obstacle(state: State, bucket: Bucket, reserved: int = 0) -> Obstacle | None:
+    """Return why a bucket of a limit allows no further attempt, if `reserved` of its places are held back."""
+    limit, index, clock = state.limits[bucket[0]], state.index, state.clock
+    if limit.is_paused:
+        return Obstacle(Reason.LIMIT_PAUSED, bucket)
+    if 0 < limit.concurrency <= index.held[bucket] + reserved:
+        return Obstacle(Reason.CONCURRENCY, bucket)
+    rate = limit.rate
+    if rate is None:
+        return None
+    places = rate.count - index.unbegun[bucket] - reserved
+    if places <= 0:
+        return Obstacle(Reason.RATE, bucket)
+    times_ms = index.starts.get(bucket, [])
+    if len(times_ms) - bisect_left(times_ms, clock.measured_ms - rate.window_ms) < places:
+        return None
+    left_ms = times_ms[-places] + rate.window_ms + 1 - clock.measured_ms
+    return Obstacle(Reason.RATE, bucket, clock.now_ms + left_ms)
+
+
+def bucket_room(state: State, bucket: Bucket) -> int:
+    """Return how many more attempts a bucket allows at the same time, once its rate's window has passed."""
+    limit = state.limits[bucket[0]]
+    if limit.is_paused:
+        return 0
+    room = UNLIMITED
+    if limit.concurrency:
+        room = limit.concurrency - state.index.held[bucket]
+    if limit.rate is not None:
+        room = min(room, limit.rate.count - state.index.unbegun[bucket])
+    return max(0, room)
