@@ -50,7 +50,7 @@ def check_no_spare_is_missed(state, conditions, oracle, now_ms, idle_ms):
 
 
 def _may_be_behind_a_younger_class(state, reservations, sched_class):
-    """Whether only its age exempts a class from a reservation that binds one of its equals. See `plan.wait_channels`."""
+    """Whether only its age exempts a class from a reservation that binds an equal class. See `plan.wait_channels`."""
     if sched_class in reservations.by_class:
         return False
     for owner, reservation in reservations.by_class.items():

@@ -64,7 +64,7 @@ class LimitReservations:
         self._unseen.pop(bucket, None)
 
     def is_due(self, reservation: LimitReservation, now_ms: Millis) -> bool:
-        """Whether a reservation has waited long enough, each of its buckets has been free, and no reservation holds one."""
+        """Whether a reservation has waited long enough, and each of its buckets has been free and is not held now."""
         if now_ms - reservation.since_ms < PATIENCE_MS:
             return False
         for bucket in reservation.buckets:

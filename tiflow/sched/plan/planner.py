@@ -302,7 +302,7 @@ class Planner:
     # ---- keeping up with the state
 
     def _follow_writes(self) -> None:
-        """Add and remove queues, and wake wait channels, as the new writes of the transaction require."""
+        """Add and remove queues, and wake channels, as the new writes of the transaction require."""
         state = self._state
         for table, key, old in state.undo_log[self._followed_writes :]:
             if table is state.calls:

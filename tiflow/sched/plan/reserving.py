@@ -80,18 +80,17 @@ def _reserve_limits(state: State, conditions: Conditions, demand: Demand) -> Non
     """Note which needs of a blocked call are free now, and hold back its limits if `limit_reservations` allows it."""
     reservations, now_ms = conditions.limit_reservations, state.clock.now_ms
     if demand.sched_class not in reservations.by_class:
-        reservations.add(
-            LimitReservation(demand.sched_class, demand.call.keys, demand.buckets, now_ms), state.next_uid
-        )
+        new = LimitReservation(demand.sched_class, demand.call.keys, demand.buckets, now_ms)
+        reservations.add(new, state.next_uid)
     reservation = reservations.by_class[demand.sched_class]
     if reservation.buckets != demand.buckets:
         return
     for bucket in reservation.buckets:
         if limit_admission.bucket_obstacle(state, bucket) is None:
             reservations.note_free(bucket)
-    if reservations.is_due(reservation, now_ms) and _has_had_room(
-        state, conditions, demand, reservation.first_new_allocation
-    ):
+    if not reservations.is_due(reservation, now_ms):
+        return
+    if _has_had_room(state, conditions, demand, reservation.first_new_allocation):
         reservations.hold(reservation, now_ms, state.next_uid)
 
 

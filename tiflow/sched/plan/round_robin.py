@@ -115,7 +115,7 @@ class RoundRobinTree:
         return path
 
     def is_in_channel_line(self, path: Path) -> bool:
-        """Whether a node or queue of the tree, or a node above it, is in the open or closed line of a wait channel."""
+        """Whether a node or queue of the tree, or a node above it, is in the open or closed line of a channel."""
         lines = (self._nodes[path[:depth]].line_of[name] for depth, name in enumerate(path))
         return any(line not in (_READY, _WOKEN, _EXHAUSTED) for line in lines)
 
@@ -193,7 +193,7 @@ class RoundRobinTree:
         self._move(node, path[-1], channel)
 
     def wake(self, channel: WaitChannel) -> None:
-        """Open the lines of a wait channel. They go before the ready children, which could otherwise always overtake."""
+        """Open the lines of a channel. They go before the ready children, which could otherwise always overtake."""
         channels = self.closed.get(channel[0])
         if channels is None:
             return

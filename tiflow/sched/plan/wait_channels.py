@@ -29,7 +29,7 @@ SIGNIFICANT_BITS = 4
 
 
 class Awaited(Enum):
-    """The groups of wait channels. In addition, the buckets of each limit are a group, whose name is the limit's id."""
+    """The groups of wait channels. In addition, the buckets of each limit are a group, named by the limit's id."""
 
     ROOM = auto()  #: the end of a lease or of a reservation
     EXECUTOR = auto()  #: an executor that could run the call at all
