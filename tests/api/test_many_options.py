@@ -88,7 +88,7 @@ def test_the_jobs_of_groups_that_were_pushed_out_end(client: tiflow.Client, monk
 
 
 @pytest.mark.tier(3)
-def test_many_jobs_keep_their_lease_with_few_messages_and_say_why_they_wait(client, monkeypatch, capsys):
+def test_many_jobs_keep_their_session_with_few_messages_and_say_why_they_wait(client, monkeypatch, capsys):
     encode, renewals = link.Link._encode, []
 
     def record(self: link.Link, message: SubmitCalls) -> bytes:
@@ -102,7 +102,7 @@ def test_many_jobs_keep_their_lease_with_few_messages_and_say_why_they_wait(clie
     waiting = [tiflow.task(abs, labels={"n": str(number)}, selectors=["no=where"]) for number in range(5)]
     futures = [task.submit(1) for task in waiting]
 
-    # These renewals take longer than one lease.
+    # These renewals take longer than the session timeout.
     eventually(lambda: len(renewals) > max(5, 3 * SLOWDOWN), within_s=60 * SLOWDOWN)
     assert not any(future.done() for future in futures)
     assert "no=where" in capsys.readouterr().err

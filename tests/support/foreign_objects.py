@@ -22,7 +22,7 @@ from tiflow.rpc.api.access import GetCaller
 from tiflow.rpc.api.apps import ListApps
 from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.rpc.api.attempts import ListExecutorTasks
-from tiflow.rpc.api.blobs import KeepBlobs, RenewLeases
+from tiflow.rpc.api.blobs import KeepBlobs, RenewPins
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.call_streams import CallsPart, Cancellation, LostResult, OpenCalls, ReadParts, SubmitCalls
 from tiflow.rpc.api.cluster import (
@@ -177,9 +177,9 @@ def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
     yield Attack("", cancel, HIDDEN)
     yield Attack("", replace(cancel, dry_run=True), HIDDEN)
     yield Attack("", replace(cancel, filter=JobFilter(project=("red",))))
-    yield Attack("renew", RenewLeases(renew=("lease",)), "^reply .'lease'")
-    yield Attack("end", RenewLeases(end=("lease",)), HIDDEN)
-    yield Attack("lease", KeepBlobs("lease", scene.home, ()), "in use for other data")
+    yield Attack("renew", RenewPins(renew=("pin",)), "^reply .'pin'")
+    yield Attack("end", RenewPins(end=("pin",)), HIDDEN)
+    yield Attack("pin", KeepBlobs("pin", scene.home, ()), "in use for other data")
 
     submit = own_request(SubmitJob, scene)
     with_input = TaskSpec(Command(("true",), input_jobs=(InputJob(scene.uid),)))
@@ -220,7 +220,7 @@ def own_request(kind: Any, scene: Scene) -> Any:
         "overlap": "skip",
         "missed": "skip",
         "action": "cancel",
-        "lease": "other",
+        "pin": "other",
         "blobs": (),
         "parts": (),
     }

@@ -389,8 +389,8 @@ def put(client: Connection, value: Any, project: str) -> refs.Ref[Any]:
     upload = upload_for(client, {"project": project})
     reference = refs.put(value, upload)
     upload.flush()
-    for lease in upload.leases:  # a cache may keep the reference for later tasks
-        lease.outlives_client = client._is_of_tasks
+    for pin in upload.pins:  # a cache may keep the reference for later tasks
+        pin.outlives_client = client._is_of_tasks
     return reference
 
 

@@ -514,7 +514,7 @@ class _Attempts:
         """Process a failed attempt. Pause if another attempt makes sense; otherwise raise the final error.
 
         No variable may keep the error that is raised. It would form a reference cycle with its traceback, which keeps
-        the variables of all callers, and thus the leases of their values, alive until a garbage collection.
+        the variables of all callers, and thus the pins of their values, alive until a garbage collection.
         """
         error = from_rpc_error(failure, write=write)
         name = self._master.context

@@ -228,7 +228,7 @@ class Clients:
         owner.may_be_canceled = True
         if owner.is_acknowledged and self.world.chance(0.6):
             yield Message(partial(submissions.close, uid=owner.uid))
-        yield 3_500  # the lease of the client outlasts its messages
+        yield 3_500  # the session of the client outlasts its messages
         yield Message(partial(submissions.expire_client, client=client))
 
     def _use_submissions(self, owner, function):

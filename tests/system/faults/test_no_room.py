@@ -164,12 +164,12 @@ def test_old_results_give_way_to_new_work(new_cluster: NewCluster):
     )
 
 
-def test_the_lease_of_a_lost_client_is_no_way_around_the_quota(new_cluster: NewCluster):
+def test_the_pin_of_a_lost_client_is_no_way_around_the_quota(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=0, master_config=CONFIG)
     (client := cluster.client()).projects.set("default", data_max="1MiB")
     blobs = (Blob(hashlib.sha256(bytes(2 * MIB)).hexdigest(), 2 * MIB),)
     with suppress(tiflow.errors.ResourceExhausted):  # only a new leader grants it
-        client._masters.call(KeepBlobs("a" * 32, "default", blobs, only_lease=True))
+        client._masters.call(KeepBlobs("a" * 32, "default", blobs, only_pin=True))
 
     with pytest.raises(tiflow.errors.ResourceExhausted, match="--data-max"):
         client._masters.call(KeepBlobs("a" * 32, "default", blobs))

@@ -41,7 +41,7 @@ from tiflow.rpc.api.apps import (
 )
 from tiflow.rpc.api.arguments import EncodedArguments, GetArguments, GetLongPreview, JsonArguments
 from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetTimeline, ListExecutorTasks, ListTasks
-from tiflow.rpc.api.blobs import FindBlobs, IsHolderDown, KeepBlobs, ReadBlobs, RenewLeases, WriteBlobs
+from tiflow.rpc.api.blobs import FindBlobs, IsHolderDown, KeepBlobs, ReadBlobs, RenewPins, WriteBlobs
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.call_streams import CallsPart, Cancellation, OpenCalls, SubmitCalls
 from tiflow.rpc.api.cluster import (
@@ -304,7 +304,7 @@ def use_blobs(ask: Ask) -> None:
     ask(FindBlobs("default", (blob,)))
     ask(IsHolderDown("default", "nobody"))
     ask(ReadBlobs(holder, "default", (blob,)))
-    ask(RenewLeases(end=(keep.lease,)))
+    ask(RenewPins(end=(keep.pin,)))
 
 
 def manage(ask: Ask) -> None:

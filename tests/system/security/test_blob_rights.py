@@ -51,7 +51,7 @@ def test_only_submitters_of_its_project_reach_a_blob(callers: Callers):
     read = ReadBlobs(route.holder, "red", (blob,))
     requests = (
         read,
-        KeepBlobs("lease", "red", (blob,)),
+        KeepBlobs("pin", "red", (blob,)),
         FindBlobs("red", (blob,)),
         IsHolderDown("red", route.holder),
         WriteBlobs(route.holder, "red", ()),

@@ -23,7 +23,7 @@ from tiflow.rpc import tiflow_pb2
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.access import GetCaller
 from tiflow.rpc.api.attempts import GetAttempts, ListExecutorTasks, ListTasks
-from tiflow.rpc.api.blobs import HolderRequest, KeepBlobs, RenewLeases
+from tiflow.rpc.api.blobs import HolderRequest, KeepBlobs, RenewPins
 from tiflow.rpc.api.jobs import GetJob, ListJobs, WaitJobs, WatchJob
 from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.api.overview import GetOverview
@@ -62,7 +62,7 @@ ALLOWED = {
     "|Acknowledge(All)?|GetStack|GetLongPreview|Publish|GetCheckpoint"
     "|RerunLost|OpenCalls|SubmitCalls|StartJobs|ChangeJobs|IsHolderDown"
     "|(Deploy|Rollback|Pause|Resume|Delete)App"
-    "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|WatchReply|UpgradeJob|SetLimit|StartCall",
+    "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewPins|SendSignal|WatchReply|UpgradeJob|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|(Backup|Resume)Cluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
@@ -196,7 +196,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     job = start_command(admin, ["true"], id=f"theirs-{archived}-{home}", project="red", selectors=["never"])
     own = start_command(admin, ["true"], project=home, selectors=["never"])
     admin._masters.call(schedule("theirs", "red"))
-    admin._masters.call(KeepBlobs("lease", "red", (Blob("0" * 64, 1),), only_lease=True))
+    admin._masters.call(KeepBlobs("pin", "red", (Blob("0" * 64, 1),), only_pin=True))
     calls = admin._masters.call(foreign_objects.open_calls("red"))
     if archived:
         job.cancel()
@@ -206,8 +206,8 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
 
     def their_objects() -> object:
         jobs = [admin._masters.call(GetJob(id)) for id in (job.id, calls.id)]
-        lost_leases = admin._masters.call(RenewLeases(("lease",)))
-        return [(one.state, one.total) for one in jobs], admin.schedules.get("red:theirs"), lost_leases
+        lost_pins = admin._masters.call(RenewPins(("pin",)))
+        return [(one.state, one.total) for one in jobs], admin.schedules.get("red:theirs"), lost_pins
 
     before, wrong = their_objects(), []
     with MasterChannel([callers.follower], 60, tls=callers.guest, token=token) as channel:

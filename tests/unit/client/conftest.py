@@ -19,7 +19,7 @@ from tiflow.errors import NotFound, TiflowError, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api.attempts import ListTasks
-from tiflow.rpc.api.blobs import KeepBlobs, RenewLeases
+from tiflow.rpc.api.blobs import KeepBlobs, RenewPins
 from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import (
@@ -38,7 +38,7 @@ from tiflow.rpc.api.read_relay import ReadExecutor, ReadKeptLog
 from tiflow.rpc.api.request import Request
 from tiflow.rpc.api.starts import SubmitJob
 from tiflow.rpc.status import trailing_metadata
-from tiflow.spec.data.blobs import BlobLeaseStatus
+from tiflow.spec.data.blobs import BlobPinStatus
 from tiflow.spec.model import JobSpec
 from tiflow.views.records import (
     EndedTasks,
@@ -228,10 +228,10 @@ class FakeMaster:
     def list_executors(self, request: ListExecutors, context: Any) -> list[ExecutorInfo]:
         return self.executors
 
-    def keep_blobs(self, request: KeepBlobs, context: Any) -> BlobLeaseStatus:
-        return BlobLeaseStatus(request.project, lease_ms=60_000, is_safe=True)
+    def keep_blobs(self, request: KeepBlobs, context: Any) -> BlobPinStatus:
+        return BlobPinStatus(request.project, ttl_ms=60_000, is_safe=True)
 
-    def renew_leases(self, request: RenewLeases, context: Any) -> tuple[str, ...]:
+    def renew_pins(self, request: RenewPins, context: Any) -> tuple[str, ...]:
         return ()
 
     def read_kept_log(self, request: ReadKeptLog, context: Any) -> Iterator[bytes]:

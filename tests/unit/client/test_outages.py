@@ -229,7 +229,7 @@ def test_a_value_is_not_lost_because_a_new_leader_does_not_know_it_yet(monkeypat
         return Sources((Route("e", "e:1"),), (holders.pop(0),), False) if isinstance(request, FindBlobs) else None
 
     blobs = ClientBlobs(Mock(addresses=(), timeout_s=15, call=answer_after_outage), Mock())
-    blobs.leases = blobs._read = Mock()
+    blobs.pins = blobs._read = Mock()
 
     if method == "read":
         assert blobs.read("p", Mock(size_bytes=0)) == b""

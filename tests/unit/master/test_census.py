@@ -21,17 +21,17 @@ def test_sizes_are_unknown_until_holders_and_clients_have_reported():
     catalog, census = census_of(ONE)
     assert (census.holder_bytes("e1"), census.holder_bytes("empty"), census.project_bytes("p")) == (1, None, None)
 
-    census.note_reports(are_leases_known=False)
+    census.note_reports(are_pins_known=False)
     assert (census.holder_bytes("empty"), census.project_bytes("p")) == (0, None)
 
-    catalog.lease("lease", "p", [ONE], 9, 0)
-    census.note_reports(are_leases_known=False)
+    catalog.pin("pin", "p", [ONE], 9, 0)
+    census.note_reports(are_pins_known=False)
     assert census.project_bytes("p") == 1
 
 
 async def test_blobs_are_overdue_after_a_minute_without_their_copies_unless_they_are_arriving():
     catalog, census = census_of(ONE, GONE)
-    catalog.lease("lease", "p", [ONE, GONE, ARRIVING], 999, 0)
+    catalog.pin("pin", "p", [ONE, GONE, ARRIVING], 999, 0)
 
     async def overdue(now_s: float, *unsafe: Key) -> dict[str, set[Key]]:
         await census.count(unsafe, set(), {"e1"}, 0, now_s)

@@ -423,7 +423,7 @@ def test_a_drained_queue_closes_its_job_whose_failure_starts_the_follow_up(maste
     assert any(job_id.startswith("calls.on-failure") for job_id in masters.state.index.jobs)
 
 
-def test_a_lease_expires_without_messages_and_a_new_leader_grants_a_full_one(masters: Masters):
+def test_a_session_expires_without_messages_and_a_new_leader_grants_a_full_timeout(masters: Masters):
     client = Client(masters)
     future = client.submit(b"")
     for _ in range(20):

@@ -125,7 +125,7 @@ async def test_after_a_lost_order_the_leader_learns_of_the_blob_again(tmp_path: 
 @pytest.mark.parametrize(
     ("is_leader_new", "was_just_used", "stays"), [(True, False, True), (False, True, True), (False, False, False)]
 )
-async def test_a_blob_without_a_lease_stays_while_a_client_may_still_claim_it(
+async def test_a_blob_without_a_pin_stays_while_a_client_may_still_claim_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_leader_new: bool, was_just_used: bool, stays: bool
 ):
     monkeypatch.setattr("tiflow.master.blobs.replicator.LINGER_S", math.inf if was_just_used else 0)
@@ -169,7 +169,7 @@ async def test_a_new_leader_keeps_a_result_until_its_executor_can_have_reported_
 
 
 @pytest.mark.parametrize("is_leader_new", [False, True])
-async def test_released_blobs_are_leased_again_only_within_the_quota(
+async def test_released_blobs_are_pinned_again_only_within_the_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_leader_new: bool
 ):
     monkeypatch.setattr("tiflow.master.blobs.catalog.data_quota", lambda state, project: 10)
@@ -178,11 +178,11 @@ async def test_released_blobs_are_leased_again_only_within_the_quota(
     service, catalog = BlobService(context, world.holder, Mock()), world.replicator.catalog
     released = await world.put(b"released", "default")
     await world.replicator.sweep()
-    catalog.lease("a" * 32, "default", [await world.put(b"the next", "default")], math.inf, 0)
+    catalog.pin("a" * 32, "default", [await world.put(b"the next", "default")], math.inf, 0)
     world.replicator._settled_s = math.inf if is_leader_new else 0
 
     with nullcontext() if is_leader_new else pytest.raises(ResourceExhausted):
-        await service.keep_blobs(KeepBlobs("b" * 32, "default", (released.blob,), only_lease=True), Mock())
+        await service.keep_blobs(KeepBlobs("b" * 32, "default", (released.blob,), only_pin=True), Mock())
 
     assert catalog.needed_bytes["default"] == (16 if is_leader_new else 8)
 
@@ -342,8 +342,8 @@ async def test_blobs_that_never_arrive_take_neither_room_nor_memory(tmp_path: Pa
     for number in range(10):
         key = key_of(b"%10d" % number)
         await world.holder.expect("p", [key.blob])
-        catalog.lease("lease", "p", [key], 1e9, 0)
-        catalog.end_lease("lease", 0)
+        catalog.pin("pin", "p", [key], 1e9, 0)
+        catalog.end_pin("pin", 0)
 
     assert world.has(await world.put(b"real data")) == (True, True)
     assert (catalog.entries, catalog.needed_bytes["p"]) == ({}, 0)

@@ -34,7 +34,7 @@ class Conversation:
     """Decides what to send, and what the replies mean.
 
     Args:
-        ttl_s: The duration of the client's lease, which is also the time for which calls wait for a quota.
+        ttl_s: The timeout of the client's session, which is also the time for which calls wait for a quota.
         reader: See `Python.reader`.
         wake: Is called when `next_message` may have a message.
 
@@ -54,7 +54,7 @@ class Conversation:
         self._wake = wake
         self._connection = 0
         self._unfollowed: list[int] = []
-        self._abandoned: list[int] = []  #: jobs that this client has given up, but that its lease would keep alive
+        self._abandoned: list[int] = []  #: jobs that this client has given up, but that its session would keep alive
         self.soon: dict[CallsJob, None] = {}
         self._later: dict[CallsJob, None] = {}
         self._later_at_s = self._renew_at_s = math.inf
@@ -206,6 +206,6 @@ class Conversation:
             received.refusals.append((job.refuse(part), error))
 
     def waits_for_room(self, job: CallsJob, now_s: float) -> bool:
-        """Return whether to repeat what a quota or a full disk has refused. A job waits for one lease duration."""
+        """Return whether to repeat what a quota or a full disk has refused. A job waits for one session timeout."""
         job.refused_s = min(job.refused_s, now_s)
         return now_s < job.refused_s + self._ttl_s

@@ -127,10 +127,10 @@ class LargeResults:
             return None
         upload = self._client._new_upload(future.job.group.spec.project)
         result = ResultFile(row.executor, future.job.uid, index, row.attempt)
-        lease = upload.blobs.adopt(upload.project, file.blob, result)
-        if lease is None:
+        pin = upload.blobs.adopt(upload.project, file.blob, result)
+        if pin is None:
             return None
-        upload.leases.append(lease)
+        upload.pins.append(pin)
         with self._lock:
             self._queue.left.add(future)
         return of_outcome(file.blob, upload)

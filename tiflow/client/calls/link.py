@@ -1,7 +1,7 @@
 """The threads that connect the jobs of a queue to the cluster. Their number does not depend on the number of jobs.
 
 The network thread opens the jobs, and runs the `Conversation` over one stream. It runs no code of the user, so a slow
-callback cannot cost the client its lease. It ends only the futures that have a plain result and no callback. The
+callback cannot cost the client its session. It ends only the futures that have a plain result and no callback. The
 result thread ends the other futures, and further threads fetch large results as needed.
 
 Waking a thread takes longer than a short call. So while the network thread is idle, a thread that submits a lone call
@@ -68,7 +68,7 @@ _decode = msgpack.Decoder(CallsNews).decode
 class Link:
     """Serves the jobs of a queue until that queue is closed and has no calls or jobs left, or until `stop`.
 
-    `queue` is the `SubmitQueue`, and `ttl_s` is the duration of the client's lease.
+    `queue` is the `SubmitQueue`, and `ttl_s` is the timeout of the client's session.
     """
 
     def __init__(self, client: Connection, queue: Any, lock: Any, ttl_s: float) -> None:
@@ -205,7 +205,7 @@ class Link:
                 self._queue.finish(future, error)
 
     def stop(self) -> None:
-        """End all threads. A job that the masters still have fails when the client's lease expires."""
+        """End all threads. A job that the masters still have fails when the client's session expires."""
         with self._lock:
             self.stopped.set()
             self.wake()

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from tiflow.base import terminal
 from tiflow.client.display.progress_bar import ProgressBar
-from tiflow.client.shipping.leases import HeldLease, LeaseRenewer
+from tiflow.client.shipping.pins import HeldPin, PinRenewer
 from tiflow.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -30,7 +30,7 @@ from tiflow.rpc.api.blobs import FindBlobs, KeepBlobs, ReadBlobs, WriteBlobs
 from tiflow.rpc.patience import Wait
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.data.blobs import PART_BYTES, BlobLeaseStatus, BlobPart, ResultFile, Route
+from tiflow.spec.data.blobs import PART_BYTES, BlobPart, BlobPinStatus, ResultFile, Route
 from tiflow.spec.model import DEFAULT_PROJECT, Blob
 
 #: returns `size` bytes of a blob from an offset on: read(offset, size)
@@ -47,7 +47,7 @@ class ClientBlobs:
     """The blobs of one client. Thread-safe."""
 
     def __init__(self, masters: MasterChannel, executors: ExecutorChannels) -> None:
-        self.leases = LeaseRenewer(masters)
+        self.pins = PinRenewer(masters)
         self.addresses = frozenset(masters.addresses)
         #: the blob and the upload of each stored code, by project and code, least recently used first; see
         #: `program.stored`
@@ -58,7 +58,7 @@ class ClientBlobs:
         self._executors = executors
 
     def close(self) -> None:
-        self.leases.close()
+        self.pins.close()
 
     def resolve(self, project: str, wait: Wait | None = None) -> str:
         """Return the project that the masters actually use, because a token may replace the default project."""
@@ -67,7 +67,7 @@ class ClientBlobs:
             self._default_project = self._masters.call(GetCaller(), wait=wait).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
 
-    def store(self, project: str, blobs: Mapping[Blob, Read], name: str, wait: Wait | None = None) -> HeldLease:
+    def store(self, project: str, blobs: Mapping[Blob, Read], name: str, wait: Wait | None = None) -> HeldPin:
         """Store blobs, and return once they are on two machines. Only blobs that the cluster lacks are sent.
 
         Args:
@@ -80,24 +80,24 @@ class ClientBlobs:
             TiflowError: As for other requests.
         """
         self._masters.refuse_in_outage(wait)
-        lease, size_bytes = HeldLease(), sum(blob.size_bytes for blob in blobs)
+        pin, size_bytes = HeldPin(), sum(blob.size_bytes for blob in blobs)
         try:
             with ExitStack() as stack:
                 is_shown = size_bytes > PART_BYTES and _has_terminal()
                 bar = stack.enter_context(ProgressBar()) if is_shown else ProgressBar()
-                self._store(lease, KeepBlobs(lease.id, project, tuple(blobs)), blobs, bar, name, wait)
+                self._store(pin, KeepBlobs(pin.id, project, tuple(blobs)), blobs, bar, name, wait)
         except BaseException as error:
-            self.leases.end(lease.id)
+            self.pins.end(pin.id)
             if isinstance(error, OutcomeUnknown):  # the job that needs the blobs was certainly not sent
                 raise Unavailable(f"{name} cannot be sent: the masters do not answer; see `tiflow status`") from None
             if type(error) in (ResourceExhausted, InvalidArgument, Unavailable, FailedPrecondition):
                 raise type(error)(f"{name} ({terminal.size(size_bytes)}) cannot be sent: {error}") from None
             raise
-        return lease
+        return pin
 
     def _store(
         self,
-        lease: HeldLease,
+        pin: HeldPin,
         request: KeepBlobs,
         blobs: Mapping[Blob, Read],
         bar: ProgressBar,
@@ -105,10 +105,10 @@ class ClientBlobs:
         wait: Wait | None,
     ) -> None:
         failures: Counter[str] = Counter()
-        failure, lacks_space = "", False  # not the error, whose traceback would keep this frame and the lease alive
+        failure, lacks_space = "", False  # not the error, whose traceback would keep this frame and the pin alive
         problem_s = 0.0  # when the leader first had no holder for the next copy
         while True:
-            kept = self._keep(lease, request, wait)
+            kept = self._keep(pin, request, wait)
             if kept.is_safe:
                 break
             if kept.target is not None:
@@ -130,17 +130,17 @@ class ClientBlobs:
                     raise Unavailable(f"it cannot be stored on two machines: {failure or kept.problem}")
                 time.sleep(RETRY_S)
 
-    def confirm(self, lease: HeldLease, wait: Wait | None = None) -> str:
-        """Return why the blobs of a lease are gone, or "" if they still exist. Raises TiflowError."""
-        request = self.leases.request_of(lease)
+    def confirm(self, pin: HeldPin, wait: Wait | None = None) -> str:
+        """Return why the blobs of a pin are gone, or "" if they still exist. Raises TiflowError."""
+        request = self.pins.request_of(pin)
         if request is None:
             return "its client was closed, or the value was put before this process was forked"
         until_s = math.inf
-        while self.leases.may_have_expired(lease):
+        while self.pins.may_have_expired(pin):
             self._masters.refuse_in_outage(wait)
             self._masters.call(request, wait=wait)
             if all(self._masters.call(FindBlobs(request.project, request.blobs), wait=wait).holders):
-                lease.was_interrupted = False
+                pin.was_interrupted = False
                 break
             until_s = min(until_s, time.monotonic() + REPORTED_S)  # counted from the first answer
             if time.monotonic() > until_s:
@@ -148,29 +148,29 @@ class ClientBlobs:
             time.sleep(RETRY_S)
         return ""
 
-    def adopt(self, project: str, blob: Blob, result: ResultFile) -> HeldLease | None:
+    def adopt(self, project: str, blob: Blob, result: ResultFile) -> HeldPin | None:
         """Turn a result into a blob without passing it through this process. Return None if that fails."""
-        lease = HeldLease()
-        request = KeepBlobs(lease.id, project, (blob,), result=result)
+        pin = HeldPin()
+        request = KeepBlobs(pin.id, project, (blob,), result=result)
         try:
             while True:
-                kept = self._keep(lease, request)
+                kept = self._keep(pin, request)
                 if kept.is_safe:
                     break
                 if kept.missing or kept.problem:
                     return None
         except TiflowError:
             return None
-        return lease
+        return pin
 
-    def _keep(self, lease: HeldLease, request: KeepBlobs, wait: Wait | None = None) -> BlobLeaseStatus:
+    def _keep(self, pin: HeldPin, request: KeepBlobs, wait: Wait | None = None) -> BlobPinStatus:
         try:
             kept = self._masters.call(request, wait=wait)
         except ResourceExhausted:
-            self.leases.end()  # handles may have been deleted just before
+            self.pins.end()  # handles may have been deleted just before
             kept = self._masters.call(request, wait=wait)
-        if self.leases.request_of(lease) is None:
-            self.leases.hold(lease, request, kept.lease_ms)
+        if self.pins.request_of(pin) is None:
+            self.pins.hold(pin, request, kept.ttl_ms)
         return kept
 
     def _write(self, route: Route, project: str, blobs: Mapping[Blob, Read], bar: ProgressBar, name: str) -> None:

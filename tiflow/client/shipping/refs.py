@@ -186,8 +186,8 @@ class Packed:
     def _checked(self, handle: Ref[Any]) -> Ref[Any]:
         upload = handle._upload
         if upload is not self.upload:
-            for lease in upload.leases:
-                reason = upload.blobs.confirm(lease, self.upload.wait)
+            for pin in upload.pins:
+                reason = upload.blobs.confirm(pin, self.upload.wait)
                 if reason:
                     raise FailedPrecondition(f"{handle!r}: {reason}; put the value again")
             if not _is_same_place(upload, self.upload):

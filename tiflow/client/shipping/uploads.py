@@ -13,7 +13,7 @@ from itertools import accumulate
 from typing import Any, BinaryIO, Self
 
 from tiflow.client.shipping.blobs import ClientBlobs, Read
-from tiflow.client.shipping.leases import HeldLease
+from tiflow.client.shipping.pins import HeldPin
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.rpc.patience import UNLIMITED
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
@@ -33,7 +33,7 @@ class Upload:
 
     def __init__(self, blobs: ClientBlobs, project: str, *, dry_run: bool = False, is_deferred: bool = False) -> None:
         self.blobs, self.project = blobs, project
-        self.leases: list[HeldLease] = []
+        self.pins: list[HeldPin] = []
         self.used: list[object] = []  #: handles that must live as long as this upload
         self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
         self.dry_run, self.is_deferred = dry_run, is_deferred
@@ -55,8 +55,8 @@ class Upload:
 
     def close(self) -> None:
         """Let the cluster remove the blobs to which no job refers."""
-        if self.leases:
-            self.blobs.leases.end(*(lease.id for lease in self.leases))
+        if self.pins:
+            self.blobs.pins.end(*(pin.id for pin in self.pins))
 
     def another(self) -> "Upload":
         """Return an empty upload for the same project."""
@@ -64,11 +64,11 @@ class Upload:
 
     def may_have_expired(self) -> bool:
         """Whether the cluster may have removed the blobs, for example while this machine slept."""
-        return any(map(self.blobs.leases.may_have_expired, self.leases))
+        return any(map(self.blobs.pins.may_have_expired, self.pins))
 
     def is_lost(self) -> bool:
         """Whether the cluster no longer keeps the blobs. In case of doubt, this asks the masters."""
-        return any(map(self.blobs.confirm, self.leases))
+        return any(map(self.blobs.confirm, self.pins))
 
     def add(self, *parts: Any, name: str = "") -> Blob:
         """Add the concatenation of buffers, which may change afterwards. `name` is for progress and errors."""
@@ -130,7 +130,7 @@ class Upload:
     def _send(self, blobs: dict[Blob, Read], name: str) -> None:
         try:
             if blobs and self.error is None:
-                self.leases.append(self.blobs.store(self.project, blobs, name or "data", self.wait))
+                self.pins.append(self.blobs.store(self.project, blobs, name or "data", self.wait))
         except TiflowError as error:
             self.error = error
         if self.error is not None:

@@ -33,7 +33,7 @@ from tiflow.rpc.api.blobs import (
     KeepResult,
     ReadBlobs,
     ReadResult,
-    RenewLeases,
+    RenewPins,
     ReportBlobs,
     WriteBlobs,
 )
@@ -41,7 +41,7 @@ from tiflow.sched.actions.calls import stop_by_owner
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
-from tiflow.spec.data.blobs import BlobLeaseStatus, BlobPart, Key, Orders, Route, Sources
+from tiflow.spec.data.blobs import BlobPart, BlobPinStatus, Key, Orders, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.store.holder import READ_S_MAX, Holder
 
@@ -72,14 +72,14 @@ class BlobService:
 
     # ---- on the leader
 
-    async def keep_blobs(self, request: KeepBlobs, caller: Caller) -> BlobLeaseStatus:
+    async def keep_blobs(self, request: KeepBlobs, caller: Caller) -> BlobPinStatus:
         replicator, project = self._replicator, request.project
         keys = [Key(project, blob) for blob in request.blobs]
-        is_new = await self._lease(replicator, request, keys)
-        kept, until_s = partial(BlobLeaseStatus, project, self._config.lease.ms), monotonic() + WAIT_S_MAX
-        if is_new and not request.only_lease and request.result is not None and len(keys) == 1:
+        is_new = await self._pin(replicator, request, keys)
+        kept, until_s = partial(BlobPinStatus, project, self._config.lease.ms), monotonic() + WAIT_S_MAX
+        if is_new and not request.only_pin and request.result is not None and len(keys) == 1:
             self._adopt(replicator, keys[0], request)
-        while not request.only_lease and request.lease in replicator.catalog.leases:
+        while not request.only_pin and request.pin in replicator.catalog.pins:
             places, entries = replicator.places(), replicator.catalog.entries
             unsafe = [key for key in keys if not places.is_safe(entries[key])]
             missing = [key for key in unsafe if entries[key].holders.isdisjoint(places.live)]
@@ -106,23 +106,23 @@ class BlobService:
             await replicator.wait(until_s - monotonic())
         return kept()
 
-    async def _lease(self, replicator: BlobReplicator, request: KeepBlobs, keys: list[Key]) -> bool:
-        """Begin or renew the lease. Return whether it is new."""
+    async def _pin(self, replicator: BlobReplicator, request: KeepBlobs, keys: list[Key]) -> bool:
+        """Begin or renew the pin. Return whether it is new."""
         state, catalog, project = self._context.state, replicator.catalog, request.project
         if project != DEFAULT_PROJECT and project not in state.projects:
             raise NotFound(f"project {project} not found; create it with `tiflow project set {project}`")
-        known = catalog.leases.get(request.lease)
+        known = catalog.pins.get(request.pin)
         if known is not None and known.keys != keys:
-            raise FailedPrecondition(f"lease = {request.lease}: is in use for other data; use a new lease id")
-        # A lease from the previous leader has already passed the quota check. Any other lease must be checked, or it
+            raise FailedPrecondition(f"pin = {request.pin}: is in use for other data; use a new pin id")
+        # A pin from the previous leader has already passed the quota check. Any other pin must be checked, or it
         # could revive released blobs without limit.
-        if known is None and (replicator.knows_leases or not request.only_lease):
+        if known is None and (replicator.knows_pins or not request.only_pin):
             try:
                 catalog.check_quota(state, project, keys)
             except ResourceExhausted:
                 await replicator.sweep_for_room()
                 catalog.check_quota(self._context.state, project, keys)
-        catalog.lease(request.lease, project, keys, monotonic() + self._config.lease.seconds, monotonic())
+        catalog.pin(request.pin, project, keys, monotonic() + self._config.lease.seconds, monotonic())
         return known is None
 
     def _adopt(self, replicator: BlobReplicator, key: Key, request: KeepBlobs) -> None:
@@ -134,7 +134,7 @@ class BlobService:
 
     async def _expect(self, replicator: BlobReplicator, keys: list[Key], avoid: Sequence[str]) -> str:
         """Return the holder that now expects the blobs, or "" if it refused. Raises like `BlobReplicator.choose`."""
-        replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_lease`
+        replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_pin`
         size_bytes = sum(key.blob.size_bytes for key in keys)
         holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]], size_bytes, avoid)
         request = ExpectBlobs(holder, keys[0].project, tuple(key.blob for key in keys))
@@ -145,16 +145,16 @@ class BlobService:
             return ""
         return holder
 
-    async def keep_result(self, request: KeepResult, caller: Caller) -> BlobLeaseStatus:
+    async def keep_result(self, request: KeepResult, caller: Caller) -> BlobPinStatus:
         replicator, call = self._replicator, self._context.own_call(request.placement, caller)
         if call is None or _is_stopping(self._context.state, call):
             raise FailedPrecondition("the attempt has ended, or its job is being stopped")
         key = Key(call.request.project, request.blob)
-        lease = f"fence {request.placement}"  # the space keeps clients from using this lease id
-        await self._lease(replicator, KeepBlobs(lease, key.project, (key.blob,)), [key])
-        replicator.catalog.leases[lease].fence = request.placement
-        kept, until_s = BlobLeaseStatus(key.project, 0), monotonic() + WAIT_S_MAX
-        while lease in replicator.catalog.leases and monotonic() < until_s:
+        pin = f"fence {request.placement}"  # the space keeps clients from using this pin id
+        await self._pin(replicator, KeepBlobs(pin, key.project, (key.blob,)), [key])
+        replicator.catalog.pins[pin].fence = request.placement
+        kept, until_s = BlobPinStatus(key.project, 0), monotonic() + WAIT_S_MAX
+        while pin in replicator.catalog.pins and monotonic() < until_s:
             places, entry = replicator.places(), replicator.catalog.entries[key]
             if places.is_safe(entry):
                 return replace(kept, is_safe=True)
@@ -181,16 +181,16 @@ class BlobService:
             raise Unavailable("the new leader does not know yet where the result is")
         return b""
 
-    async def renew_leases(self, request: RenewLeases, caller: Caller) -> Sequence[str]:
+    async def renew_pins(self, request: RenewPins, caller: Caller) -> Sequence[str]:
         catalog, now_s = self._replicator.catalog, monotonic()
 
         def is_visible(id: str) -> bool:
-            return id in catalog.leases and caller.principal.sees(catalog.leases[id].project)
+            return id in catalog.pins and caller.principal.sees(catalog.pins[id].project)
 
         for id in filter(is_visible, request.end):
-            catalog.end_lease(id, now_s)
+            catalog.end_pin(id, now_s)
         for id in filter(is_visible, request.renew):
-            catalog.leases[id].until_s = now_s + self._config.lease.seconds
+            catalog.pins[id].until_s = now_s + self._config.lease.seconds
         return [id for id in request.renew if not is_visible(id)]
 
     async def find_blobs(self, request: FindBlobs, caller: Caller) -> Sources:

@@ -191,7 +191,7 @@ class Services:
             blobs.KeepBlobs: self.blobs.keep_blobs,
             blobs.KeepResult: self.blobs.keep_result,
             blobs.ReadResult: self.blobs.read_result,
-            blobs.RenewLeases: self.blobs.renew_leases,
+            blobs.RenewPins: self.blobs.renew_pins,
             blobs.FindBlobs: self.blobs.find_blobs,
             blobs.IsHolderDown: self.blobs.is_holder_down,
             executors.RefusePlacement: self.executors.refuse_placement,

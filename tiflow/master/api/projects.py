@@ -68,7 +68,7 @@ class ProjectService:
         if name == DEFAULT_PROJECT:
             return
         self._context.authenticator.end_invalid()
-        leader.blobs.end_leases(name)
+        leader.blobs.end_pins(name)
         # Deleting many jobs can outlast the caller's timeout, so a repeated request joins the running deletion.
         if name not in self._deletions:
             deletion = self._scope.spawn_contained(self._finish_deletion(name), expected=(TiflowError,))

@@ -4,7 +4,7 @@ A blob is named by its SHA-256, and is stored by holders, which are executors an
 replicated state and the archive say which jobs need which blobs (`master.work.blobs`), so every leader knows that.
 Where the copies are is not replicated: each holder reports its blobs to every new leader.
 
-    catalog.py      the holders of each blob, the leases of clients, and the usage of each project
+    catalog.py      the holders of each blob, the pins of clients, and the usage of each project
     references.py   collects the blobs of the apps, the schedules and all jobs, including archived jobs
     copies.py       chooses the holders for new copies, so that they are on different machines
     census.py       counts the blobs that are lost or have too few copies, for the status and the metrics

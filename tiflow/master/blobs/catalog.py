@@ -1,6 +1,6 @@
 """What the leader knows about blobs: where they are, and who needs them. No I/O; times are arguments.
 
-Each sweep sets the `Use` of every blob from the leases, the state and the archive. A blob is *needed* while a lease,
+Each sweep sets the `Use` of every blob from the pins, the state and the archive. A blob is *needed* while a pin,
 a schedule or an unfinished job refers to it, or while it is a recent result of a job. Needed blobs count for the
 quota of their project. The other blobs of ended jobs are evicted to make room for needed blobs of the same project.
 Spare blobs are also evicted when a disk is full.
@@ -18,13 +18,13 @@ from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key, Use
 from tiflow.spec.model import Blob
 
-LEASED_MAX = 200_000  #: blobs in all leases of a project, which need memory here
+PINNED_MAX = 200_000  #: blobs in all pins of a project, which need memory here
 
 
 class CatalogEntry(Struct, gc=False):
-    touched_s: float  #: when it was last leased, released or used
+    touched_s: float  #: when it was last pinned, released or used
     holders: set[str] = field(default_factory=set)
-    leases: int = 0
+    pins: int = 0
     #: This may overestimate the use, but never underestimates it. A blob that no sweep has seen yet is not removed.
     use: Use = Use.RETRY
     is_scheduled: bool = False  #: whether a schedule needs it
@@ -53,11 +53,11 @@ class Inventory(Struct):
     to_remove: set[Key] = field(default_factory=set)
 
 
-class BlobLease(Struct):
+class BlobPin(Struct):
     project: str
     keys: Sequence[Key]
     until_s: float
-    fence: int = 0  #: if not 0, the lease protects the result of the attempt with this token, and ends with it
+    fence: int = 0  #: if not 0, the pin protects the result of the attempt with this token, and ends with it
 
     def has_ended(self, now_s: float, fences: Container[int]) -> bool:
         if self.fence:
@@ -69,48 +69,48 @@ class Catalog:
     def __init__(self) -> None:
         self.entries: dict[Key, CatalogEntry] = {}
         self.inventories: dict[str, Inventory] = {}  #: by holder
-        self.leases: dict[str, BlobLease] = {}
+        self.pins: dict[str, BlobPin] = {}
         self.needed_bytes: Counter[str] = Counter()  #: by project
-        self._leased: Counter[str] = Counter()  #: by project
+        self._pinned: Counter[str] = Counter()  #: by project
 
     def entry(self, key: Key, now_s: float) -> CatalogEntry:
         return self.entries.get(key) or self.entries.setdefault(key, CatalogEntry(now_s))
 
-    # ---- leases
+    # ---- pins
 
-    def lease(self, id: str, project: str, keys: Sequence[Key], until_s: float, now_s: float) -> None:
-        """Begin or renew a lease. Raises ResourceExhausted."""
-        if id in self.leases:
-            self.leases[id].until_s = until_s
+    def pin(self, id: str, project: str, keys: Sequence[Key], until_s: float, now_s: float) -> None:
+        """Begin or renew a pin. Raises ResourceExhausted."""
+        if id in self.pins:
+            self.pins[id].until_s = until_s
             return
-        if self._leased[project] + max(1, len(keys)) > LEASED_MAX:
+        if self._pinned[project] + max(1, len(keys)) > PINNED_MAX:
             raise ResourceExhausted(
-                f"the clients of project {project} may keep at most {LEASED_MAX} values in the cluster; store fewer, "
+                f"the clients of project {project} may keep at most {PINNED_MAX} values in the cluster; store fewer, "
                 "larger values"
             )
-        self.leases[id] = BlobLease(project, keys, until_s)
-        self._leased[project] += max(1, len(keys))
+        self.pins[id] = BlobPin(project, keys, until_s)
+        self._pinned[project] += max(1, len(keys))
         for key in keys:
             entry = self.entry(key, now_s)
-            entry.leases += 1
+            entry.pins += 1
             entry.touched_s = now_s
             self.set_use(key, entry, Use.ACTIVE)
 
-    def end_lease(self, id: str, now_s: float) -> None:
-        lease = self.leases.pop(id, None)
-        if lease is not None:
-            self._leased[lease.project] -= max(1, len(lease.keys))
-            for key in lease.keys:
+    def end_pin(self, id: str, now_s: float) -> None:
+        pin = self.pins.pop(id, None)
+        if pin is not None:
+            self._pinned[pin.project] -= max(1, len(pin.keys))
+            for key in pin.keys:
                 entry = self.entries[key]
-                entry.leases, entry.touched_s = entry.leases - 1, now_s
+                entry.pins, entry.touched_s = entry.pins - 1, now_s
                 # otherwise a client could fill the leader's memory with blobs that it never sends
-                if not (entry.leases or entry.was_stored):
+                if not (entry.pins or entry.was_stored):
                     self.set_use(key, entry, Use.NONE)
                     del self.entries[key]
 
     def check_quota(self, state: State, project: str, keys: Iterable[Key]) -> None:
-        """Raise QuotaExceeded if these blobs would exceed the project's quota. A blob that is leased but not yet
-        stored is checked again, because a lease that is resumed after a change of leader skips the check."""
+        """Raise QuotaExceeded if these blobs would exceed the project's quota. A blob that is pinned but not yet
+        stored is checked again, because a pin that is resumed after a change of leader skips the check."""
         new_bytes, used_bytes = 0, self.needed_bytes[project]
         for key in set(keys):
             entry = self.entries.get(key)

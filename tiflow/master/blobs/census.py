@@ -38,12 +38,12 @@ class Census:
         self._found: dict[tuple[str, str], Risk] = {}  #: the next `overdue`, by project and state
         self._since_s: dict[Key, float] = {}  #: since when each blob has lacked copies
 
-    def note_reports(self, *, are_leases_known: bool) -> None:
-        """Note that the holders have had the time to report. A blob without a known use may still have a lease."""
+    def note_reports(self, *, are_pins_known: bool) -> None:
+        """Note that the holders have had the time to report. A blob without a known use may still have a pin."""
         self.knows_copies = True
         if not self.knows_projects:
             unneeded = sum(not entry.is_needed for entry in self._catalog.entries.values())
-            self.knows_projects = are_leases_known or unneeded <= self._spare
+            self.knows_projects = are_pins_known or unneeded <= self._spare
 
     def project_bytes(self, project: str) -> int | None:
         """Return the size of the needed blobs of a project, without copies; None if unknown."""

@@ -30,7 +30,7 @@ def describe_missing(key: Key) -> str:
 
 
 @contextmanager
-def leased(catalog: Catalog, keys: Iterable[Key]) -> Iterator[None]:
+def pinned(catalog: Catalog, keys: Iterable[Key]) -> Iterator[None]:
     """Keep blobs during the block, even if their jobs are deleted meanwhile."""
     by_project: dict[str, list[Key]] = {}
     for key in keys:
@@ -38,12 +38,12 @@ def leased(catalog: Catalog, keys: Iterable[Key]) -> Iterator[None]:
     prefix = f"backup-{os.urandom(16).hex()}"
     for project, own in by_project.items():
         with suppress(ResourceExhausted):  # a blob that disappears is then reported as missing
-            catalog.lease(f"{prefix}-{project}", project, own, math.inf, monotonic())
+            catalog.pin(f"{prefix}-{project}", project, own, math.inf, monotonic())
     try:
         yield
     finally:
         for project in by_project:
-            catalog.end_lease(f"{prefix}-{project}", monotonic())
+            catalog.end_pin(f"{prefix}-{project}", monotonic())
 
 
 async def from_cluster(

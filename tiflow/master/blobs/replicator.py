@@ -75,7 +75,7 @@ class BlobReplicator:
         self._channels = replica.channels
         self._machine = machine()
         self._began_s = monotonic()
-        #: until then, clients may have leases that this leader does not know
+        #: until then, clients may have pins that this leader does not know
         self._settled_s = monotonic() + config.lease.seconds
         #: the executors of earlier leaders, by uid: until when they may have results that this leader does not know
         self._returning = dict.fromkeys(replica.state.index.executors.values(), math.inf)
@@ -116,8 +116,8 @@ class BlobReplicator:
         return monotonic() > self._began_s + self._interval_s + START_S
 
     @property
-    def knows_leases(self) -> bool:
-        """Whether all clients have had time to resume their leases with this leader."""
+    def knows_pins(self) -> bool:
+        """Whether all clients have had time to resume their pins with this leader."""
         return monotonic() > self._settled_s
 
     @property
@@ -357,10 +357,10 @@ class BlobReplicator:
                 amounts[holder] = amounts.get(holder, 0) + blob.size_bytes
         return amounts
 
-    def end_leases(self, project: str) -> None:
+    def end_pins(self, project: str) -> None:
         """Let the next sweeps discard the values that clients have put into a deleted project."""
-        for id in [id for id, lease in self.catalog.leases.items() if lease.project == project]:
-            self.catalog.end_lease(id, monotonic())
+        for id in [id for id, pin in self.catalog.pins.items() if pin.project == project]:
+            self.catalog.end_pin(id, monotonic())
 
     async def sweep_for_room(self) -> None:
         """Sweep now, because data may have been released just before. Tasks that wait for room ask again and again,
@@ -375,11 +375,11 @@ class BlobReplicator:
         async with self._sweeping:
             catalog, began_s = self.catalog, monotonic()
             if began_s > self._due_s + self._config.lease.seconds / 2:
-                # this process was stopped, so clients could not renew their leases
+                # this process was stopped, so clients could not renew their pins
                 self._settled_s = began_s + self._config.lease.seconds
             fences = self._replica.state.index.fences
-            for id in [id for id, lease in catalog.leases.items() if lease.has_ended(began_s, fences)]:
-                catalog.end_lease(id, began_s)
+            for id in [id for id, pin in catalog.pins.items() if pin.has_ended(began_s, fences)]:
+                catalog.end_pin(id, began_s)
             for holder in [
                 id for id, inventory in catalog.inventories.items() if inventory.seen_s < began_s - FORGET_S
             ]:
@@ -391,11 +391,11 @@ class BlobReplicator:
                 await self._sweep(began_s)
             if knows_holders:
                 self._unsafe_at_s = began_s
-                self.census.note_reports(are_leases_known=began_s > self._settled_s)
+                self.census.note_reports(are_pins_known=began_s > self._settled_s)
 
     def _note_returns(self, now_s: float) -> None:
-        """Give each returning executor time to report its results. It may be holding back a result whose lease ended
-        with the previous leader. It has as long as a client has for its leases, counted from the start of its
+        """Give each returning executor time to report its results. It may be holding back a result whose pin ended
+        with the previous leader. It has as long as a client has for its pins, counted from the start of its
         session."""
         for uid, until_s in list(self._returning.items()):
             if until_s < now_s or not self._replica.state.index.leased_on(uid):
@@ -413,7 +413,7 @@ class BlobReplicator:
         await add_archived(self._replica, found, self._archive)
         self._has_references = bool(found.uses) or not found.has_archive
         may_remove = found.has_archive and began_s > self._settled_s
-        # without all leases and all archived jobs, any blob may still be needed
+        # without all pins and all archived jobs, any blob may still be needed
         unknown = Use.NONE if may_remove and not self._archive.has_lost_jobs else Use.RETRY
         async for key in in_slices(list(catalog.entries)):
             if key in catalog.entries:
@@ -442,7 +442,7 @@ class BlobReplicator:
         sweep misses a job that was added while it ran."""
         entry = self.catalog.entries[key]
         use, _ = found.uses.get(key, (unknown, 0))
-        if entry.leases or use == Use.ACTIVE:
+        if entry.pins or use == Use.ACTIVE:
             use, entry.touched_s, entry.was_evicted = Use.ACTIVE, began_s, False
         elif entry.touched_s >= began_s:  # a job that is newer than `found` may refer to it
             return

@@ -53,7 +53,7 @@ _SENTENCES = {
     Code.OWNER_ENDED: "canceled, because its job has ended",
     Code.OWNER_CANCELED: "its parent was canceled",
     Code.FUTURE_CANCELED: "its future was canceled",
-    Code.CLIENT_GONE: "its client is gone: it has not renewed its lease",
+    Code.CLIENT_GONE: "its client is gone: it has not renewed its session",
     Code.DEADLINE_PASSED: "timed out (deadline)",
     Code.EXPIRED: "timed out without a placed task (expires)",
     Code.ITEMS_FAILED: "some of its tasks have failed",

@@ -99,7 +99,7 @@ class CallsNews(Struct, frozen=True, array_like=True):
 
 
 class SubmitCalls(Request[CallsNews], frozen=True):
-    """Add calls to the jobs of a client, and read their outcomes. Each message renews the client's lease.
+    """Add calls to the jobs of a client, and read their outcomes. Each message renews the client's session.
 
     A message can be repeated in a new stream without any further effect.
     """

@@ -155,7 +155,7 @@ def may_block(state: State, lease: Lease, items: int) -> bool:
 
 
 def _update_run_time(state: State, call: Call, lease: Lease, report: Report, code: Code) -> None:
-    """Keep the estimate that decides how many calls are sent ahead. It rises at once, and falls by half per item."""
+    """Keep the estimate that decides how many calls are prefetched. It rises at once, and falls by half per item."""
     function = call.request.function
     known = state.run_times.get(function)
     if code is Code.GIVEN_BACK and lease.stop is None and known is not None:

@@ -2,7 +2,7 @@
 
 A client opens one job of the kind SUBMISSIONS for each function, with `jobs.start`. That job owns the calls, counts
 them, and keeps their failures. A call's row stays until the client has its outcome and releases the row. The leader
-tracks the clients' leases in memory, as it does for executors, and calls `expire_client` when a lease runs out.
+tracks the clients' sessions in memory, as it does for executors, and calls `expire_client` when a session expires.
 
 The client chooses the position of each call, in ascending order; a map takes one position for each item.
 """
@@ -30,7 +30,7 @@ def submit(
     """Add a call or a map to a client's submissions. Return its uid, or 0 for a late repeat that needs no answer.
 
     Raises:
-        FailedPrecondition: The submissions were canceled, or their client's lease has run out.
+        FailedPrecondition: The submissions were canceled, or their client's session has expired.
         NotFound: The submissions no longer exist. See `jobs.start` for further errors.
     """
     owner = _find(state, uid)
@@ -107,7 +107,7 @@ def close(state: State, uid: int) -> None:
 
 
 def expire_client(state: State, client: str) -> None:
-    """Stop all calls of a client whose lease has run out.
+    """Stop all calls of a client whose session has expired.
 
     A job fails even if all its calls have ended. The client may still have outcomes to read or calls to send, and if
     it was only paused, it must learn why it has lost them.

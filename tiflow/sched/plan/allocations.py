@@ -17,8 +17,8 @@ from tiflow.sched.state.state import State
 from tiflow.spec.steps import PARKED_STEPS_MIN
 
 IsWanted: TypeAlias = Callable[[Allocation, SchedulingClass, bool], bool]  #: see `Contenders.want_slot`
-AHEAD_US = 100_000  #: short calls are sent ahead until their allocation has about this much work
-AHEAD_MAX = 512
+PREFETCH_US = 100_000  #: short calls are prefetched until their allocation has about this much work
+PREFETCH_MAX = 512
 #: Behind a task that is not short, but takes at most this long, one call is prefetched, so that the slot is not idle
 #: during a commit. Longer tasks would gain only a few percent.
 MEDIUM_US_MAX = 250_000
@@ -51,21 +51,21 @@ def capacity(state: State, demand: Demand) -> int:
     known = state.run_times.get(sched_class.function)
     if known is None or (options.limits and not sched_class.has_limits_already):
         return 1
-    if 2 * known.run_us <= AHEAD_US:
-        return min(AHEAD_US // known.run_us, AHEAD_MAX)
+    if 2 * known.run_us <= PREFETCH_US:
+        return min(PREFETCH_US // known.run_us, PREFETCH_MAX)
     return 2 if is_medium(state, demand.call) else 1
 
 
 def is_medium(state: State, call: Call) -> bool:
     """Whether a call is a task that is too long for batches, but short enough for one call to wait behind it."""
     known = state.run_times.get(call.request.function)
-    return known is not None and AHEAD_US // 2 < known.run_us <= MEDIUM_US_MAX and call.kind is not Kind.WORKFLOW
+    return known is not None and PREFETCH_US // 2 < known.run_us <= MEDIUM_US_MAX and call.kind is not Kind.WORKFLOW
 
 
 def batch_size(state: State, sched_class: SchedulingClass, waiting: int, allocations: int) -> int:
     """Return how many of the waiting short calls the next of these allocations should get."""
     run_us = state.run_times[sched_class.function].run_us
-    if 2 * run_us > AHEAD_US:
+    if 2 * run_us > PREFETCH_US:
         return 1
     even_share = -(-waiting // allocations)
     return max(even_share, BATCH_US // run_us)

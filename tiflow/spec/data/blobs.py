@@ -59,11 +59,11 @@ class ResultFile(Struct, frozen=True):
     attempt: Annotated[int, Meta(ge=0, le=1 << 32)]
 
 
-class BlobLeaseStatus(Struct, frozen=True):
-    """The state of the blobs of a lease."""
+class BlobPinStatus(Struct, frozen=True):
+    """The state of the blobs of a pin."""
 
     project: str
-    lease_ms: int  #: time within which the lease must be renewed
+    ttl_ms: int  #: time within which the pin must be renewed
     is_safe: bool = False  #: whether every blob is stored on two machines
     missing: tuple[int, ...] = ()  #: positions of the blobs that the client must write to `target`
     target: Route | None = None

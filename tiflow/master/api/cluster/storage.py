@@ -153,12 +153,12 @@ class StorageService:
             if not found.has_archive:
                 raise Unavailable("the leader cannot read its archive; `tiflow status` shows why")
 
-            # A lease counts for the quota of its project, so the blobs that the cluster may evict get no lease.
+            # A pin counts for the quota of its project, so the blobs that the cluster may evict get no pin.
             needed = [key for key, (use, _) in found.uses.items() if use >= Use.RESULT]
             lost = next((key for key in needed if not blobs.catalog.holders(*key)), None)
             if lost is not None and blobs.knows_holders:  # before the first part, a download can still report it
                 note_missing(for_backup.describe_missing(lost))
-            with for_backup.leased(blobs.catalog, needed):
+            with for_backup.pinned(blobs.catalog, needed):
                 async for part in _state_parts(head, slices):
                     yield part
                 for part in backup_file.authority_parts(Path(self._config.data_dir)):

@@ -1,7 +1,7 @@
-"""The clients of one term: their leases, and the streams that wait for changes of their calls.
+"""The clients of one term: their sessions, and the streams that wait for changes of their calls.
 
-Leases are kept in memory, in monotonic time, and only their expiry is logged. A new leader grants each client a full
-lease.
+Sessions are kept in memory, in monotonic time, and only their expiry is logged. A new leader grants each client a
+full session timeout.
 """
 
 from collections.abc import Callable
@@ -39,34 +39,34 @@ class Clients:
         self._clients: dict[str, _Client] = {}
         self._followed: dict[int, FollowedJob] = {}  #: by uid
         #: By uid, when a job expires unless a stream follows it. Its client may have given it up during an outage, or
-        #: never have learned that it was opened, and still renew the lease for other jobs.
+        #: never have learned that it was opened, and still renew the session for other jobs.
         self._unfollowed: dict[int, float] = {}
         for _, uid in state.index.clients:
-            self._begin_lease(state.calls[uid])
+            self._begin_session(state.calls[uid])
 
-    # ---- leases
+    # ---- sessions
 
-    def _begin_lease(self, job: Call) -> None:
+    def _begin_session(self, job: Call) -> None:
         client = self._clients.setdefault(job.request.client, _Client())
         client.ttl_s = max(client.ttl_s, job.request.client_ttl_ms / 1_000)
         client.until_s = self._unfollowed[job.uid] = self._clock() + client.ttl_s
 
     def renew(self, name: str, feed: Feed) -> None:
-        """Renew a lease because a message has arrived. Raises Unavailable if the client has a newer stream."""
+        """Renew a session because a message has arrived. Raises Unavailable if the client has a newer stream."""
         client = self._clients.get(name)
         if client is None or client.feed is not feed:
             raise Unavailable("a newer stream of the same client has replaced this stream")
         client.until_s = self._clock() + client.ttl_s
 
     def extend(self, pause_s: float) -> None:
-        """Extend all leases by a time in which this leader did not run, so that no client could renew its lease."""
+        """Extend all sessions by a time in which this leader did not run, so that no client could renew them."""
         for client in self._clients.values():
             client.until_s += pause_s
         for uid in self._unfollowed:
             self._unfollowed[uid] += pause_s
 
     def expired(self) -> list[str]:
-        """Return the clients that have open jobs but no lease, and forget the clients that have neither."""
+        """Return the clients that have open jobs but no session, and forget the clients that have neither."""
         now_s, found = self._clock(), []
         for name in [name for name, client in self._clients.items() if now_s >= client.until_s]:
             if self._has_jobs_to_stop(name):
@@ -76,7 +76,7 @@ class Clients:
         return found
 
     def abandoned(self) -> list[int]:
-        """Return the uids of the open jobs that no stream has followed for the duration of a lease."""
+        """Return the uids of the open jobs that no stream has followed for one session timeout."""
         now_s, found = self._clock(), []
         for uid in [uid for uid, until_s in self._unfollowed.items() if now_s >= until_s]:
             job = self._state.calls.get(uid)
@@ -132,7 +132,7 @@ class Clients:
         changes, followed, awaited = applied.changes, self._followed, self.awaited
         for uid, old, new in changes.get("calls", ()):
             if old is None and new.request.client:
-                self._begin_lease(new)
+                self._begin_session(new)
             if uid in awaited and (new is None or new.outcome is not None):
                 awaited.pop(uid)(new or old)
             if followed:

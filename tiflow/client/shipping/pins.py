@@ -1,4 +1,4 @@
-"""The leases by which a client keeps blobs in the cluster."""
+"""The pins by which a client keeps blobs in the cluster."""
 
 import os
 import queue
@@ -12,65 +12,65 @@ from msgspec.structs import replace
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
 from tiflow.errors import TiflowError, Unavailable
-from tiflow.rpc.api.blobs import KeepBlobs, RenewLeases
+from tiflow.rpc.api.blobs import KeepBlobs, RenewPins
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
 
-RENEWALS = 6  #: renewals per lease duration, because a new leader must learn of a lease within that duration
-END_S_MAX = 1.0  #: time limit for the request that ends leases; if it fails, they expire
+RENEWALS = 6  #: renewals per TTL, because a new leader must learn of a pin within one TTL
+END_S_MAX = 1.0  #: time limit for the request that ends pins; if it fails, they expire
 COLLECT_S = 0.1
 
 
-class HeldLease:
-    """A lease lasts as long as this object exists, and at most until its client is closed."""
+class HeldPin:
+    """A pin lasts as long as this object exists, and at most until its client is closed."""
 
     def __init__(self) -> None:
         self.id = os.urandom(16).hex()
         self.outlives_client = False
-        self.was_interrupted = False  #: whether a leader did not know the lease, and so may have removed its blobs
+        self.was_interrupted = False  #: whether a leader did not know the pin, and so may have removed its blobs
 
 
-class LeaseRenewer:
-    """Renews leases in a thread that runs only while there are leases. Thread-safe."""
+class PinRenewer:
+    """Renews pins in a thread that runs only while there are pins. Thread-safe."""
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
         self._reset()
-        after_fork(self._reset)  # the leases belong to the parent, which has the thread
+        after_fork(self._reset)  # the pins belong to the parent, which has the thread
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._held: dict[str, tuple[KeepBlobs, weakref.ref[HeldLease]]] = {}
+        self._held: dict[str, tuple[KeepBlobs, weakref.ref[HeldPin]]] = {}
         self._dropped: queue.SimpleQueue[str] = queue.SimpleQueue()  #: filled by the garbage collector, in any thread
         self._interval_s = 1.0
         self._renewed_at_s = 0.0  #: by the wall clock, which also runs while the machine sleeps
         self._is_running = False
 
-    def hold(self, lease: HeldLease, request: KeepBlobs, lease_ms: int) -> None:
-        """Renew a lease that the leader has granted for `request`."""
-        request = replace(request, avoid=(), result=None, only_lease=True)
+    def hold(self, pin: HeldPin, request: KeepBlobs, ttl_ms: int) -> None:
+        """Renew a pin that the leader has granted for `request`."""
+        request = replace(request, avoid=(), result=None, only_pin=True)
         with self._lock:
-            self._interval_s = lease_ms / 1e3 / RENEWALS
-            self._held[lease.id] = request, weakref.ref(lease)
-            weakref.finalize(lease, self._dropped.put, lease.id).atexit = False
+            self._interval_s = ttl_ms / 1e3 / RENEWALS
+            self._held[pin.id] = request, weakref.ref(pin)
+            weakref.finalize(pin, self._dropped.put, pin.id).atexit = False
             if self._is_running:
                 return
             self._is_running, self._renewed_at_s = True, time.time()
         # not under the lock: if the lock was created before gevent's patches, it would block all greenlets
-        OwnThread(target=self._run, name="tiflow-leases", daemon=True).start()
+        OwnThread(target=self._run, name="tiflow-pins", daemon=True).start()
 
-    def may_have_expired(self, lease: HeldLease) -> bool:
-        return lease.was_interrupted or time.time() - self._renewed_at_s > self._interval_s * RENEWALS / 2
+    def may_have_expired(self, pin: HeldPin) -> bool:
+        return pin.was_interrupted or time.time() - self._renewed_at_s > self._interval_s * RENEWALS / 2
 
-    def request_of(self, lease: HeldLease) -> KeepBlobs | None:
-        """Return the request that renews a lease, or None if the lease has ended."""
-        held = self._held.get(lease.id)
+    def request_of(self, pin: HeldPin) -> KeepBlobs | None:
+        """Return the request that renews a pin, or None if the pin has ended."""
+        held = self._held.get(pin.id)
         if held is None:
             return None
         return held[0]
 
     def end(self, *ids: str) -> bool:
-        """End these leases, and any leases whose objects were garbage collected. Return whether any were ended."""
+        """End these pins, and any pins whose objects were garbage collected. Return whether any were ended."""
         with self._lock:
             while not self._dropped.empty():
                 with suppress(queue.Empty):
@@ -78,13 +78,13 @@ class LeaseRenewer:
             ended = tuple(id for id in ids if self._held.pop(id, None))
         with suppress(TiflowError):
             for start in range(0, len(ended), BLOBS_PER_REQUEST):
-                self._masters.call(RenewLeases(end=ended[start : start + BLOBS_PER_REQUEST]), timeout_s=END_S_MAX)
+                self._masters.call(RenewPins(end=ended[start : start + BLOBS_PER_REQUEST]), timeout_s=END_S_MAX)
         return bool(ended)
 
     def close(self) -> None:
         with self._lock:
-            leases = [(id, lease()) for id, (_, lease) in self._held.items()]
-        self.end(*(id for id, lease in leases if not (lease and lease.outlives_client)))
+            pins = [(id, pin()) for id, (_, pin) in self._held.items()]
+        self.end(*(id for id, pin in pins if not (pin and pin.outlives_client)))
 
     def _run(self) -> None:
         renewed_s = time.monotonic()
@@ -103,10 +103,10 @@ class LeaseRenewer:
     def _renew(self) -> None:
         ids, began_at_s = tuple(self._held), time.time()
         for start in range(0, len(ids), BLOBS_PER_REQUEST):
-            for id in self._masters.call(RenewLeases(renew=ids[start : start + BLOBS_PER_REQUEST])):
+            for id in self._masters.call(RenewPins(renew=ids[start : start + BLOBS_PER_REQUEST])):
                 try:
                     if held := self._held.get(id):
-                        (held[1]() or HeldLease()).was_interrupted = True
+                        (held[1]() or HeldPin()).was_interrupted = True
                         self._masters.call(held[0])
                 except Unavailable:
                     raise
