@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = (
     "CONTRIBUTING.md",
     "docs/contributing/architecture.md",
+    "docs/contributing/glossary.md",
     "docs/contributing/releasing.md",
     "docs/contributing/sched.md",
 )

@@ -290,7 +290,7 @@ class RaftDriver:
         return recovered.term == 0 and len(recovered.entries) <= 1 and not (self._directory / "snapshot").exists()
 
     async def stop(self) -> None:
-        """Close all streams, write the write-ahead log and stop. Pending proposals fail with OutcomeUnknown."""
+        """Close all streams, flush the write-ahead log and stop. Pending proposals fail with OutcomeUnknown."""
         if not hasattr(self, "_writer"):
             return
         self._servicer.attach(None)

@@ -33,7 +33,7 @@ Usage = dict[str, int]  #: an amount for each key of TOLERANCES
 TOLERANCES = {
     "blobs": 0,  # nothing is left that could need one
     "processes": 2,  # below an executor; a process that checked a deploy may stay warm for ten minutes
-    "files": 10,  # the segments of the Raft log, snapshots and journals come and go
+    "files": 10,  # the segments of the Raft log, snapshots and report spools come and go
     # an executor keeps empty sandboxes for later tasks, each with a file beside it
     "files of sandboxes": 2 * FREE_MAX,
     "disk bytes": 16 * MIB,  # the Raft log is cut in whole segments

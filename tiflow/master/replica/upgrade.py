@@ -26,8 +26,8 @@ from tiflow.sched.state.state import State
 from tiflow.views.records import MasterInfo
 from tiflow.views.upgrade import check_ready, pending_upgrade
 
-#: Every release deletes `journal-*.tmp` when it opens the write-ahead log, and only the same release writes the file
-#: again. So a downgrade resets the timer, even if no master of the new release was running at that time.
+#: Every release deletes `journal-*.tmp` when it opens its Raft log, and only the same release writes the file again.
+#: So a downgrade resets the timer, even if no master of the new release was running at that time.
 TIMER_FILE = "journal-upgrade.tmp"
 CHECK_S = 0.5
 

@@ -440,8 +440,7 @@ class Core(Replication):
             self._snapshots.abort()
             self._snapshot_not_before = now_s() + SNAPSHOT_RETRY_S
             self.snapshot_error = error
-            # retry the snapshot, unless the disk is full: then each attempt would add a segment to the write-ahead
-            # log
+            # retry the snapshot, unless the disk is full: then each attempt would add a segment to the log
             if not is_no_space(error):
                 self._bytes_since_snapshot = self._limits.snapshot_bytes
             return

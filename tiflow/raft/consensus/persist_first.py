@@ -17,7 +17,7 @@ _PERSIST_FIRST: Final = frozenset({"request_vote", "response_vote", "next_node_i
 
 
 class HeldTransport(Transport):  # type: ignore[misc]
-    """Delays votes, vote requests and acknowledgements until the write-ahead log records behind them are on disk."""
+    """Delays votes, vote requests and acknowledgements until the log records behind them are on disk."""
 
     def __init__(self, wal: WriteAheadLog) -> None:
         super().__init__(None, None, [])
@@ -37,7 +37,7 @@ class HeldTransport(Transport):  # type: ignore[misc]
         return True
 
     def release(self) -> None:
-        """Send the delayed messages whose write-ahead log records are on disk now."""
+        """Send the delayed messages whose log records are on disk now."""
         while self._held and self._held[0][0] <= self._wal.durable_position:
             _, node, encoded = self._held.popleft()
             self.emit(node, encoded)

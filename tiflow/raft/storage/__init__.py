@@ -1,7 +1,7 @@
 """The data directory of a Raft member: everything that must survive a crash.
 
-- `wal` is the log, together with the term and the vote. `WriteAheadLog` is the view in memory that the core reads and
-  changes. It queues each change as an operation, which `WalFile` appends to checksummed segments.
+- `wal` is the write-ahead log, together with the term and the vote. `WriteAheadLog` is the view in memory that the
+  core reads and changes. It queues each change as an operation, which `WalFile` appends to checksummed segments.
 - `writer` runs the thread that writes these operations, with one fdatasync per batch. It then reports them as
   durable, which releases the messages that were waiting for the disk.
 - `snapshot` stores the state machine in one file, so that old segments can be deleted. It also splits a snapshot into

@@ -63,7 +63,7 @@ Entry = tuple[bytes, int, int]
 
 
 class WalDamaged(FailedPrecondition):
-    """Write-ahead log data that was already on disk has changed or is missing."""
+    """A part of the write-ahead log that was already on disk has changed or is missing."""
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
         super().__init__(

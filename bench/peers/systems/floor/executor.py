@@ -29,7 +29,7 @@ class Executor:
     """A worker is represented by its socket."""
 
     def __init__(self) -> None:
-        self._journal = os.open(f"{os.getpid()}.journal", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self._spool = os.open(f"{os.getpid()}.spool", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         self._backlog: deque[Call] = deque()
         self._idle = [self._start_worker() for _ in range(WORKERS)]
         #: workers whose workflow may continue once this many reports are committed
@@ -66,7 +66,7 @@ class Executor:
 
     def _on_reports(self, worker: socket.socket) -> None:
         message = worker.recv(WORKER_MESSAGE_BYTES_MAX)
-        os.write(self._journal, message)
+        os.write(self._spool, message)
         reports = decode_reports(message)
         self._reported += len(reports)
         self._unsent += reports
