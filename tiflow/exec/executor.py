@@ -126,7 +126,7 @@ class ExecutorProcess:
                 name=context.config.name,
                 uid=context.uid,
                 address=context.config.addr,
-                slots=context.agent.slots,
+                slots=context.agent.slots.count,
                 supervisor=context.supervisor.pid,
             )
             self._disk.check()  # before the first task can arrive
@@ -147,7 +147,7 @@ class ExecutorProcess:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(_exit_on_bug)
         # a thread for each task that may need one, so that no task waits for the file work of others
-        loop.set_default_executor(ThreadPoolExecutor(self._context.agent.slots + BLOCKED_MAX + OTHER_THREADS))
+        loop.set_default_executor(ThreadPoolExecutor(self._context.agent.slots.count + BLOCKED_MAX + OTHER_THREADS))
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._signals.release)
 
@@ -193,7 +193,7 @@ class ExecutorProcess:
         context, enrollment = self._context, self._startup.enrollment
         context.tasks.spawn(self._disk.run())
         context.tasks.spawn(self._disk.watch_for_hangs())
-        context.tasks.spawn(self._runner.shares.run(context.agent.assignments))
+        context.tasks.spawn(self._runner.shares.run(context.agent.leases.assignments))
         context.tasks.spawn(LimitEnforcer(context, self._runner).run())
         context.tasks.spawn(Sampler(context, self._runner).run())
         context.tasks.spawn(expiry.warn(self._startup.tls, self._session.note_certificate))
@@ -229,7 +229,7 @@ class ExecutorProcess:
         def left_s() -> float:
             return max(HANDOVER_S_MAX, deadline_s - now())
 
-        log.info("executor_draining", running=agent.busy_slots)
+        log.info("executor_draining", running=agent.slots.busy)
         runner.perform(agent.drain(now()))
         await self._wait_for_tasks(timeout_s)
         if runner.busy:  # after a further signal, the later waits are short, too
@@ -238,7 +238,7 @@ class ExecutorProcess:
         runner.perform(agent.release(now()))
         grace_s = agent.grace_left_s(now())
         if grace_s:
-            log.info("executor_stopping_tasks", running=agent.busy_slots, grace_s=round(grace_s))
+            log.info("executor_stopping_tasks", running=agent.slots.busy, grace_s=round(grace_s))
             await self._wait_for_tasks(grace_s)
         runner.perform(agent.release(now(), at_once=True))
         async with _at_most(HANDOVER_S_MAX):
@@ -260,13 +260,13 @@ class ExecutorProcess:
             wait.cancel()
 
     async def _until_idle(self) -> None:
-        while self._runner.busy or self._context.agent.killing:  # noqa: ASYNC110  once, at the end
+        while self._runner.busy or self._context.agent.executor_lease.is_killing:  # noqa: ASYNC110  once, at the end
             await asyncio.sleep(0.01)
 
     def _restart_without_supervisor(self) -> None:
         """Replace this process after the supervisor died: nothing would kill the tasks when the lease expires."""
         supervisor = self._context.supervisor
-        stopping = self._context.agent.draining
+        stopping = self._context.agent.intake.is_draining
         log.error("supervisor_died", consequence="its tasks are killed and run again", restarts=not stopping)
         for signum in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signum, signal.SIG_DFL)

@@ -14,7 +14,7 @@ from tests.sim.sched.leases import LEASE_MS
 from tests.sim.sched.masters import Message
 from tests.sim.sched.oracle import require
 from tests.sim.sched.workflows import Replay
-from tiflow.exec.agent.leases import LongLeases
+from tiflow.exec.agent.lease_expiry import LongLeases
 from tiflow.sched.actions import attempts, executors, gangs
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.state import cluster

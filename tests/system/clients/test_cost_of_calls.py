@@ -36,7 +36,7 @@ def slow_steps(x):
     return x
 """
 #: on a slow machine, even the cheapest workflow would run long enough to be reported as started
-NO_START_REPORTS = "from tiflow.exec.agent import core; core.STARTED_AFTER_S = 60"
+NO_START_REPORTS = "from tiflow.exec.agent import batches; batches.STARTED_AFTER_S = 60"
 COUNTING = """
 from tiflow.sched import entries
 from tiflow.master.api.watch import Watch

@@ -24,7 +24,8 @@ from tiflow.exec.agent.actions import (
     Terminate,
     call_id,
 )
-from tiflow.exec.agent.core import RESUME_S_MAX, YIELDED_PER_SLOT, Agent
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.agent.decisions.yielding import RESUME_S_MAX, YIELDED_PER_SLOT
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.spec.model import EXECUTOR_FAULT, HUNG, NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
@@ -77,11 +78,11 @@ def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work
 
     assert actions == [Replicate(single, forged)]
     assert agent.assign([single], 0.0) + agent.drain(0.0) + agent.revoke([1], 0.0, "drained") == []
-    assert (reports(agent), agent.held(), agent.busy_slots) == ([], [1], 0)
+    assert (reports(agent), agent.leases.held(), agent.slots.busy) == ([], [1], 0)
 
     agent.replicated(1, forged)
 
-    assert (reports(agent), agent.has(1)) == ([("succeeded", 1, 0, 1)], False)
+    assert (reports(agent), agent.leases.has(1)) == ([("succeeded", 1, 0, 1)], False)
 
 
 def test_with_at_most_once_a_failed_replication_is_not_the_tasks_own_failure():
@@ -145,7 +146,7 @@ def test_a_workflow_with_a_seat_of_its_own_keeps_its_slot():
 def in_timed_step():
     agent = leased(until=1_000.0)
     (run,) = agent.assign([assignment(1, 1, work=Python("m:f", runs_as="workflow"), grace_ms=300_000)], 0.0)
-    agent.read_step = lambda _: TimedStep(1, 0.0, 2.0)
+    agent.probes.read_step = lambda _: TimedStep(1, 0.0, 2.0)
     assert agent.tick({0: (run.number, 0, 0.0)}, 1.0) == []
     assert reports(agent) == [("started", 1, 0, 1)]
     return agent, run
@@ -155,9 +156,9 @@ def test_only_the_deadline_of_the_running_step_stops_a_workflow():
     agent, run = in_timed_step()
     assert agent.next_tick() == 1.0 + STEP_CHECK_S  # the next step may have a shorter timeout
 
-    agent.read_step = lambda _: None
+    agent.probes.read_step = lambda _: None
     assert agent.tick({}, 3.0) == []
-    agent.read_step = lambda _: TimedStep(2, 3.0, 2.0)
+    agent.probes.read_step = lambda _: TimedStep(2, 3.0, 2.0)
     assert agent.tick({}, 4.99) == []
     assert agent.next_tick() == 5.0
     assert agent.tick({}, 5.0) == [Skip(0, run.number), Terminate(0, "timeout")]
@@ -233,7 +234,7 @@ def test_heartbeats_count_from_the_start_of_the_function_and_do_not_extend_its_t
 ):
     agent, now = leased(until=1e6), 5.0
     (run,) = agent.assign([assignment(1, 1, timeout_ms=20_000, heartbeat_ms=2_000, worker=worker)], 0.0)
-    agent.read_beats = lambda slot: {(1, 0): min(now, last_beat), (1, 1): now, (2, 0): now}
+    agent.probes.read_beats = lambda slot: {(1, 0): min(now, last_beat), (1, 1): now, (2, 0): now}
     assert agent.tick({run.slot: (run.number, 0, 0.0)} if not worker else {}, 4.0, {run.slot: Stage.LOADING}) == []
 
     while not agent.tick({run.slot: (run.number, 0, 5.0)} if not worker else {}, now):
@@ -412,9 +413,9 @@ def test_all_tasks_are_killed_when_the_lease_expires_and_are_not_reported():
     assert agent.tick({}, now=2.9) == []
     assert agent.tick({}, now=3.0) == [KillAll()]
     assert agent.succeeded(0, 1, [b"x"], 5, now=3.1) == []
-    assert agent.lapsed
+    assert agent.executor_lease.has_lapsed
     assert not agent.report_queue
-    assert agent.held() == []
+    assert agent.leases.held() == []
 
 
 def test_a_task_that_ends_after_the_lease_is_not_reported():
@@ -434,8 +435,8 @@ def test_messages_to_an_incarnation_that_has_ended_start_nothing():
     assert agent.grant(8.0, now=3.2) == []  # the leader had sent both before it noticed
     assert agent.assign([assignment(2, 5)], now=3.2) == []
 
-    agent.begin_incarnation()
-    assert agent.held() == []
+    agent.executor_lease.begin_incarnation()
+    assert agent.leases.held() == []
     assert agent.grant(9.0, now=3.3) == []
 
 
@@ -479,7 +480,7 @@ def test_a_repeated_assignment_starts_nothing_twice():
     agent.succeeded(0, 1, [b"x"], 5, now=0.2)
     agent.batch_ended(0, 1, now=0.2)
     assert agent.assign([assignment(1, 1)], now=0.3) == []
-    assert agent.held() == [1]
+    assert agent.leases.held() == [1]
 
 
 def test_a_crash_fails_only_the_running_task():
@@ -589,7 +590,7 @@ def test_a_stop_decides_the_outcome_of_the_running_task_but_not_of_those_that_ha
     (run,) = agent.assign([assignment(1, 9, timeout_ms=500, grace_ms=1_000)], now=0.0)
     agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
-    agent.count_ended = lambda *_: 2  # the outcomes of tasks 1 and 2 are on their way
+    agent.probes.count_ended = lambda *_: 2  # the outcomes of tasks 1 and 2 are on their way
 
     assert stop(agent, run)[-1] == Terminate(0, reason)
     assert agent.grace_left_s(0.6) == pytest.approx(1.0)
@@ -609,7 +610,7 @@ def test_a_stop_decides_the_outcome_of_the_running_task_but_not_of_those_that_ha
 def test_exit_code_0_counts_only_if_the_command_had_exited_before_its_stop(has_exited, kind):
     agent = leased()
     (run,) = agent.assign([assignment(1, 1, work=COMMAND, grace_ms=1_000)], now=0.0)
-    agent.count_ended = lambda *_: int(has_exited)
+    agent.probes.count_ended = lambda *_: int(has_exited)
 
     agent.release(now=1.0)
     agent.command_ended(0, run.number, 0, "", False, 1, now=1.1)
@@ -833,9 +834,9 @@ class World:
                 self.signaled.add(self.running[action.slot].number)
             match action:
                 case Run(slot, _, _, start, stop, _):
-                    assert self.now < self.agent.lease_until, "started without a lease"
-                    assert not self.agent.lapsed, "started for an incarnation that has ended"
-                    assert not self.agent.unhealthy, "started while unhealthy"
+                    assert self.now < self.agent.executor_lease.until, "started without a lease"
+                    assert not self.agent.executor_lease.has_lapsed, "started for an incarnation that has ended"
+                    assert not self.agent.intake.problem, "started while unhealthy"
                     assert slot not in self.running, "two batches in a slot"
                     assert not self.all_dying
                     assert stop > start
@@ -852,8 +853,8 @@ class World:
                     if slot in self.running:
                         self.terminated.add(self.running[slot].number)
         # the supervisor enforces the same deadline
-        if self.now >= self.agent.lease_until and not self.all_dying:
-            assert self.agent.busy_slots == 0
+        if self.now >= self.agent.executor_lease.until and not self.all_dying:
+            assert self.agent.slots.busy == 0
 
     def take(self):
         while self.agent.report_queue.sendable:
@@ -914,7 +915,7 @@ def check_events(events, slots):
                 world.next_placement += 1
                 world.do(agent.assign([new], now))
             case "repeat" if world.assigned:
-                known = [p for p in agent.held() if p in world.assigned]
+                known = [p for p in agent.leases.held() if p in world.assigned]
                 world.do(agent.assign([world.assigned[p] for p in known], now))
             case "grant":
                 world.do(agent.grant(now - 0.05 + amount / 20, now))
@@ -970,7 +971,7 @@ def check_events(events, slots):
                 placement = list(world.assigned)[-1 - amount % min(3, len(world.assigned))]
                 world.do(agent.revoke_tasks(placement, range(amount % 7, amount), now))
             case "forget":
-                known = agent.held()[:1]
+                known = agent.leases.held()[:1]
                 world.do(agent.forget(known, now))
             case "ack":
                 agent.report_queue.acknowledge(max(agent.report_queue.in_flight, default=0))
@@ -988,14 +989,14 @@ def check_events(events, slots):
                 world.all_dying = False
                 world.running.clear()
                 world.do(agent.all_killed(now))
-            case "register" if agent.lapsed and not world.all_dying:
+            case "register" if agent.executor_lease.has_lapsed and not world.all_dying:
                 assert not world.running, "an agent registers only when nothing runs"
-                agent.begin_incarnation()
+                agent.executor_lease.begin_incarnation()
                 world.incarnation += 1
             case "late" if run:
                 world.do(agent.succeeded(slot, run.number - 1, [b"x"], 1, now))  # for an earlier batch
         at = agent.next_tick()
-        assert at is None or at <= agent.lease_until
+        assert at is None or at <= agent.executor_lease.until
     world.take()
     # liveness: with a lease and working slots, all assigned tasks end
     world.now += 1
@@ -1003,17 +1004,17 @@ def check_events(events, slots):
         world.all_dying = False
         world.running.clear()
         world.do(agent.all_killed(world.now))
-    if agent.lapsed:
-        agent.begin_incarnation()
+    if agent.executor_lease.has_lapsed:
+        agent.executor_lease.begin_incarnation()
         world.incarnation += 1
-    if agent.draining:
+    if agent.intake.is_draining:
         world.do(agent.release(world.now))
     world.do(agent.grant(world.now + 1e6, world.now))
     if world.all_dying:
         world.all_dying = False
         world.running.clear()
         world.do(agent.all_killed(world.now))
-        agent.begin_incarnation()
+        agent.executor_lease.begin_incarnation()
         world.incarnation += 1
         world.do(agent.grant(world.now + 1e6, world.now))
     while world.running:
@@ -1031,8 +1032,8 @@ def check_events(events, slots):
     for _ in range(3):  # two batches of reports were in flight, and there may be one more after them
         world.take()
         agent.report_queue.acknowledge(1 << 60)
-    assert agent.held() == []
-    assert agent.busy_slots == 0
+    assert agent.leases.held() == []
+    assert agent.slots.busy == 0
 
 
 def test_a_long_lease_lets_tasks_continue_but_not_begin():

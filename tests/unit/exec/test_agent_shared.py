@@ -70,9 +70,9 @@ def test_no_call_outlives_the_lease():
     agent.assign([calls(1, 3)], now=0.0)
     agent.tick({}, now=1.0)
 
-    assert agent.next_tick() == agent.lease_until
-    agent.tick({}, now=agent.lease_until)
-    assert (agent.killing, agent.busy_slots) == (True, 0)
+    assert agent.next_tick() == agent.executor_lease.until
+    agent.tick({}, now=agent.executor_lease.until)
+    assert (agent.executor_lease.is_killing, agent.slots.busy) == (True, 0)
 
 
 EVENTS = ("assign", "assign", "end", "fail", "refuse", "die", "revoke", "revoke one", "tick", "drain")
@@ -93,7 +93,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
             if isinstance(action, Run):
                 ids = [call_id(action.number, index) for index in range(action.start, action.stop)]
                 running.setdefault(action.slot, []).extend(ids)
-        assert agent.busy_slots == len(running) <= 2
+        assert agent.slots.busy == len(running) <= 2
 
     def take(number):
         slot = sorted(running)[number % len(running)]
@@ -136,7 +136,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
     reports = agent.report_queue.unacknowledged()
     reported = Counter((one.placement, index) for one in reports for index in range(one.start, one.stop))
     assert reported == {(placement, index): 1 for placement, size in sizes.items() for index in range(size)}
-    assert not agent.assignments()
+    assert not agent.leases.assignments()
     assert not any(b"partial" in (one.results or ()) for one in reports), "a call has succeeded after its stop"
 
 

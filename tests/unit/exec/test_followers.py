@@ -47,7 +47,7 @@ def test_a_higher_priority_passes_the_followers():
     *bulk, urgent = calls(5)
     (run,) = agent.assign(bulk, 0.0)
     held = []
-    agent.hold_followers = lambda slot: held.append(slot) or run.number
+    agent.probes.hold_prefetched = lambda slot: held.append(slot) or run.number
 
     agent.assign([replace(urgent, priority=1, tentative=False)], 0.0)
     (following,) = succeed(agent, run, moves_on=False)
@@ -103,19 +103,19 @@ def test_some_templates_have_no_followers(options):
 def test_a_stop_sends_a_signal_only_while_the_process_cannot_get_past_its_call(reached, is_killed, canceled):
     agent = leased()
     (run,) = agent.assign(calls(4), 0.0)
-    agent.hold_followers = lambda _: reached
+    agent.probes.hold_prefetched = lambda _: reached
 
     actions = agent.revoke([2], 0.0)
 
     assert actions == ([Skip(run.slot, 2), Kill(run.slot)] if is_killed else [])
     assert reports(agent) == canceled
-    assert agent.waiting_tasks == 4 - max(reached, 2)
+    assert agent.leases.waiting_tasks == 4 - max(reached, 2)
 
 
 def test_a_timeout_does_not_hit_the_follower_of_a_call_that_has_just_ended():
     agent = leased()
     (run,) = agent.assign(calls(2, timeout_ms=10), 0.0)
-    agent.hold_followers = lambda _: run.number + 1
+    agent.probes.hold_prefetched = lambda _: run.number + 1
 
     assert agent.tick({run.slot: (run.number, 0, 0.0)}, 0.02) == []
 
@@ -157,8 +157,8 @@ class Process:
 
     def __init__(self, agent):
         self.agent, self.runs, self.ran, self.hit = agent, [], [], set()
-        agent.hold_followers = self.hold_followers
-        agent.count_ended = lambda _, number: int(number < self.runs[0].number + self.ended)
+        agent.probes.hold_prefetched = self.hold_followers
+        agent.probes.count_ended = lambda _, number: int(number < self.runs[0].number + self.ended)
 
     def do(self, actions):
         for action in actions:
@@ -233,8 +233,8 @@ def test_in_any_order_a_call_runs_at_most_once_and_only_its_own_stop_or_crash_en
 
 #: No batch ends because this machine is slow.
 PATIENT = """
-from tiflow.exec.agent import core
-core.STARTED_AFTER_S = 3_600
+from tiflow.exec.agent import batches
+batches.STARTED_AFTER_S = 3_600
 """
 CALLS = """
 import os, pathlib, subprocess, sys, time

@@ -152,7 +152,7 @@ def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path,
 async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     may_sync = threading.Event()
     monkeypatch.setattr(persist, "sync_directory", lambda path: may_sync.wait(30))
-    agent, supervisor, memories = Mock(Agent, slots=0), Mock(), []
+    agent, supervisor, memories = Mock(Agent, slots=Mock(count=0)), Mock(), []
     agent.succeeded.return_value = agent.worker_died.return_value = []
     supervisor.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
     supervisor.run_helper.side_effect = lambda sandbox, call: asyncio.to_thread(helpers._call, call)
@@ -176,7 +176,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
 
 
 async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_take_the_retry(tmp_path: Path):
-    agent, supervisor, memories = Mock(Agent, slots=0), Mock(), []
+    agent, supervisor, memories = Mock(Agent, slots=Mock(count=0)), Mock(), []
     agent.failed.return_value = agent.batch_ended.return_value = []
     supervisor.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
     driver = PythonDriver(context_in(tmp_path, agent=agent, supervisor=supervisor), lambda actions: None)

@@ -173,7 +173,7 @@ async def test_the_reports_of_short_jobs_share_a_message(lead: Any, tmp_path: Pa
 def test_successes_without_results_are_collected_until_half_of_the_backlog_has_run(
     tmp_path: Path, kind: str, results: Any, waiting: int, interval_s: float
 ) -> None:
-    agent = Mock(slots=1, waiting_tasks=waiting)
+    agent = Mock(slots=Mock(count=1), leases=Mock(waiting_tasks=waiting))
     agent.report_queue.pending = {1: PendingReport(1, 0, 3, kind, results)}
 
     session = session_with(Mock(address="127.0.0.1:1"), idle_runner(), tmp_path, agent=agent)

@@ -37,7 +37,7 @@ def start(
 
 
 async def failure(context: ExecutorContext) -> str:
-    await eventually(lambda: not context.agent.has(1))
+    await eventually(lambda: not context.agent.leases.has(1))
     (report,) = (one for one in context.agent.report_queue.take().reports if one.kind != "started")
     assert report.kind == "failed"
     return report.error

@@ -12,7 +12,7 @@ from tiflow.exec.run import worker_pool
 def test_exits_are_hurried_while_a_worker_without_grace_is_exiting(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(worker_pool, "EVICTION_S", 0)
     monkeypatch.setattr(worker_pool, "ForkServers", Mock())
-    context = Mock(agent=Mock(slots=2))
+    context = Mock(agent=Mock(slots=Mock(count=2)))
 
     async def hurry() -> None:
         pool = worker_pool.WorkerPool(context, Mock(), Mock())

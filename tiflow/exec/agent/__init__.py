@@ -1,21 +1,26 @@
 """The executor's decisions, as a state machine without I/O. This code runs in the agent process.
 
-`Agent` in `core.py` knows the placements of this executor, its slots and its lease. Each method takes an event and
-the current time, and returns actions: run a batch, skip the rest of a batch, terminate or kill a process, or kill
-everything. Events come from the leader (assign, revoke, grant), from the drivers (a task has ended), and from a
-timer. `tiflow.exec.run.runner` performs the actions. Because this package reads no clock and touches no file, tests
-can drive it through any order of events.
+The leader *leases* ranges of tasks to the executor. The agent splits them into *batches*, runs each batch in a
+*slot*, and reports how the tasks end:
 
-    core         the state machine and its invariants
-    actions      its input (`Assignment`) and its output (`Run`, `Skip`, `Terminate`, `Cancel`, `Kill`, `KillAll`)
-    shared       async calls that share a process: their time limits, and which call caused a failure
-    local_steps  the time limits of the steps that run in the process of their workflow
-    leases       the long leases of single attempts
-    expiries     when waiting calls with the option `expires` are given back
-    devices      which GPUs a process gets
-    report_queue       reports about tasks, kept until the leader has committed them
-    batch_size   how many tasks a worker process gets at once, from the measured duration of earlier tasks
-    mask         replaces the values of secrets in output and errors
+    waiting ──dispatched──▶ in a slot ──succeeded, failed──▶ reported ──acknowledged──▶ forgotten
+       ├──revoked──▶ canceled   └──skipped, worker died──▶ waiting again (not started)
+       └──drained, expired, stuck──▶ released, so that the leader can place it elsewhere
 
-Start with the docstring of `core.py`, which shows the states of a task.
+Start with `Agent` in `core`. It passes each event to the part that decides, and returns `actions`, which
+`tiflow.exec.run.runner` performs. No part knows the `Agent`, reads a clock or touches a file.
+
+    decisions/               one module for each decision, such as prefetching, draining, timeouts and termination
+    leases, batches, slots   the state that those decisions work on
+    lease_expiry, contact    how long tasks may run without the masters, and when the masters were last missed
+    shared                   async calls that share a process: their time limits, and which call caused a failure
+    gangs, devices           the slots that the members of a gang claim, and the GPUs that a process gets
+    expiries, local_steps    the deadlines of calls with `expires`, and of steps in the process of their workflow
+    batch_size               how many tasks a process gets at once, from the measured duration of earlier tasks
+    probes                   what the agent can ask about its processes during a decision
+    report_queue             reports about tasks, kept until the leader has committed them
+    mask                     replaces the values of secrets in output and errors
+
+Three invariants hold after every event. All slots are empty once all leases have expired. No task starts without a
+free slot, except in the spare process. Each task of a lease is reported as ended once.
 """

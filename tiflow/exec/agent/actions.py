@@ -75,7 +75,7 @@ class Assignment(Struct, frozen=True):
     is_spare: bool = False  #: whether it runs in the spare process for woken workflows, and takes no slot
     expires_in_s: float = 0.0  #: how long it may wait for a slot; 0: no limit. See `expiries`
     priority: int = 0  #: it goes before `tentative` assignments with a lower priority
-    is_medium: bool = False  #: whether the tasks of its seat are expected to last; see `core.SEAT_WAIT_S`
+    is_medium: bool = False  #: whether the tasks of its seat are expected to last; see `backlog`
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

@@ -4,12 +4,25 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from tiflow.exec.agent.actions import Assignment
+from tiflow.spec.model import Python
+
 BATCH_S = 0.025
 BATCH_TASKS_MAX = 512
 BATCH_GROWTH = 8  #: maximum ratio of a batch to the largest completed one
 PACES_MAX = 1_024  #: number of keys to remember
 
-Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: see `core.pace_key`
+Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: see `pace_key`
+
+
+def pace_key(assignment: Assignment) -> Key:
+    """Return a key for tasks of similar run time: those of one job, or the submitted calls of one function."""
+    work = assignment.spec.work
+    if not isinstance(work, Python):
+        return assignment.job_uid, ""
+    if work.attached:
+        return assignment.job_uid, work.functions or work.function
+    return assignment.job_uid, work.runs_as  # the function of a workflow says nothing about its steps
 
 
 class _Pace(Struct):

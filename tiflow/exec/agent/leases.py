@@ -1,41 +1,190 @@
-"""What an executor may do while the masters are silent. Decision 108 has the safety argument."""
+"""The leases that this executor holds, and their tasks that are still waiting for a slot."""
 
-import math
-from collections.abc import Callable, Iterable, Mapping
+from collections import deque
+from collections.abc import Iterable
 
-LEASE_ENDED = "its lease ended while the executor had no contact with the masters"
+from msgspec import Struct
+
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.agent.expiries import Expiries
+from tiflow.exec.agent.report_queue import ReportQueue, TaskEnd
+from tiflow.spec.gangs import GANG_BROKEN
+from tiflow.spec.model import NOT_STARTED, STOPPED_WITH_GANG
 
 
-class LongLeases:
-    """The leases of single attempts, which may outlast the executor's lease.
+class Lease(Struct):
+    """A range of tasks of one job. Each unreported task is in one of waiting, batches, calls or replicating."""
 
-    Attributes:
-        ttls_s: The committed duration of each long lease, by placement.
-        until: When the last long lease ends.
-    """
+    fence: int
+    assignment: Assignment
+    waiting: deque[tuple[int, int]]  #: ranges of tasks that are in no slot, ascending
+    assigned_at: float
+    batches: int = 0  #: number of its batches in slots
+    calls: int = 0  #: number of its tasks that run in shared processes
+    replicating: TaskEnd | None = None  #: the task whose result or exception is being copied to other machines
+    ending: str = ""  #: canceled, released or forgotten: no further task starts; "": active
+    stop_reason: str = ""  #: the reason for `ending` that its tasks are told; see `Terminate`
+    revoked: frozenset[int] = frozenset()  #: individually canceled tasks; the others continue
+    is_outdated: bool = False  #: whether it was recalled or has expired, so that only its running tasks stay here
 
-    def __init__(self) -> None:
-        self.ttls_s: dict[int, float] = {}
-        self.until = -math.inf
-        self._sent_at = -math.inf
+    @property
+    def waiting_indexes(self) -> list[int]:
+        return [index for start, stop in self.waiting for index in range(start, stop)]
 
-    def renew(self, sent_at: float) -> None:
-        """Count all leases from the time at which an acknowledged heartbeat was sent."""
-        self._sent_at = sent_at
-        self.until = self.end_of(self.ttls_s)
+    def mark_ending(self, ending: str, why: str) -> None:
+        """Record why the tasks must stop, unless an earlier reason exists."""
+        self.ending = self.ending or ending
+        self.stop_reason = self.stop_reason or why
 
-    def add(self, ttls_ms: Mapping[int, int]) -> None:
-        for placement, ttl_ms in ttls_ms.items():
-            self.ttls_s[placement] = ttl_ms / 1_000
-        self.until = self.end_of(self.ttls_s)
+    def code_of(self, kind: str) -> int:
+        """Return the exit code that tells the leader why tasks were stopped, or 0 if the leader does not need it."""
+        if kind == "canceled" and self.stop_reason == GANG_BROKEN:
+            return STOPPED_WITH_GANG
+        return 0
 
-    def drop_unless(self, is_needed: Callable[[int], bool]) -> None:
-        if all(map(is_needed, self.ttls_s)):
+
+class Leases:
+    def __init__(self, queue: ReportQueue) -> None:
+        self._queue = queue
+        #: The leases with unreported tasks, in the order in which they get slots. Code that reports a task must
+        #: call `drop_if_done`. A forgotten lease leaves at once, although its batches stay until they are killed.
+        self.by_fence: dict[int, Lease] = {}
+        #: The leases for the spare process. Only the first one runs; the leader sends the next one when it has
+        #: suspended a workflow, whose process may still be leaving.
+        self.spares: deque[Lease] = deque()
+        self.expiries = Expiries()
+        self._deaths: dict[int, int] = {}  #: by fence, the worker processes that died in a row while no task ran
+
+    def add(self, assignment: Assignment, now: float) -> Lease | None:
+        """Return the new lease, or None if the lease is already known or has no tasks left."""
+        fence = assignment.placement
+        if fence in self.by_fence:
+            return None
+        waiting = _unended_ranges(assignment)
+        if not waiting:
+            return None
+        lease = self.by_fence[fence] = Lease(fence, assignment, waiting, now)
+        if assignment.expires_in_s and (assignment.is_ready or assignment.tentative):
+            self.expiries.add(fence, now + assignment.expires_in_s)
+        if assignment.is_spare:
+            self.spares.append(lease)
+        return lease
+
+    def prepared(self, assignment: Assignment, now: float) -> None:
+        lease = self.by_fence.get(assignment.placement)
+        if lease is None:
             return
-        self.ttls_s = {placement: ttl_s for placement, ttl_s in self.ttls_s.items() if is_needed(placement)}
-        self.until = self.end_of(self.ttls_s)
+        lease.assignment, lease.assigned_at = assignment, now
+        if assignment.expires_in_s and not assignment.tentative:  # it has had its slot during the preparation
+            self.expiries.add(lease.fence, now + assignment.expires_in_s)
 
-    def end_of(self, placements: Iterable[int]) -> float:
-        """Return when the last long lease of these placements ends; -inf if they have none."""
-        ttls_s = filter(None, map(self.ttls_s.get, placements))
-        return self._sent_at + max(ttls_s, default=-math.inf)
+    def not_prepared(self, fence: int, error: str, *, final: bool) -> None:
+        lease = self.by_fence.pop(fence, None)
+        if lease is None:
+            return
+        kind, code = ("failed", NOT_STARTED) if error else ("released", 0)
+        for start, stop in lease.waiting:
+            self._queue.ended(fence, start, stop, kind, error=error, exit_code=code, final=final)
+
+    def move_to_end(self, fence: int) -> None:
+        self.by_fence[fence] = self.by_fence.pop(fence)
+
+    def next_spare(self) -> Lease | None:
+        """Return the lease that may start in the spare process now, and remove the finished leases before it."""
+        while self.spares and not self.spares[0].batches:
+            lease = self.spares[0]
+            if lease.waiting and lease.fence in self.by_fence:
+                return lease if lease.assignment.is_ready else None
+            self.spares.popleft()
+        return None
+
+    def count_death(self, fence: int) -> int:
+        """Note that a worker process has died between two tasks. Return how often that has happened in a row."""
+        self._deaths[fence] = self._deaths.get(fence, 0) + 1
+        return self._deaths[fence]
+
+    def reset_deaths(self, fence: int) -> None:
+        self._deaths.pop(fence, None)
+
+    # ---- ending
+
+    def end_waiting(self, lease: Lease, kind: str) -> None:
+        """Report all waiting tasks of a lease as canceled or released."""
+        for start, stop in lease.waiting:
+            self._queue.ended(lease.fence, start, stop, kind, exit_code=lease.code_of(kind))
+        lease.waiting.clear()
+        self.drop_if_done(lease.fence)
+
+    def cancel_revoked(self, lease: Lease) -> None:
+        """Report the waiting tasks that were revoked as canceled."""
+        indexes = lease.waiting_indexes
+        if lease.revoked.isdisjoint(indexes):
+            return
+        for index in indexes:
+            if index in lease.revoked:
+                self._queue.ended(lease.fence, index, index + 1, "canceled")
+        lease.waiting = _ranges(index for index in indexes if index not in lease.revoked)
+        self.drop_if_done(lease.fence)
+
+    def drop_if_done(self, fence: int) -> None:
+        lease = self.by_fence.get(fence)
+        if lease is None or lease.waiting or lease.replicating or lease.calls or lease.batches:
+            return
+        del self.by_fence[fence]
+        self.expiries.times.pop(fence, None)
+        self._deaths.pop(fence, None)
+
+    def forget(self, fence: int) -> Lease | None:
+        """Remove and return a lease without reporting its tasks."""
+        lease = self.by_fence.pop(fence, None)
+        if lease is not None:
+            lease.ending = "forgotten"
+            lease.waiting.clear()
+        return lease
+
+    def clear(self) -> None:
+        self.by_fence.clear()
+        self.spares.clear()
+        self.expiries = Expiries()
+        self._deaths.clear()
+
+    # ---- queries
+
+    def has(self, fence: int) -> bool:
+        """Whether a lease has unfinished tasks."""
+        return fence in self.by_fence
+
+    def held(self) -> list[int]:
+        """Return the fences of the leases that have unfinished tasks, or reports that are not committed yet."""
+        return list(dict.fromkeys([*self.by_fence, *self._queue.fences()]))
+
+    def assignments(self) -> list[Assignment]:
+        """Return the assignments that have unfinished tasks."""
+        return [lease.assignment for lease in self.by_fence.values()]
+
+    @property
+    def waiting_tasks(self) -> int:
+        count = 0
+        for lease in self.by_fence.values():
+            for start, stop in lease.waiting:
+                count += stop - start
+        return count
+
+
+def _unended_ranges(assignment: Assignment) -> deque[tuple[int, int]]:
+    start, stop = assignment.start, assignment.stop
+    if not assignment.left:
+        return deque([(start, stop)])
+    mask = int.from_bytes(assignment.left, "little")
+    return _ranges(start + offset for offset in range(stop - start) if mask >> offset & 1)
+
+
+def _ranges(indexes: Iterable[int]) -> deque[tuple[int, int]]:
+    """Merge consecutive indexes into ranges."""
+    ranges: deque[tuple[int, int]] = deque()
+    for index in indexes:
+        if ranges and ranges[-1][1] == index:
+            ranges[-1] = (ranges[-1][0], index + 1)
+        else:
+            ranges.append((index, index + 1))
+    return ranges

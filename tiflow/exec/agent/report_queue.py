@@ -29,6 +29,22 @@ class Used(TypedDict, total=False):
     memory_bytes: int
 
 
+class TaskEnd(Struct):
+    """How a task has ended, apart from its result. The agent completes this record before it reports the task."""
+
+    kind: str  #: succeeded, failed, canceled, released
+    run_us: int
+    used: Used
+    error: str = ""
+    exit_code: int = 0
+    final: bool = False  #: whether a retry cannot help
+    exception: Result | None = None
+    retry_after_ms: int = 0
+    step: int = 0  #: the step of the workflow that has failed
+    has_died: bool = False  #: whether its process has died
+    log_ends: Sequence[LogEnd] = ()
+
+
 class PendingReport(Struct, array_like=True):
     """An event of tasks [start, stop) of a placement; see `TaskEvent` in tiflow.proto."""
 
@@ -77,7 +93,7 @@ class ReportQueue:
     def sendable(self) -> bool:
         return bool(self.pending) and len(self.in_flight) < BATCHES_IN_FLIGHT_MAX
 
-    def placements(self) -> dict[int, None]:
+    def fences(self) -> dict[int, None]:
         reports: list[PendingReport] = []
         for batch in self.in_flight.values():
             reports += batch.reports

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.contact import Contact
-from tiflow.exec.agent.leases import LEASE_ENDED
+from tiflow.exec.agent.lease_expiry import LEASE_ENDED
 from tiflow.exec.agent.report_queue import ReportQueue
 from tiflow.spec.failures import cut
 from tiflow.spec.model import HUNG, RUN_ALONE, TIMED_OUT, TaskSpec

@@ -58,20 +58,20 @@ class ExecutorMonitoring:
 
     @property
     def _connected(self) -> bool:
-        return self._session.is_open and now() < self._agent.begins_until
+        return self._session.is_open and now() < self._agent.executor_lease.begins_until
 
     def _readiness(self) -> dict[str, Any]:
-        problem = "shutting down" if self._agent.draining else self._agent.unhealthy
+        problem = "shutting down" if self._agent.intake.is_draining else self._agent.intake.problem
         if not problem and not self._connected:
             problem = "no session with a leader"
         return {"ready": not problem, "reason": problem or "connected to the leader"}
 
     async def _scrape(self, tls: Tls | None) -> str:
         page, agent, report_queue = MetricsPage(), self._agent, self._agent.report_queue
-        used = min(agent.busy_slots, agent.slots)
+        used = min(agent.slots.busy, agent.slots.count)
         page.gauge("tiflow_build_info", "The release", {__version__: 1}, "version")
         page.gauge("tiflow_executor_connected", "1 if it has a session and a lease", self._connected)
-        page.gauge("tiflow_executor_slots", "Slots", {"free": agent.slots - used, "used": used}, "state")
+        page.gauge("tiflow_executor_slots", "Slots", {"free": agent.slots.count - used, "used": used}, "state")
         page.counter("tiflow_executor_tasks_ended_total", "Attempts that have ended", report_queue.totals, "outcome")
         page.counter("tiflow_executor_worker_starts_total", "Worker processes started", self._runner.workers.forked)
         page.gauge("tiflow_executor_outbox_events", "Reports that the leader has not committed", len(report_queue))

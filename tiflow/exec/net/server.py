@@ -174,7 +174,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             if request.HasField("tail_lines") and stream not in request.offsets:
                 await asyncio.to_thread(reader.skip_to_last_lines, request.tail_lines)
         while True:
-            ended = not self._agent.runs(*task)  # checked before reading, so that the last output is not missed
+            ended = not self._agent.slots.runs(*task)  # checked before reading, so that the last output is not missed
             for stream, reader in readers:
                 while data := reader.read(LOG_CHUNK_BYTES):
                     parts = reader.with_times(data) if request.timestamps else [(data, reader.offset, 0)]
@@ -213,12 +213,12 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         task = (request.job_uid, request.index)
         if request.attempt:
             paths = (logs.log_path(data_dir, *task, request.attempt, stream) for stream in logs.STREAMS)
-            is_running = not request.from_store and self._agent.runs(*task, request.attempt)
+            is_running = not request.from_store and self._agent.slots.runs(*task, request.attempt)
             if is_running or any(logs.LogReader(path).exists() for path in paths):
                 return request.attempt
         else:
             newest = logs.newest_attempt(data_dir, *task)
-            running = next((a for a in range(newest, newest + 600) if self._agent.runs(*task, a)), 0)
+            running = next((a for a in range(newest, newest + 600) if self._agent.slots.runs(*task, a)), 0)
             if newest or running:
                 return max(newest, running)
         raise NotFound(

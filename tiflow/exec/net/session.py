@@ -141,7 +141,7 @@ class LeaderSession:
     async def run(self) -> None:
         """Stay connected to the leader. Raises a TiflowError if the leader rejects this executor."""
         while not self._closing:
-            if self._agent.lapsed:
+            if self._agent.executor_lease.has_lapsed:
                 await self._start_incarnation()
             address = self._search.address
             leader = ""
@@ -187,10 +187,12 @@ class LeaderSession:
     def has_reports(self) -> bool:
         """Whether reports may be uncommitted. When the lease expires, they move from the queue to the spool."""
         hello, batches = self._old_spool
-        return bool(self._agent.report_queue or self._agent.lapsed or (hello is not None and batches))
+        return bool(
+            self._agent.report_queue or self._agent.executor_lease.has_lapsed or (hello is not None and batches)
+        )
 
     def _lease_left_s(self) -> float:
-        return max(0.0, self._agent.lease_until - now())
+        return max(0.0, self._agent.executor_lease.until - now())
 
     async def _start_incarnation(self) -> None:
         """Start a new incarnation after the lease has expired and everything is killed.
@@ -198,7 +200,7 @@ class LeaderSession:
         The new boot id tells the leader that the tasks of the old incarnation are lost."""
         await self._runner.all_killed()
         log.warning("lease_lost", incarnation=self._incarnation)
-        self._agent.begin_incarnation()
+        self._agent.executor_lease.begin_incarnation()
         self._hold.revision = 0  # its long lease has ended, too
         self._old_spool = spool.read(self._spool.path)  # tasks that ended in time may still count
         if self._old_spool[0] is not None:
@@ -259,11 +261,12 @@ class LeaderSession:
         hello, batches = self._old_spool
         if hello is not None and batches:
             await self._send_old_spool(address, stream, hello, batches)
-        if self._agent.lapsed:  # its hello would list no tasks, so the leader would think that they had never begun
+        if self._agent.executor_lease.has_lapsed:
+            # its hello would list no tasks, so the leader would think that they had never begun
             raise _Disconnect("the lease is lost")
         self._sent.clear()
         stream.send(pb.ExecutorMessage(hello=self._hello()))
-        needed_lease_s = self._lease_left_s() if self._agent.busy_slots else 0.0
+        needed_lease_s = self._lease_left_s() if self._agent.slots.busy else 0.0
         async with asyncio.timeout(self._pace.welcome_within_s(needed_lease_s)):
             welcome = await self._read_welcome(stream)
         self._welcome(address, welcome)
@@ -289,10 +292,10 @@ class LeaderSession:
         hello = pb.Hello(
             boot_id=self._boot_id,
             incarnation=self._incarnation,
-            held=self._agent.held(),
+            held=self._agent.leases.held(),
             cluster_id=self._cluster_id,
             has_lapsed=bool(self._cluster_id) and not self._incarnation,
-            draining=self._agent.draining,
+            draining=self._agent.intake.is_draining,
             key=self._gate.key,
             unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],
         )
@@ -361,7 +364,11 @@ class LeaderSession:
 
     def _on_change(self) -> None:
         agent = self._agent
-        if agent.draining or agent.lapsed or agent.unhealthy != self._sent_unhealthy:
+        if (
+            agent.intake.is_draining
+            or agent.executor_lease.has_lapsed
+            or agent.intake.problem != self._sent_unhealthy
+        ):
             self._wake.set()  # `_send` tells the leader first, or the leader would refill the slots
         elif self._stream is not None and (agent.report_queue.pending or self._step_calls.unsent):
             due_at = self._reports_due_at
@@ -379,15 +386,15 @@ class LeaderSession:
         last_beat_at = float("-inf")
         sent_draining = False
         while True:
-            if self._agent.draining and not sent_draining:
+            if self._agent.intake.is_draining and not sent_draining:
                 sent_draining = True
                 stream.send(pb.ExecutorMessage(draining=pb.Draining()))
             if now() >= held_at:
                 held_at = now() + HELD_BEATS * self._pace.interval_s
-                stream.send(pb.ExecutorMessage(held=pb.Held(placements=self._agent.held())))
-            if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.unhealthy:
+                stream.send(pb.ExecutorMessage(held=pb.Held(placements=self._agent.leases.held())))
+            if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.intake.problem:
                 last_beat_at = self._beat_time()
-                self._sent_unhealthy = self._agent.unhealthy
+                self._sent_unhealthy = self._agent.intake.problem
                 self._send_heartbeat(stream)
             if now() >= kept_at:
                 kept_at = now() + KEPT_S
@@ -407,7 +414,7 @@ class LeaderSession:
             self._send_progress(stream)
             self._send_reports(stream)
             wake_at = min(last_beat_at + self._pace.interval_s, self._reports_due_at)
-            if self._agent.busy_slots:
+            if self._agent.slots.busy:
                 wake_at = min(wake_at, progress_at)
             if self._closing:
                 self._stream = None
@@ -415,7 +422,7 @@ class LeaderSession:
                 stream.finish()
                 await asyncio.sleep(GOODBYE_S_MAX)  # `_receive` ends sooner if the leader closes the stream
                 return
-            if self._agent.lapsed:
+            if self._agent.executor_lease.has_lapsed:
                 raise _Disconnect("the lease is lost")
             await self._wake.wait(max(0.0, wake_at - now()))
 
@@ -426,7 +433,7 @@ class LeaderSession:
         """
         report_queue, steps = self._agent.report_queue, self._step_calls
         self._reports_due_at = math.inf
-        while not self._agent.lapsed:
+        while not self._agent.executor_lease.has_lapsed:
             has_reports = bool(report_queue.pending) and report_queue.sendable
             due_at = self._flush_at() if has_reports else math.inf
             if steps.unsent:
@@ -471,13 +478,13 @@ class LeaderSession:
     def _flush_at(self) -> float:
         """Return when to send the pending reports. Each batch costs a commit, so a busy executor collects them."""
         agent = self._agent
-        if now() < self._collect_until and any(map(_is_tentative, agent.assignments())):
+        if now() < self._collect_until and any(map(_is_tentative, agent.leases.assignments())):
             return self._collect_until
-        if agent.waiting_tasks >= agent.slots:
+        if agent.leases.waiting_tasks >= agent.slots.count:
             if self._has_backlog_of_commands():
                 return self._flushed_at + COMMANDS_FLUSH_S
             return self._flushed_at + BUSY_FLUSH_S
-        if agent.report_queue.in_flight and agent.busy_slots:
+        if agent.report_queue.in_flight and agent.slots.busy:
             return self._flushed_at + FLUSH_S
         return 0.0
 
@@ -489,12 +496,12 @@ class LeaderSession:
             if report.kind != "succeeded" or report.results is not None:
                 return False
             ended += report.stop - report.start
-        return ended < self._agent.waiting_tasks
+        return ended < self._agent.leases.waiting_tasks
 
     def _send_heartbeat(self, stream: SessionStream) -> None:
         self._seq += 1
         self._sent[self._seq] = now()  # before sending: the lease must expire here before it expires at the leader
-        beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
+        beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.intake.problem, stuck=self._runner.stuck)
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = math.ceil(self._lease_left_s() * 1_000)
         beat.certificate_due_ms = self._certificate_due_ms
@@ -561,7 +568,7 @@ class LeaderSession:
                     self._gate.take_time(message.lease_grant.wall_ms)
                     self._agent.contact.note_grant(now(), self._pace.interval_s)
             case "long_leases":
-                self._agent.long_leases.add(message.long_leases.ttls_ms)
+                self._agent.executor_lease.long.add(message.long_leases.ttls_ms)
                 self._runner.perform(())
             case "access":
                 self._take_access(message.access)
@@ -617,7 +624,7 @@ class LeaderSession:
     def _renew_leases(self, grant: pb.LeaseGrant, sent: float) -> None:
         until, long_until = sent + self._pace.take_grant(grant), sent + grant.long_ttl_ms / 1_000
         actions = self._agent.grant(until, now(), long_until)
-        self._agent.long_leases.renew(sent)
+        self._agent.executor_lease.long.renew(sent)
         self._runner.perform(actions)
 
     def _compare_clock(self, leader_ms: int, sent: float) -> None:

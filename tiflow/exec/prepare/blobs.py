@@ -81,7 +81,9 @@ class ExecutorBlobs:
         return grpc.method_handlers_generic_handler(codec.STORE_SERVICE, handlers)
 
     def _in_use(self) -> set[Key]:
-        return {Key(task.project, one.blob) for task in self._agent.assignments() for one in task.spec.attachments}
+        return {
+            Key(task.project, one.blob) for task in self._agent.leases.assignments() for one in task.spec.attachments
+        }
 
     def _open_result(self, result: ResultFile, sha256: str) -> BinaryIO:
         task = self._data_dir, result.job_uid, result.index, result.attempt

@@ -39,7 +39,7 @@ class TaskFiles:
         """Refuse tasks if not even one copy of their common files would fit.
 
         `unpacking` knows the exact size and checks it again, but by then the attempt has begun."""
-        copies_now = isinstance(assignment.spec.work, Command) and self._agent.busy_slots < self._agent.slots
+        copies_now = isinstance(assignment.spec.work, Command) and self._agent.slots.busy < self._agent.slots.count
         if not copies_now and any(_can_reuse_copy(assignment, one) for one in self._in_use()):
             return  # the tasks may reuse an existing copy, or the space that it frees
         needed = _common_bytes(assignment)

@@ -367,7 +367,7 @@ class CommandDriver(Driver[CommandProcess]):
             try:
                 return await store()
             except OSError as error:
-                may_wait = run.assignment.spec.has_durable_result and self._agent.goes_on(run.slot, run.number)
+                may_wait = run.assignment.spec.has_durable_result and self._agent.slots.goes_on(run.slot, run.number)
                 if not (may_wait and is_out_of_room(error)):
                     raise
                 if not has_waited:

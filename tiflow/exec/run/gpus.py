@@ -49,7 +49,7 @@ class DeviceGate:
 
     def secure(self, placement: int) -> bool:
         """Return whether the members of a gang could start on this executor without further delay."""
-        devices = self._agent.claimed(placement)
+        devices = self._agent.claims.devices_of(placement)
         return devices is not None and self._evict_for(Share(devices, DEVICE), [])
 
     def activities(self) -> dict[int, str]:
@@ -61,7 +61,7 @@ class DeviceGate:
         share, started = Share.of(run.assignment, run.devices), self._started()
         if run.slot in started or share in self._workers.warm_for(run.assignment).own:
             return True
-        holders = self._agent.holders()
+        holders = self._agent.slots.holders()
         shares = [holder.share for slot, holder in holders.items() if slot in started or slot in self.held]
         return self._evict_for(share, shares)
 

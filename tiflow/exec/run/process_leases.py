@@ -34,10 +34,10 @@ class ProcessLeases:
         When an attempt has ended, this method must be called before its process receives another call, and before
         the leader receives the report. Otherwise an agent that froze would leave other calls under that lease.
         """
-        agent, leases = self._agent, self._agent.long_leases
-        leases.drop_unless(agent.has)
+        agent, leases = self._agent, self._agent.executor_lease.long
+        leases.drop_unless(agent.leases.has)
         ends = {}
-        for slot, placements in agent.by_slot(leases.ttls_s).items():
+        for slot, placements in agent.slots.locate(leases.ttls_s).items():
             for driver in self._drivers:
                 if slot in driver.busy:
                     ends[driver.busy[slot].token] = leases.end_of(placements)
@@ -50,13 +50,13 @@ class ProcessLeases:
     def take_expiry(self, tokens: Sequence[str]) -> list[Action]:
         """Tell the agent that the supervisor is killing these processes, or all processes if there are no tokens."""
         agent = self._agent
-        if not agent.busy_slots:
+        if not agent.slots.busy:
             return []
-        if not tokens or now() >= agent.long_leases.until:
+        if not tokens or now() >= agent.executor_lease.long.until:
             return agent.expire()
         slots = [slot for slot, token in self._busy() if token in tokens]
         if slots:
-            log.warning("lease_ended", processes=len(slots), continuing=agent.busy_slots - len(slots))
+            log.warning("lease_ended", processes=len(slots), continuing=agent.slots.busy - len(slots))
         return [action for slot in slots for action in agent.lose(slot, now())]
 
     def _busy(self) -> Iterator[tuple[int, str]]:
@@ -68,9 +68,9 @@ class ProcessLeases:
         """Check the supervisor whenever the lease of a running process has ended."""
         if self._timer is not None:
             self._timer.cancel()
-        if not self._agent.long_leases.ttls_s:
+        if not self._agent.executor_lease.long.ttls_s:
             return  # the agent itself kills everything when the executor's lease ends
-        now_s, lease_until = now(), self._agent.lease_until
+        now_s, lease_until = now(), self._agent.executor_lease.until
         if any(max(lease_until, self._ends.get(token, lease_until)) <= now_s for _, token in self._busy()):
             self._context.tasks.spawn(self._context.supervisor.kill_if_hung())
         later = [end for end in (lease_until, *self._ends.values()) if end > now_s]

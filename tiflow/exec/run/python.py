@@ -50,7 +50,7 @@ class PythonDriver(Driver[WorkerProcess]):
             self.busy[slot].resume(must_exit=must_exit)
 
     def hold_followers(self, slot: int) -> int:
-        """See `Agent.hold_followers`. A process that has died was read to its end, and begins no follower."""
+        """See `Probes.hold_prefetched`. A process that has died was read to its end, and begins no follower."""
         worker = self.busy.get(slot)
         return 0 if worker is None else worker.hold_followers()
 

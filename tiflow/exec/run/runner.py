@@ -71,12 +71,12 @@ class AgentRunner:
         self._slot_drivers: dict[int, Driver[Any]] = {}  #: the driver of the current or last batch, by slot
         self._process_leases = ProcessLeases(context, self._drivers)
         self.workers = self._python_driver.workers
-        self._agent.warm_for = self.workers.warm_for
-        self._agent.count_ended = self._count_ended
-        self._agent.read_beats = self._read_beats
-        self._agent.read_step = self._python_driver.timed_step
-        self._agent.read_log_end = context.task_logs.end_of
-        self._agent.hold_followers = self._python_driver.hold_followers
+        self._agent.probes.warm_for = self.workers.warm_for
+        self._agent.probes.count_ended = self._count_ended
+        self._agent.probes.read_beats = self._read_beats
+        self._agent.probes.read_step = self._python_driver.timed_step
+        self._agent.probes.read_log_end = context.task_logs.end_of
+        self._agent.probes.hold_prefetched = self._python_driver.hold_followers
         self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.gpu_gate.secure)
@@ -99,28 +99,28 @@ class AgentRunner:
         """Accept placements, and prepare those that are not ready."""
         self.shares.note(assignments)
         accepted = self.preparer.reuse(assignments)
-        unprepared = [one for one in accepted if not (one.is_ready or self._agent.has(one.placement))]
+        unprepared = [one for one in accepted if not (one.is_ready or self._agent.leases.has(one.placement))]
         self.perform(self._agent.assign(accepted, now()))
         for assignment in unprepared:
-            if self._agent.has(assignment.placement):
+            if self._agent.leases.has(assignment.placement):
                 self._with_background_work.add(assignment.placement)
                 self.preparer.begin(assignment)
 
     def perform(self, actions: Iterable[Action]) -> None:
         """Perform actions of the agent in order, and record what the agent has reported."""
         agent, context = self._agent, self._context
-        if self._lease_until != agent.lease_until:  # before any task starts
-            self._lease_until = agent.lease_until
-            self._supervisor.renew(agent.lease_until)
-        if agent.long_leases.ttls_s:  # before a process is reused
+        if self._lease_until != agent.executor_lease.until:  # before any task starts
+            self._lease_until = agent.executor_lease.until
+            self._supervisor.renew(agent.executor_lease.until)
+        if agent.executor_lease.long.ttls_s:  # before a process is reused
             self._process_leases.update()
-        if not self._is_warm and now() < agent.lease_until:
+        if not self._is_warm and now() < agent.executor_lease.until:
             self._is_warm = True
             for driver in self._drivers:
                 driver.warm_up()
         gate = self.gpu_gate
         waiting = deque(actions)
-        if gate.held and not agent.killing:
+        if gate.held and not agent.executor_lease.is_killing:
             waiting.extendleft(reversed(gate.retry()))
         while waiting:
             match waiting.popleft():
@@ -152,19 +152,19 @@ class AgentRunner:
                 case Replicate(assignment, result):
                     self._with_background_work.add(assignment.placement)
                     self._result_copies.begin(assignment, result)
-        if agent.long_leases.ttls_s:  # for the processes that have just started
+        if agent.executor_lease.long.ttls_s:  # for the processes that have just started
             self._process_leases.update()
         if self._with_background_work:
-            self._with_background_work = set(filter(agent.has, self._with_background_work))
-            self.preparer.cancel_unless(agent.has)
-            self._result_copies.cancel_unless(agent.has)
+            self._with_background_work = set(filter(agent.leases.has, self._with_background_work))
+            self.preparer.cancel_unless(agent.leases.has)
+            self._result_copies.cancel_unless(agent.leases.has)
         if agent.report_queue.unspooled:
             context.spool.keep(agent.report_queue)  # before the reports are sent, with one write for all actions
-        if agent.ended:
-            context.ended_attempts.add(context.cluster.id, agent.ended, now())
+        if agent.reporting.attempts:
+            context.ended_attempts.add(context.cluster.id, agent.reporting.attempts, now())
             if context.task_logs.unended or context.is_dev:
-                context.task_logs.end(agent.ended)
-            agent.ended.clear()
+                context.task_logs.end(agent.reporting.attempts)
+            agent.reporting.attempts.clear()
         self._set_timer()
         self.on_change()
 
@@ -270,7 +270,7 @@ class AgentRunner:
             driver.poll(blocks=True)
         self._agent.drain(now())
         may_be_retried = not any(assignment.spec.at_most_once for _, assignment in self.sandboxes())
-        if error and self._agent.busy_slots == 1 and may_be_retried:
+        if error and self._agent.slots.busy == 1 and may_be_retried:
             for driver in self._drivers:
                 driver.fail_running(error)
         self._context.spool.keep(self._agent.report_queue)
@@ -289,7 +289,7 @@ class AgentRunner:
 
     def _tick(self) -> None:
         self._timer = None
-        if not self._agent.busy_slots:
+        if not self._agent.slots.busy:
             return
         actions: list[Action] = []
         positions: dict[int, Position] = {}
@@ -338,8 +338,8 @@ class AgentRunner:
         """Whether a result is being replicated or a slot is busy. Processes that hang in the kernel do not count."""
         if self._result_copies.are_pending:
             return True
-        return self._agent.busy_slots > sum(process.token in self._stuck for process in self.processes())
+        return self._agent.slots.busy > sum(process.token in self._stuck for process in self.processes())
 
     def _assignments_in_use(self) -> list[Assignment]:
         """Return the assignments whose files a task or a worker process may use."""
-        return self._agent.assignments() + self.workers.assignments() + list(self.warm_ups.preparing.values())
+        return self._agent.leases.assignments() + self.workers.assignments() + list(self.warm_ups.preparing.values())

@@ -62,7 +62,7 @@ class Sampler:
         newest = self._usage.newest
         if newest is None or newest.cpu_cores > IDLE_CORES or self._running:
             return False
-        return not self._agent.busy_slots and ended == sum(self._agent.report_queue.totals.values())
+        return not self._agent.slots.busy and ended == sum(self._agent.report_queue.totals.values())
 
     async def _sample(self) -> float:
         """Take a sample, and return the CPU time that sampling used."""
@@ -81,7 +81,7 @@ class Sampler:
         return cost_s
 
     def _devices(self, of_cards: dict[Card, Measured]) -> Iterator[pb.GpuUsage]:
-        load = load_of(holder.share for holder in self._agent.holders().values())
+        load = load_of(holder.share for holder in self._agent.slots.holders().values())
         for device in self._gpus.devices:
             usage = pb.GpuUsage(device=device, requested=load[device])
             card = self._gpus.card_of(device)

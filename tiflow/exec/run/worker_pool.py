@@ -61,7 +61,7 @@ class WorkerPool:
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
         self._context = context
         self._supervisor = context.supervisor
-        self._slots = context.agent.slots
+        self._slots = context.agent.slots.count
         self._on_ends = on_ends
         self._perform = perform
         self._clean: list[WorkerProcess] = []  #: oldest first
@@ -90,7 +90,7 @@ class WorkerPool:
 
     def warm(self, assignment: Assignment) -> None:
         """Start the fork server of a prepared assignment that has no call, if its workers can be forked."""
-        if now() < self._context.agent.lease_until and not self._context.agent.killing:
+        if now() < self._context.agent.executor_lease.until and not self._context.agent.executor_lease.is_killing:
             self.servers.warm(Run(0, 0, assignment, assignment.start, assignment.stop, ()))
 
     def _has_room_to_park(self, assignment: Assignment) -> bool:
@@ -252,7 +252,7 @@ class WorkerPool:
 
     def make_room(self) -> None:
         """End the least recently used idle processes until the rest fit beside the `memory` of the running tasks."""
-        reserved_bytes = sum(one.spec.resources.get("memory", 0) for one in self._context.agent.running())
+        reserved_bytes = sum(one.spec.resources.get("memory", 0) for one in self._context.agent.slots.assignments())
         room_bytes = self._context.memory_bytes - reserved_bytes
         while self._idle_bytes() > room_bytes and self._evict_one():
             pass

@@ -1,0 +1,77 @@
+"""Releases waiting tasks that should not start here after all, so that the leader can place them again.
+
+The leader sends more tasks than there are slots, based on an estimate of their run time. If that estimate was wrong,
+another executor may have a free slot sooner.
+"""
+
+from collections.abc import Iterable
+
+from tiflow.exec.agent.batch_size import Paces, pace_key
+from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.decisions.prefetch import Prefetch
+from tiflow.exec.agent.leases import Lease, Leases
+from tiflow.exec.agent.slots import Slots
+
+#: A backlog should last 0.1 s. After STALE_S, the backlog is released if it holds more than LARGE_BACKLOG tasks per
+#: slot, or if it would take more than another STALE_S.
+LARGE_BACKLOG, STALE_S = 512, 3.0
+#: Once a task has run this long, even the medium tasks that wait for its allocation are released.
+ALLOCATION_WAIT_S = 0.3
+
+
+class Backlog:
+    def __init__(self, leases: Leases, slots: Slots, prefetch: Prefetch, paces: Paces) -> None:
+        self._leases = leases
+        self._slots = slots
+        self._prefetch = prefetch
+        self._paces = paces
+        self.check_at: float | None = None  #: when `release_stuck` may have something to release
+
+    def release_outdated(self, fences: Iterable[int]) -> list[Batch]:
+        """Release the tasks of these leases that have no slot, now or later. Return their remaining batches."""
+        in_slots = []
+        for fence in fences:
+            lease = self._leases.by_fence.get(fence)
+            if lease is not None:
+                lease.is_outdated = True
+                self._leases.end_waiting(lease, "released")
+                in_slots += self._prefetch.isolate(lease)
+        return in_slots
+
+    def release_stuck(self, now: float) -> None:
+        """Release the tasks that wait for the allocation of a long or blocked task."""
+        self.check_at = None
+        batches = self._slots.by_allocation()
+        if not batches:
+            return
+        for lease in list(self._leases.by_fence.values()):
+            ahead = batches.get(lease.assignment.seat)
+            if ahead is None or not lease.waiting:
+                continue
+            due_at = ahead.since + ALLOCATION_WAIT_S
+            is_unexpectedly_slow = ahead.is_slow and not lease.assignment.is_medium
+            if is_unexpectedly_slow or now >= due_at or self._slots.is_blocked(ahead):
+                self._leases.end_waiting(lease, "released")
+            elif self.check_at is None or due_at < self.check_at:
+                self.check_at = due_at
+
+    def release_excess(self, oldest: Lease, now: float) -> None:
+        """Release tasks that will not get a slot soon. `oldest` is the first lease that has found no slot."""
+        leases = self._leases
+        if now - oldest.assigned_at > STALE_S and self._is_large(oldest):
+            for lease in list(leases.by_fence.values()):
+                if lease.assignment.attempt == 1 and not lease.assignment.spec.gang:  # a gang waits for its peers
+                    leases.end_waiting(lease, "released")
+        elif all(map(_frees_no_slot_soon, self._slots.batches)):
+            busy_allocations = self._slots.by_allocation()
+            for lease in list(leases.by_fence.values()):
+                if lease.assignment.tentative and lease.assignment.seat not in busy_allocations:
+                    leases.end_waiting(lease, "released")
+
+    def _is_large(self, oldest: Lease) -> bool:
+        per_slot = self._leases.waiting_tasks / self._slots.count
+        return per_slot > LARGE_BACKLOG or per_slot * self._paces.task_s(pace_key(oldest.assignment)) > STALE_S
+
+
+def _frees_no_slot_soon(batch: Batch | None) -> bool:
+    return batch is None or batch.is_slow or batch.lease.assignment.is_spare

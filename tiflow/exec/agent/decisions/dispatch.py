@@ -1,0 +1,196 @@
+"""Decides which waiting tasks get the free slots, in the order of `Leases.by_fence`.
+
+Most tasks start in batches. The members of a gang first claim their slots; see `gangs`. Async calls that share a
+process all start at once in the process that the leader has named, and that process takes one slot; see `shared`.
+"""
+
+from msgspec import Struct
+
+from tiflow.exec.agent.actions import Action, Assignment, Run
+from tiflow.exec.agent.batch_size import Paces, pace_key
+from tiflow.exec.agent.decisions.backlog import Backlog
+from tiflow.exec.agent.decisions.prefetch import Prefetch
+from tiflow.exec.agent.decisions.yielding import Yielding
+from tiflow.exec.agent.devices import choose
+from tiflow.exec.agent.gangs import GangClaims
+from tiflow.exec.agent.leases import Lease, Leases
+from tiflow.exec.agent.probes import Probes
+from tiflow.exec.agent.slots import Slots
+from tiflow.spec.model import Command
+
+
+class _Room(Struct):
+    """What is left to give out during one pass over the leases."""
+
+    free: int
+    busy_allocations: set[int] | None = None  #: None until a lease with an allocation needs them
+
+
+class Dispatch:
+    def __init__(
+        self,
+        devices: tuple[str, ...],
+        leases: Leases,
+        slots: Slots,
+        claims: GangClaims,
+        yielding: Yielding,
+        prefetch: Prefetch,
+        backlog: Backlog,
+        paces: Paces,
+        probes: Probes,
+    ) -> None:
+        self._devices = devices
+        self._leases = leases
+        self._slots = slots
+        self._claims = claims
+        self._yielding = yielding
+        self._prefetch = prefetch
+        self._backlog = backlog
+        self._paces = paces
+        self._probes = probes
+
+    def fill(self, now: float, *, may_start: bool) -> list[Action]:
+        """Give out the free slots. Without `may_start`, only the workflows that have yielded get slots."""
+        actions: list[Action] = []
+        if self._yielding.answered:
+            actions += self._yielding.resume(now)
+        if not may_start:
+            return actions
+        if self._claims.by_fence:
+            actions += self._start_members(now)
+        if self._leases.spares:
+            actions += self._start_spare(now)
+        runs, oldest = self._start_waiting(now)
+        actions += runs
+        if oldest is not None and not actions:
+            self._backlog.release_excess(oldest, now)
+        return actions
+
+    def _start_waiting(self, now: float) -> tuple[list[Run], Lease | None]:
+        """Return the new batches, and the oldest lease that is left without a slot."""
+        runs: list[Run] = []
+        room: _Room | None = None
+        oldest: Lease | None = None
+        for lease in self._leases.by_fence.values():
+            assignment = lease.assignment
+            if not lease.waiting or assignment.is_spare or not (assignment.is_ready or assignment.spec.gang):
+                continue
+            if room is None:
+                room = _Room(self._slots.free() - self._yielding.excess)
+            if assignment.spec.gang:
+                runs += self._claim(lease, room, now)
+            elif assignment.worker:
+                runs += self._start_calls(lease, room, now)
+            else:
+                runs += self._start_batches(lease, room, now)
+                if lease.waiting and room.free <= 0:
+                    oldest = oldest or lease
+                    if not self._slots.shared:  # otherwise later calls may join a process
+                        break
+        return runs, oldest
+
+    # ---- batches
+
+    def _start_batches(self, lease: Lease, room: _Room, now: float) -> list[Run]:
+        runs = []
+        allocation = lease.assignment.seat
+        while lease.waiting and room.free > 0:
+            if allocation and not self._take_allocation(allocation, room):
+                break
+            devices = self._devices_for(lease.assignment)
+            if devices is None:
+                break
+            run = self._start_batch(lease, devices, now)
+            runs.append(self._prefetch.extend(run, now))
+            room.free -= 1
+        return runs
+
+    def _take_allocation(self, allocation: int, room: _Room) -> bool:
+        """Return whether an allocation was idle. The tasks of one allocation run one after another."""
+        if room.busy_allocations is None:
+            room.busy_allocations = set(self._slots.by_allocation())
+        if allocation in room.busy_allocations:
+            return False
+        room.busy_allocations.add(allocation)
+        return True
+
+    def _start_spare(self, now: float) -> list[Run]:
+        lease = self._leases.next_spare()
+        if lease is None:
+            return []
+        return [self._start_batch(lease, (), now)]
+
+    def _start_batch(self, lease: Lease, devices: tuple[str, ...], now: float) -> Run:
+        start, end = lease.waiting.popleft()
+        stop = start + 1
+        if stop < end:
+            stop = min(end, start + self._batch_tasks(lease.assignment))
+        if stop < end:
+            lease.waiting.appendleft((stop, end))
+        return self._slots.occupy(lease, start, stop, devices, now)
+
+    def _batch_tasks(self, assignment: Assignment) -> int:
+        if isinstance(assignment.spec.work, Command) or assignment.spec.gang:
+            return 1
+        return self._paces.batch_tasks(pace_key(assignment))
+
+    # ---- gangs
+
+    def _claim(self, lease: Lease, room: _Room, now: float) -> list[Run]:
+        """Claim slots and devices for all waiting members of a lease, or for none of them."""
+        if lease.fence in self._claims.by_fence:
+            return []
+        members = len(lease.waiting_indexes)
+        devices = self._devices_for(lease.assignment, members)
+        if devices is not None and members <= room.free:
+            self._claims.add(lease.fence, members, devices)
+        room.free -= members  # even without a claim, or later tasks would starve the gang
+        return self._start_members(now)
+
+    def _start_members(self, now: float) -> list[Run]:
+        runs = []
+        for lease, claim in self._claims.take_ready():
+            while lease.waiting:
+                runs.append(self._start_batch(lease, claim.pop(0), now))
+        return runs
+
+    # ---- shared processes
+
+    def _start_calls(self, lease: Lease, room: _Room, now: float) -> list[Run]:
+        """Start all waiting calls of a lease. They need a free slot unless their process already has one."""
+        assignment = lease.assignment
+        processes = self._slots.processes_of(lease)
+        process = next((one for one in processes if not one.is_closed), None)
+        needs_slot = process is None or not self._slots.takes_slot(process)
+        if needs_slot and room.free <= 0:
+            return []
+        if process is None:
+            if processes and assignment.spec.resources:
+                return []  # a closed process still holds the resources that the leader has reserved for its name
+            devices = self._devices_for(assignment)
+            if devices is None:
+                return []
+            process = self._slots.add_process(assignment.worker, devices)
+        if needs_slot:
+            room.free -= 1
+        runs = []
+        while lease.waiting:
+            start, stop = lease.waiting.popleft()
+            run = self._slots.new_run(process.slot, assignment, start, stop, process.devices)
+            process.add(run, now)
+            lease.calls += stop - start
+            runs.append(run)
+        return runs
+
+    # ---- devices
+
+    def _devices_for(self, assignment: Assignment, processes: int = 1) -> tuple[str, ...] | None:
+        """Return the GPUs for the next processes of an assignment, or None if its tasks must wait.
+
+        The leader has found room for the tasks, so they wait only for tasks whose leases have just ended."""
+        need = assignment.spec.resources.get("gpu")
+        if not need:
+            return ()
+        holders = [*self._slots.holders().values(), *self._claims.holders()]
+        warm = self._probes.warm_for(assignment)
+        return choose(self._devices, need * processes, assignment.devices, holders, warm) or None

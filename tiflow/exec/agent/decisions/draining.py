@@ -1,0 +1,36 @@
+"""An executor that is draining or unhealthy starts no tasks, and releases the tasks that have not started.
+
+The running tasks continue. When a shutdown cannot wait for them any longer, `Termination.release_all` stops them.
+"""
+
+from tiflow.exec.agent.actions import Action, Skip
+from tiflow.exec.agent.leases import Leases
+from tiflow.exec.agent.slots import Slots
+
+
+class Intake:
+    def __init__(self, leases: Leases, slots: Slots) -> None:
+        self._leases = leases
+        self._slots = slots
+        self.is_draining = False  #: never reset, not even for a new incarnation
+        self.problem = ""  #: why the executor is unhealthy, for example a full disk; "": healthy
+        #: Whether the executor is draining or unhealthy. No task waits while the intake is closed: tasks that arrive
+        #: from the leader, or come back from a slot, are released at once.
+        self.is_closed = False
+
+    def drain(self) -> list[Action]:
+        self.is_draining = self.is_closed = True
+        return self.release_unstarted()
+
+    def set_problem(self, problem: str) -> bool:
+        """Return whether the executor has just become unhealthy."""
+        is_new = bool(problem and not self.problem)
+        self.problem = problem
+        self.is_closed = self.is_draining or bool(problem)
+        return is_new
+
+    def release_unstarted(self) -> list[Action]:
+        """Release the waiting tasks, and end each batch after its running task."""
+        for lease in list(self._leases.by_fence.values()):
+            self._leases.end_waiting(lease, "released")
+        return [Skip(batch.slot, batch.number) for batch in filter(None, self._slots.batches)]

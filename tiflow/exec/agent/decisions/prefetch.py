@@ -1,0 +1,110 @@
+"""Sends short calls of one template to a worker process together, even if they belong to different jobs.
+
+Each prefetched call is a batch of its own, which takes over the slot when the process moves on. The agent learns of
+that move late. So it never sends a signal to such a process without `settle`, which fixes the last call that may
+begin.
+"""
+
+from msgspec.structs import replace
+
+from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.decisions.requeue import Requeue
+from tiflow.exec.agent.leases import Lease, Leases
+from tiflow.exec.agent.probes import Probes
+from tiflow.exec.agent.slots import Slots
+from tiflow.spec.model import Python
+
+PREFETCHED_MAX = 64
+
+
+class Prefetch:
+    """Owns `Batch.prefetched`. Those batches have one task each, and consecutive numbers."""
+
+    def __init__(self, leases: Leases, slots: Slots, requeue: Requeue, probes: Probes) -> None:
+        self._leases = leases
+        self._slots = slots
+        self._requeue = requeue
+        self._probes = probes
+
+    def extend(self, run: Run, now: float) -> Run:
+        """Add waiting calls to a call that has just got its slot. The other slots keep their share of those calls."""
+        leases = self._leases.by_fence
+        first, template = run.assignment, run.assignment.template
+        if len(leases) <= 1 or template is None or not _may_lead(run):
+            return run
+        batch = self._slots.batches[run.slot]
+        assert batch is not None
+        most = template.followers_max
+        if not first.seat:
+            most = min(most, (len(leases) - 1) // self._slots.count)
+        runs: list[Run] = []
+        for lease in leases.values():
+            if len(runs) == most:
+                break
+            call = lease.assignment
+            if call.expires_in_s and self._leases.expiries.is_near(lease.fence, now):
+                continue
+            if lease.waiting and call.template is template and _may_follow(call, first):
+                start, stop = lease.waiting.popleft()
+                runs.append(self._slots.new_run(run.slot, call, start, stop, ()))
+                batch.prefetched.append(Batch.begin(run.slot, runs[-1].number, lease, start, stop, (), now))
+                lease.batches += 1
+        if len(runs) == template.followers_max:
+            template.followers_max = min(2 * len(runs), PREFETCHED_MAX)
+        return replace(run, followers=tuple(runs))
+
+    def move_on(self, batch: Batch) -> None:
+        """Give the slot of a completed batch to its first prefetched call."""
+        successor = batch.prefetched.pop(0)
+        successor.prefetched = batch.prefetched
+        self._slots.batches[batch.slot] = successor
+        self._requeue.close(batch)
+
+    def settle(self, batch: Batch) -> Batch:
+        """Take back the prefetched calls that have not begun. Return the last batch that the process runs.
+
+        All earlier batches have ended, even if their outcomes were not read yet. So a signal can hit no other."""
+        if batch.prefetched:
+            self.take_back(batch, after=self._probes.hold_prefetched(batch.slot))
+        return batch.prefetched[-1] if batch.prefetched else batch
+
+    def isolate(self, lease: Lease) -> list[Batch]:
+        """Return the batches of a lease that may still run, and make sure that no other call runs after them."""
+        found = []
+        for first in filter(None, self._slots.batches):
+            if any(batch.lease is lease for batch in (first, *first.prefetched)):
+                last = self.settle(first)
+                if last.lease is lease:
+                    found.append(last)
+        return found
+
+    def take_back(self, batch: Batch, after: int) -> None:
+        """Let the prefetched calls with a number greater than `after` wait again, or release them."""
+        while batch.prefetched and batch.prefetched[-1].number > after:
+            self._requeue.close(batch.prefetched.pop())
+            template = batch.lease.assignment.template
+            assert template is not None
+            template.followers_max = 1
+
+
+def _may_lead(run: Run) -> bool:
+    """Whether other calls may follow a batch. What is excluded here needs the agent between two calls."""
+    call = run.assignment
+    spec, work = call.spec, call.spec.work
+    if call.stop - call.start > 1 or run.devices:
+        return False
+    return type(work) is Python and work.runs_as == "task" and not (spec.recycle_after == 1 or spec.outputs)
+
+
+def _may_follow(call: Assignment, first: Assignment) -> bool:
+    """Whether a call may run after another one in its process. The leader sends only short calls as `tentative`."""
+    if not (call.tentative and call.is_ready and call.stop - call.start == 1 and call.seat == first.seat):
+        return False
+    if call.priority != first.priority:
+        return False
+    if call.losses or call.worker:  # after a crash without a known culprit, a call chooses its process
+        return False
+    work = call.spec.work
+    assert type(work) is Python
+    return bool(work.program.id or call.job_uid == first.job_uid) and call.runs_like(first)

@@ -1,0 +1,38 @@
+"""Decides whether the tasks that come back from a slot without having started wait again or go back to the leader."""
+
+from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.decisions.draining import Intake
+from tiflow.exec.agent.decisions.reporting import Reporting
+from tiflow.exec.agent.gangs import GangClaims
+from tiflow.exec.agent.leases import Leases
+
+
+class Requeue:
+    """The caller must know that the process can no longer begin the tasks. Otherwise they would run twice."""
+
+    def __init__(self, leases: Leases, claims: GangClaims, intake: Intake, reporting: Reporting) -> None:
+        self._leases = leases
+        self._claims = claims
+        self._intake = intake
+        self._reporting = reporting
+
+    def close(self, batch: Batch) -> None:
+        """End a batch that has left its slot. Each batch is closed once."""
+        batch.lease.batches -= 1
+        if batch.next < batch.stop:
+            self.put_back(batch, batch.next)
+        self._leases.drop_if_done(batch.lease.fence)
+
+    def put_back(self, batch: Batch, start: int) -> None:
+        """Remove the tasks from `start` on from their batch."""
+        lease = batch.lease
+        stop, batch.stop = batch.stop, start
+        if lease.ending:
+            self._reporting.not_started(batch, start, stop, lease.ending)
+        elif self._intake.is_closed or lease.is_outdated or batch.is_stalled:
+            self._reporting.not_started(batch, start, stop, "released")
+        else:
+            lease.waiting.appendleft((start, stop))
+            if lease.assignment.spec.gang:
+                self._claims.restore(lease.fence, batch.devices)
+            self._leases.cancel_revoked(lease)

@@ -1,0 +1,152 @@
+"""Watches the running tasks: reports their starts, and enforces `timeout`, `heartbeat` and the timeouts of steps.
+
+A task that takes longer than expected ends its batch. The tasks behind it wait again, for another slot or executor.
+"""
+
+from collections.abc import Mapping
+from typing import TypeAlias
+
+from tiflow.exec.agent.actions import Action, Stage
+from tiflow.exec.agent.batches import Batch, Timeout
+from tiflow.exec.agent.contact import Contact
+from tiflow.exec.agent.decisions.prefetch import Prefetch
+from tiflow.exec.agent.decisions.requeue import Requeue
+from tiflow.exec.agent.decisions.termination import Termination
+from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S
+from tiflow.exec.agent.probes import Probes
+from tiflow.exec.agent.report_queue import ReportQueue
+from tiflow.exec.agent.shared import silence_error
+from tiflow.exec.agent.slots import Slots
+
+#: By slot, the number of the batch, its current task, and when that task entered its stage.
+Positions: TypeAlias = Mapping[int, tuple[int, int, float]]
+
+
+class Timeouts:
+    """Every time that `check` acts on must be among the `due_times`. Otherwise no tick may come."""
+
+    def __init__(
+        self,
+        slots: Slots,
+        queue: ReportQueue,
+        requeue: Requeue,
+        prefetch: Prefetch,
+        termination: Termination,
+        probes: Probes,
+    ) -> None:
+        self._slots = slots
+        self._queue = queue
+        self._requeue = requeue
+        self._prefetch = prefetch
+        self._termination = termination
+        self._probes = probes
+        self.contact = Contact()
+
+    def check(self, positions: Positions, stages: Mapping[int, Stage], now: float) -> list[Action]:
+        self._observe(positions, stages, now)
+        actions: list[Action] = []
+        for batch in filter(None, self._slots.batches):
+            if batch.reason:
+                actions += self._termination.kill_after_grace(batch, now)
+            else:
+                actions += self._check_batch(batch, now)
+        for slot, process in self._slots.shared.items():
+            is_loading = stages.get(slot, Stage.RUNNING) is not Stage.RUNNING
+            actions += process.tick(self._queue, now, self._probes.read_beats, self.contact, is_loading=is_loading)
+        return actions
+
+    def due_times(self) -> list[float]:
+        times = [process.tick_at for process in self._slots.shared.values()]
+        for batch in filter(None, self._slots.batches):
+            if batch.kill_at is not None:
+                times.append(batch.kill_at)
+            if batch.truncate_at is not None and batch.current + 1 < batch.stop:
+                times.append(batch.truncate_at)
+            if batch.reason:
+                continue
+            if batch.reported_index != batch.current:
+                times.append(batch.check_at)
+            if batch.seen and batch.timeout_s:
+                times.append(batch.timeout_at)
+            if batch.lease.assignment.spec.heartbeat_ms:
+                times.append(batch.silent_at)
+            if batch.step_check_at is not None:
+                times.append(batch.step_check_at)
+        return times
+
+    def restart(self, slot: int, at: float) -> None:
+        if slot in self._slots.shared:
+            self._slots.shared[slot].restart_time_limits(at)
+        elif slot >= 0 and (batch := self._slots.batches[slot]) is not None:
+            batch.resumed_at = max(batch.resumed_at, at)
+
+    def mark_transfer(self, slot: int, id: int, *, is_active: bool) -> None:
+        process = self._slots.shared.get(slot)
+        if process is not None and id in process.calls:
+            process.calls[id].is_transferring = is_active
+
+    def lift(self, slot: int, number: int) -> None:
+        batch = self._slots.find(slot, number)
+        if batch is not None and batch.lease.assignment.spec.has_durable_result:
+            batch.has_time_limit = False
+
+    def _observe(self, positions: Positions, stages: Mapping[int, Stage], now: float) -> None:
+        for slot, (number, current, since) in positions.items():
+            batch = self._slots.find(slot, number)
+            if batch is None or not batch.next <= current < batch.stop:
+                continue
+            batch.observe(current, since, stages.get(slot, Stage.RUNNING), now)
+            if batch.truncate_at is not None and now >= batch.truncate_at and current + 1 < batch.stop:
+                self._requeue.put_back(batch, current + 1)
+
+    def _check_batch(self, batch: Batch, now: float) -> list[Action]:
+        spec = batch.lease.assignment.spec
+        if batch.check_start(now, self._slots.yielded.get(batch.slot)):
+            self._queue.started(batch.lease.fence, batch.current, batch.current + 1)
+        error = self._exceeded_limit(batch, now)
+        if (error or batch.is_slow) and self._prefetch.settle(batch) is not batch:
+            return []  # it has just ended
+        if error:
+            return self._stop(batch, Timeout(batch.current, error), spec.grace_ms / 1_000, now)
+        if batch.is_slow and batch.current + 1 < batch.stop:
+            return batch.truncate(now)
+        if spec.is_workflow:
+            return self._check_step(batch, now)
+        return []
+
+    def _exceeded_limit(self, batch: Batch, now: float) -> str:
+        """Return the error of a task that has exceeded its `timeout` or its `heartbeat`, or an empty string."""
+        spec = batch.lease.assignment.spec
+        is_silent = spec.heartbeat_ms and self._is_silent(batch, now)
+        # the time limit counts from the start of the task, not of its worker process
+        if batch.seen and batch.timeout_s and now >= batch.timeout_at:
+            error = f"timed out after {batch.timeout_s:g} s"
+            if batch.stage is Stage.LOADING:
+                error += " while its code was being imported"
+            return error
+        if is_silent:
+            return silence_error(spec)
+        return ""
+
+    def _is_silent(self, batch: Batch, now: float) -> bool:
+        if now >= batch.silent_at:
+            beat_at = self._probes.read_beats(batch.slot).get((batch.lease.fence, batch.current), 0.0)
+            batch.beat_at = max(beat_at, self.contact.missed_at(now))
+        return now >= batch.silent_at
+
+    def _check_step(self, batch: Batch, now: float) -> list[Action]:
+        """Stop a workflow whose step has exceeded its time limit; see `local_steps`."""
+        batch.step_check_at = now + STEP_CHECK_S
+        step = self._probes.read_step(batch.slot)
+        if step is None:
+            return []
+        timeout_at = step.timeout_at(batch.resumed_at)
+        if now < timeout_at:
+            batch.step_check_at = min(batch.step_check_at, timeout_at)
+            return []
+        timeout = Timeout(batch.current, f"timed out after {step.timeout_s:g} s", step.number)
+        return self._stop(batch, timeout, STEP_GRACE_S, now)
+
+    def _stop(self, batch: Batch, timeout: Timeout, grace_s: float, now: float) -> list[Action]:
+        batch.timeout = timeout
+        return self._termination.stop_batch(batch, "timeout", "timeout", grace_s, now)

@@ -1,0 +1,89 @@
+"""How long tasks may begin and run while the masters are silent. Decision 108 has the safety argument.
+
+An agent that receives no grant from the leader for one TTL kills its tasks, so that the leader can start them on
+other executors shortly afterwards. Only attempts with long leases continue. The supervisor enforces the same times,
+in case the agent hangs.
+
+Source: Gray & Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache
+consistency" (1989).
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+
+from tiflow.exec.agent.actions import Action, KillAll
+
+LEASE_ENDED = "its lease ended while the executor had no contact with the masters"
+
+
+class ExecutorLease:
+    """The lease of the executor as a whole. Within one incarnation, its times only move forward."""
+
+    def __init__(self) -> None:
+        self.until = -math.inf  #: only the tasks with `long` leases run after this time
+        self.begins_until = -math.inf  #: no task begins after this time, which is at most `until`
+        self.long = LongLeases()
+        self.has_lapsed = False  #: whether the incarnation is over, so that the executor must register again
+        self.is_killing = False  #: whether a KillAll is in progress; no task and no incarnation begins meanwhile
+
+    def extend(self, until: float, long_until: float) -> None:
+        if self.is_killing or self.has_lapsed:
+            return  # the grant is for an incarnation that is over
+        self.begins_until = max(self.begins_until, until)
+        self.until = max(self.until, until, long_until)
+
+    def is_over(self, now: float) -> bool:
+        """Whether even the long leases have ended, so that the leader may run every task on another executor."""
+        return now >= self.until and now >= self.long.until
+
+    def expire(self) -> list[Action]:
+        self.has_lapsed = True
+        self.until = self.begins_until = -math.inf
+        self.long.renew(-math.inf)
+        if self.is_killing:
+            return []
+        self.is_killing = True
+        return [KillAll()]
+
+    def note_all_killed(self) -> None:
+        self.is_killing = False
+
+    def begin_incarnation(self) -> None:
+        """Start a new incarnation after `expire`, once everything is killed."""
+        assert not self.is_killing, "registering proves to the leader that no task runs here"
+        self.has_lapsed = False
+
+
+class LongLeases:
+    """The leases of single attempts, which may outlast the executor's lease.
+
+    Attributes:
+        ttls_s: The committed duration of each long lease, by fence.
+        until: When the last long lease ends.
+    """
+
+    def __init__(self) -> None:
+        self.ttls_s: dict[int, float] = {}
+        self.until = -math.inf
+        self._sent_at = -math.inf
+
+    def renew(self, sent_at: float) -> None:
+        """Count all leases from the time at which an acknowledged heartbeat was sent."""
+        self._sent_at = sent_at
+        self.until = self.end_of(self.ttls_s)
+
+    def add(self, ttls_ms: Mapping[int, int]) -> None:
+        for fence, ttl_ms in ttls_ms.items():
+            self.ttls_s[fence] = ttl_ms / 1_000
+        self.until = self.end_of(self.ttls_s)
+
+    def drop_unless(self, is_needed: Callable[[int], bool]) -> None:
+        if all(map(is_needed, self.ttls_s)):
+            return
+        self.ttls_s = {fence: ttl_s for fence, ttl_s in self.ttls_s.items() if is_needed(fence)}
+        self.until = self.end_of(self.ttls_s)
+
+    def end_of(self, fences: Iterable[int]) -> float:
+        """Return when the last long lease of these fences ends; -inf if they have none."""
+        ttls_s = filter(None, map(self.ttls_s.get, fences))
+        return self._sent_at + max(ttls_s, default=-math.inf)
