@@ -4,7 +4,8 @@
 because imports take most of the time of a short command. The commands are grouped by purpose:
 
     job/        runs, inspects and changes jobs
-    schedules/  deploys workflows and job files, and manages their schedules
+    deploy/     deploys apps and job files, and manages deployed apps
+    schedules/  manages schedules and their backfills
     admin/      shows and maintains the cluster: status, executors, Raft and backups
     access/     contexts, projects, tokens, secrets and certificates
     servers/    runs a master, an executor, or a whole cluster for development

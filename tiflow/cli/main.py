@@ -24,8 +24,8 @@ from tiflow.errors import TiflowError
 COMMANDS = {
     "Run work": {
         "job": ("job:job", "Run, inspect and manage jobs."),
-        "deploy": ("schedules.deploy:deploy", "Deploy an app, or a job file with a schedule."),
-        "app": ("schedules.app:app", "Inspect, roll back and delete apps."),
+        "deploy": ("deploy.deploy:deploy", "Deploy an app, or a job file with a schedule."),
+        "app": ("deploy.app:app", "Inspect, roll back and delete apps."),
         "schedule": ("schedules.schedule:schedule", "Inspect, pause and delete schedules."),
         "backfill": ("schedules.backfill:backfill", "Run a schedule for past dates."),
         "limit": ("access.limit:limit", "List, change and pause concurrency and rate limits."),

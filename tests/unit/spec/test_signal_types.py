@@ -6,7 +6,7 @@ import pytest
 from pydantic import BaseModel, Field, HttpUrl, RootModel, field_validator
 
 from tiflow.errors import InvalidArgument
-from tiflow.master.views.functions import signal_type
+from tiflow.master.views.apps.functions import signal_type
 from tiflow.python.signals import Signal, checked_name
 from tiflow.python.signatures import describe_signal, value_from_json
 from tiflow.spec.deployed.json_arguments import convert_arguments, parse_json

@@ -9,8 +9,8 @@ from threading import Event, Thread
 
 from tiflow.base.env_file import ENV_FILE
 from tiflow.cli.common.output import echo, print_error
+from tiflow.cli.deploy.app import print_deployment
 from tiflow.cli.dev.workspace import Workspace
-from tiflow.cli.schedules.app import print_deployment
 from tiflow.client.apps import files
 from tiflow.client.client import Client
 from tiflow.client.shipping import working_dir

@@ -1,1 +1,1 @@
-"""Commands that deploy workflows and job files, and manage their schedules."""
+"""Commands that manage schedules and their backfills."""

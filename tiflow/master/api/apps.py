@@ -10,10 +10,10 @@ from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.context import Context
 from tiflow.master.monitoring.stats import SCALES, FunctionStats, Period, call_stats, total
 from tiflow.master.monitoring.trends import recent_trend, trend_of
-from tiflow.master.views import apps as app_views
-from tiflow.master.views import functions as views
-from tiflow.master.views.apps import app_info, changes, function_info, running_calls
-from tiflow.master.views.deploy_warnings import deploy_warnings
+from tiflow.master.views.apps import functions as views
+from tiflow.master.views.apps import versions as app_views
+from tiflow.master.views.apps.deploy_warnings import deploy_warnings
+from tiflow.master.views.apps.versions import app_info, changes, function_info, running_calls
 from tiflow.master.work import apps, payloads
 from tiflow.master.work.apps import AdmittedVersion, find_app
 from tiflow.master.work.named_calls import find_function

@@ -25,8 +25,8 @@ from tiflow.master.monitoring.wait_reasons import WaitReason, WaitReasons, expla
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views import history, usage
 from tiflow.master.views import jobs as views
+from tiflow.master.views.apps.functions import signal_type
 from tiflow.master.views.explanations import explain_job, explain_silence
-from tiflow.master.views.functions import signal_type
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.published import with_previews

@@ -17,7 +17,7 @@ from tiflow.master.monitoring.durations import add_duration
 from tiflow.master.monitoring.projects import ProjectMetrics
 from tiflow.master.monitoring.stats import FunctionStats
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.master.views.functions import function_of, function_of_step
+from tiflow.master.views.apps.functions import function_of, function_of_step
 from tiflow.master.views.history import outcome_name
 from tiflow.master.views.jobs import ENDED_STATES
 from tiflow.master.views.schedules import firing_outcome

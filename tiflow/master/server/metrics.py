@@ -25,7 +25,7 @@ from tiflow.master.monitoring import gauges, refusals
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.server.grpc_server import ServerCounts
 from tiflow.master.views import usage
-from tiflow.master.views.functions import queued_calls
+from tiflow.master.views.apps.functions import queued_calls
 from tiflow.sched.state.cluster import FORMAT
 from tiflow.security import expiry
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route

@@ -13,8 +13,7 @@ job, which is loaded as a small state of its own.
     job_index.py               finds and counts jobs by their states; it follows the log, as does `failed_jobs.py`
     problems.py                the failures of the overview, which are similar, and which are acknowledged
     executors.py, placed.py    executors and what occupies them; `usage.py` adds up their CPU and memory
-    apps.py, functions.py      apps, and the calls and failures of their functions
-    deploy_warnings.py         the calls, schedules and workflows that a new version may break
+    apps/                      apps, their functions, and the warnings of a deploy
     step_pages.py              the steps of a workflow; `retry_plan.py` says which of them a retry repeats
     schedules.py, limits.py    schedules with their runs, and limits with their queues
     naming.py                  converts the keys of jobs and schedules to the names that a caller uses, and back

@@ -1,7 +1,7 @@
 """The queues and the failures of the functions of an app."""
 
 from tests.unit.master.views.support import Viewed
-from tiflow.master.views import functions
+from tiflow.master.views.apps import functions
 from tiflow.sched.actions import workflows
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Template

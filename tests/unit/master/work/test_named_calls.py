@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.unit.sched.support import WALL_MS, Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.auth.redaction import shown_changes
-from tiflow.master.views.apps import changes, deploy_info
+from tiflow.master.views.apps.versions import changes, deploy_info
 from tiflow.master.work import admission, apps, named_calls, payloads
 from tiflow.python.signatures import parameters_of
 from tiflow.rpc.api.arguments import EncodedArguments

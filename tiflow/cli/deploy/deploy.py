@@ -12,7 +12,7 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import dry_run_option
 from tiflow.cli.common.output import echo, print_data, print_notes, shows_data
-from tiflow.cli.schedules.app import print_deployment
+from tiflow.cli.deploy.app import print_deployment
 from tiflow.cli.schedules.schedule_output import next_run, print_schedule
 from tiflow.errors import InvalidArgument
 from tiflow.views.records import ScheduleInfo
