@@ -20,6 +20,7 @@ from tiflow.errors import FailedPrecondition, NoSpace, ResourceExhausted, Unavai
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs.catalog import Catalog, CatalogEntry
 from tiflow.master.blobs.copies import CopyTarget, Places
+from tiflow.master.blobs.deletion import take_removals
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc.api.blobs import ExpectBlobs, KeepBlobs, ReportBlobs, WriteBlobs
 from tiflow.sched.machine import Machine
@@ -128,7 +129,7 @@ async def test_after_a_lost_order_the_leader_learns_of_the_blob_again(tmp_path: 
 async def test_a_blob_without_a_pin_stays_while_a_client_may_still_claim_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_leader_new: bool, was_just_used: bool, stays: bool
 ):
-    monkeypatch.setattr("tiflow.master.blobs.replicator.LINGER_S", math.inf if was_just_used else 0)
+    monkeypatch.setattr("tiflow.master.blobs.deletion.LINGER_S", math.inf if was_just_used else 0)
     world = World(tmp_path)
     world.replicator._settled_s = math.inf if is_leader_new else 0
     key = await world.put(b"data")
@@ -140,7 +141,7 @@ async def test_a_blob_without_a_pin_stays_while_a_client_may_still_claim_it(
 
 @pytest.fixture
 def no_linger(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiflow.master.blobs.replicator.LINGER_S", 0)
+    monkeypatch.setattr("tiflow.master.blobs.deletion.LINGER_S", 0)
 
 
 @pytest.mark.usefixtures("no_linger")
@@ -274,13 +275,13 @@ async def test_the_data_of_an_old_failure_outlasts_spare_data_but_gives_way_to_n
     older, old, spare = [await world.put(letter * 10) for letter in (b"a", b"b", b"c")]
     failures = [(older, Use.RETRY, NOW_MS - 3 * KEEP_MS), (old, Use.RETRY, NOW_MS - 2 * KEEP_MS)]
     world.archive.blobs.return_value = [*failures, (spare, Use.SPARE, NOW_MS - 1)]
-    monkeypatch.setattr("tiflow.master.blobs.replicator.data_quota", lambda state, project: 15)
+    monkeypatch.setattr("tiflow.master.blobs.deletion.data_quota", lambda state, project: 15)
 
     await world.collect()
 
     assert list(world.holder.store.blobs) == [old]
     assert world.replicator.catalog.needed_bytes["p"] == 0
-    assert world.replicator.catalog.take_removals("m:1", 1, lambda key: False) == [old]  # the disk is full
+    assert take_removals(world.replicator.catalog, "m:1", 1, lambda key: False) == [old]  # the disk is full
 
 
 @pytest.mark.parametrize("use", [Use.RETRY, Use.RESULT, None])
@@ -310,7 +311,7 @@ async def test_a_full_disk_keeps_a_result_that_a_sweep_has_seen_without_holders(
     await world.replicator.sweep()
     catalog.add_copy("m:1", key, time.monotonic())
 
-    assert catalog.take_removals("m:1", 1, lambda key: False) == []
+    assert take_removals(catalog, "m:1", 1, lambda key: False) == []
 
 
 async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path):

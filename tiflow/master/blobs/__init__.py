@@ -7,6 +7,7 @@ Where the copies are is not replicated: each holder reports its blobs to every n
     catalog.py      the holders of each blob, the pins of clients, and the usage of each project
     references.py   collects the blobs of the apps, the schedules and all jobs, including archived jobs
     copies.py       chooses the holders for new copies, so that they are on different machines
+    deletion.py     decides which blobs are deleted: unused blobs, and spare blobs when a quota or a disk is full
     census.py       counts the blobs that are lost or have too few copies, for the status and the metrics
     for_backup.py   reads the blobs that a backup needs
     replicator.py   the leader's loop: orders copies, and tells holders to remove unused blobs

@@ -7,7 +7,7 @@ Spare blobs are also evicted when a disk is full.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 
 from msgspec import Struct, field
 
@@ -15,7 +15,7 @@ from tiflow.base.terminal import size
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.actions.quotas import QuotaExceeded, data_quota
 from tiflow.sched.state.state import State
-from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key, Use
+from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
 
 PINNED_MAX = 200_000  #: blobs in all pins of a project, which need memory here
@@ -178,29 +178,3 @@ class Catalog:
             inventory.keys.remove(key)
             inventory.size_bytes -= key.blob.size_bytes
             self.entries[key].holders.remove(holder)
-
-    def take_removals(self, holder: str, lacks_bytes: int, is_surplus: Callable[[Key], bool]) -> list[Key]:
-        """Return the blobs that a holder must remove, and stop counting them as copies. Garbage comes first. To free
-        `lacks_bytes`, spare blobs follow (oldest first), and then surplus copies."""
-        inventory, keys = self.inventories[holder], list[Key]()
-        while inventory.to_remove and len(keys) < BLOBS_PER_REQUEST:
-            key = inventory.to_remove.pop()
-            if key in inventory.keys and self.entries[key].use == Use.NONE:
-                keys.append(key)
-                lacks_bytes -= key.blob.size_bytes
-                self.remove_copy(holder, key)
-        if lacks_bytes <= 0:
-            return keys
-        for key in sorted(inventory.keys, key=self._worth):
-            if lacks_bytes <= 0 or len(keys) == BLOBS_PER_REQUEST:
-                break
-            entry = self.entries[key]
-            if entry.use <= Use.SPARE or is_surplus(key):
-                entry.was_evicted = entry.use <= Use.SPARE
-                keys.append(key)
-                lacks_bytes -= key.blob.size_bytes
-                self.remove_copy(holder, key)
-        return keys
-
-    def _worth(self, key: Key) -> tuple[Use, float]:
-        return self.entries[key].use, self.entries[key].touched_s

@@ -1,9 +1,8 @@
-"""The leader's loop that keeps needed blobs on two machines, and tells holders to remove the other blobs."""
+"""The leader's loop that keeps needed blobs on two machines, and applies the rules of `deletion` to the others."""
 
 import asyncio
 import math
 import random
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -20,16 +19,16 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.master.archive.archive import Archive
+from tiflow.master.blobs import deletion
 from tiflow.master.blobs.catalog import Catalog, CatalogEntry
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import CopyTarget, Places
-from tiflow.master.blobs.references import BlobRows, References, add_archived
+from tiflow.master.blobs.references import BlobRows, add_archived
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
 from tiflow.master.work import blobs, payloads
 from tiflow.rpc.api.blobs import CopyBlobs, ReportBlobs
-from tiflow.sched.actions.quotas import data_quota
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route, Use
@@ -38,7 +37,6 @@ from tiflow.store.holder import machine
 
 SWEEP_S = 1.0
 SWEEP_SHARE = 0.05  #: the share of the leader's time that sweeps may use
-LINGER_S = 1.0  #: how long a blob is kept after its last use, because a submission may still be on its way to the log
 REPORTS_PER_S = 100  #: total report rate of all holders while nothing changes
 SILENT_S = 5.0  #: the copies of a holder do not count when its report is this late
 WATCH_S = 0.5  #: how often a call in flight checks whether its holders are down
@@ -198,7 +196,9 @@ class BlobReplicator:
             self._notify()
         lacks_bytes = report.lacks_bytes if now_s >= self._settled_s else 0
         places = self.places() if lacks_bytes else Places({}, ())
-        remove = catalog.take_removals(holder, lacks_bytes, lambda key: places.is_safe(catalog.entries[key], holder))
+        remove = deletion.take_removals(
+            catalog, holder, lacks_bytes, lambda key: places.is_safe(catalog.entries[key], holder)
+        )
         awaited = self.awaited_copies(holder) if report.awaits_copies else 0
         return Orders(True, int(self._interval_s * 1e3), tuple(remove), awaited)
 
@@ -417,9 +417,10 @@ class BlobReplicator:
         unknown = Use.NONE if may_remove and not self._archive.has_lost_jobs else Use.RETRY
         async for key in in_slices(list(catalog.entries)):
             if key in catalog.entries:
-                self._update(key, found, Use.RETRY if key.project in awaited else unknown, began_s)
+                unreferenced = Use.RETRY if key.project in awaited else unknown
+                deletion.update_use(catalog, key, found, unreferenced, began_s, self._copying)
         if may_remove:
-            await self._limit_spare(found, began_s)
+            await deletion.discard_over_quota(catalog, self._replica.state, found, began_s)
 
         places = self.places()
         unsafe, at_risk, spare = [], [], 0
@@ -436,35 +437,3 @@ class BlobReplicator:
         if unsafe and self.knows_holders and len(self._calls) < REPAIRS_MAX:
             with suppress(TiflowError):  # the failures of the holders were logged
                 self.replicate(self.places(), self._unsafe[: REPAIRS_MAX * BLOBS_PER_REQUEST])
-
-    def _update(self, key: Key, found: References, unknown: Use, began_s: float) -> None:
-        """Set the use of a blob. Garbage is discarded only by the second sweep that finds no use for it, because a
-        sweep misses a job that was added while it ran."""
-        entry = self.catalog.entries[key]
-        use, _ = found.uses.get(key, (unknown, 0))
-        if entry.pins or use == Use.ACTIVE:
-            use, entry.touched_s, entry.was_evicted = Use.ACTIVE, began_s, False
-        elif entry.touched_s >= began_s:  # a job that is newer than `found` may refer to it
-            return
-        elif not entry.holders:  # forget the blob, so that a returning holder does not find it marked as garbage
-            self.catalog.discard(key, entry)
-            return
-        was_garbage = entry.use == Use.NONE
-        entry.is_scheduled = key in found.scheduled
-        self.catalog.set_use(key, entry, use)
-        if use == Use.NONE and was_garbage and began_s > entry.touched_s + LINGER_S and key not in self._copying:
-            self.catalog.discard(key, entry)
-
-    async def _limit_spare(self, found: References, began_s: float) -> None:
-        """Discard blobs of ended jobs where they push a project over its quota. Spare blobs go first, and older blobs
-        go before newer ones."""
-        entries, size_bytes = self.catalog.entries, Counter(self.catalog.needed_bytes)
-        kept = [key async for key, entry in in_slices(list(entries.items())) if Use.NONE < entry.use < Use.RESULT]
-        kept.sort(key=lambda key: found.uses.get(key, (Use.RETRY, 0)), reverse=True)
-        async for key in in_slices(kept):
-            entry = entries.get(key)
-            if entry is None or entry.is_needed or began_s < entry.touched_s + LINGER_S:
-                continue
-            size_bytes[key.project] += key.blob.size_bytes
-            if size_bytes[key.project] > data_quota(self._replica.state, key.project):
-                self.catalog.discard(key, entry)
