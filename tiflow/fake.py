@@ -8,8 +8,7 @@ import secrets
 import time
 from collections.abc import Callable
 
-from tiflow.python.running import CurrentAttempt
-from tiflow.sdk.current import current
+from tiflow.sdk.current import CurrentAttempt, current
 from tiflow.sdk.publishing import publish
 from tiflow.sdk.task import task
 from tiflow.sdk.waiting import gather

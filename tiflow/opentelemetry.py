@@ -16,7 +16,7 @@ from opentelemetry import context, propagate, trace
 import tiflow
 
 if TYPE_CHECKING:  # these types would load the whole client
-    from tiflow.types import IncomingCall, OutgoingCall
+    from tiflow.python.middleware import IncomingCall, OutgoingCall
 
 __all__ = ["Tracing"]
 

@@ -6,9 +6,9 @@ from tiflow.client.logs import LogChunk
 from tiflow.client.published import PublishedValue
 from tiflow.client.results import Result
 from tiflow.python.middleware import IncomingCall, OutgoingCall
-from tiflow.python.running import CurrentAttempt
 from tiflow.replay.events import JobEnd
 from tiflow.replay.requests import ReceivedRequest
+from tiflow.sdk.current import CurrentAttempt
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.deployed.apps import Commit

@@ -3,7 +3,7 @@
 import pytest
 
 from tiflow import fake
-from tiflow.python.running import CurrentAttempt
+from tiflow.sdk.current import CurrentAttempt
 
 
 @pytest.fixture(autouse=True)

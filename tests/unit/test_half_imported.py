@@ -12,6 +12,7 @@ import tiflow
 from tiflow.client import connection, start_streams
 from tiflow.client.display import notebook
 from tiflow.exec.worker.forking import libraries
+from tiflow.exec.worker.surroundings import integrations
 from tiflow.python import middleware, raised, runner, running
 
 
@@ -25,7 +26,7 @@ from tiflow.python import middleware, raised, runner, running
         ("IPython", notebook.is_active),
         ("django.conf", running.has_django),
         ("django.conf django.db", libraries.before_forks),
-        ("django.conf django.db sentry_sdk", middleware.install_for_libraries),
+        ("django.conf django.db sentry_sdk", integrations.install_for_libraries),
         ("django.conf sentry_sdk", middleware.reports_errors),
     ],
 )

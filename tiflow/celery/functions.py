@@ -14,9 +14,9 @@ from tiflow.celery.worker import CeleryWorker
 from tiflow.client.apps.celery_settings import CELERY_VARIABLE, CelerySettings
 from tiflow.errors import InvalidArgument
 from tiflow.python import middleware
-from tiflow.python.discovery import Integration
 from tiflow.sdk.task import task
 from tiflow.spec.deployed.apps import APP_VARIABLE, DEFAULTS_VARIABLE
+from tiflow.spec.deployed.description import Integration
 
 #: These short jobs must not wait behind a backlog, and must outlast an outage of the result backend.
 _BOOKKEEPING = {"priority": 100, "retries": 20}

@@ -179,7 +179,7 @@ class NamedFunction:
         """Return `EncodedArguments.digest`. Only a call with an id can be repeated, so only it needs one."""
         if not self._options.get("id"):
             return 0
-        from tiflow.replay.digests import exact_digest  # imported late: most calls do not need it
+        from tiflow.python.pickling.digests import exact_digest  # imported late: most calls do not need it
 
         return exact_digest(arguments)
 

@@ -302,7 +302,7 @@ class Job(HasFuture[R_co]):
             NotFound: A large argument is no longer in the cluster.
             PermissionDenied: The caller is only a viewer.
         """
-        from tiflow.replay.stored_arguments import load_arguments  # slow to import
+        from tiflow.python.pickling.stored_arguments import load_arguments  # slow to import
 
         stored = self._client._masters.call(GetArguments(self.id, self.uid))
 

@@ -11,7 +11,8 @@ Database connections need no setup: worker processes close them between calls as
 # backend       `Backend`, which turns each Django task into a tiflow task, and reads jobs as task results
 # commit        `start_on_commit`
 # outbox        the optional Django app with which both write their calls in the transaction
-# workers       the middleware for database connections, which worker processes install
+#
+# The middleware for database connections is in `tiflow.exec.worker.surroundings.django_middleware`.
 
 from typing import TYPE_CHECKING, Any
 

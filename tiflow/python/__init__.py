@@ -7,8 +7,7 @@ json_copy, raised, hints            results for other languages, exceptions, and
 commands                            what the task of a command has instead of a function
 identity                            which calls have the same `unique` key, or the same function
 texts                               short texts for arguments and results, which masters can also derive
-discovery, signatures               the functions of an app, and their parameters
-determinism                         the warnings about a workflow that reads the clock or draws random numbers
+signatures                          the parameters of the functions of an app
 running, middleware, event_loop, loop_state, progress, exiting
                                     what surrounds a call in a worker process
 """

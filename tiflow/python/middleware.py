@@ -4,20 +4,17 @@ Callers check `installed` first, so a program without middleware calls no functi
 """
 
 import functools
-import importlib
 import inspect
 import logging
 import os
-import sys
 import traceback
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     AsyncExitStack,
     ExitStack,
     asynccontextmanager,
-    contextmanager,
     nullcontext,
     suppress,
 )
@@ -212,26 +209,6 @@ def refuse_headers(options: Mapping[str, Any]) -> None:
 
 
 # ---- in the worker process
-
-
-class _SentryScopes(Middleware):
-    """Gives each attempt its own user, tags, breadcrumbs and trace, which would otherwise stay in a warm process."""
-
-    @contextmanager
-    def around(self, attempt: IncomingCall) -> Iterator[None]:
-        with if_imported("sentry_sdk", "isolation_scope")() as scope:
-            scope.clear_breadcrumbs()
-            scope.set_new_propagation_context()
-            yield
-
-
-def install_for_libraries() -> None:
-    """Install the middleware for the libraries that this worker process has loaded, unless it is there already."""
-    kinds = {type(middleware).__name__ for middleware in installed}
-    if "django.db" in sys.modules and running.has_django() and "DatabaseConnections" not in kinds:
-        importlib.import_module("tiflow.django.workers").install()
-    if if_imported("sentry_sdk", "isolation_scope") and _SentryScopes.__name__ not in kinds:
-        installed.insert(0, _SentryScopes())
 
 
 def has_sentry() -> bool:

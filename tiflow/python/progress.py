@@ -62,7 +62,7 @@ class Writer:
     """Writes the records of this process. Thread-safe."""
 
     def __init__(self) -> None:
-        #: the placement of all reports while a parked workflow runs, which may still use an older `CurrentAttempt`
+        #: the placement of all reports while a parked workflow runs, which may still use an older `AttemptRecord`
         self.resumed_as = 0
         self._fd = -1
         self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by placement and index

@@ -37,7 +37,14 @@ LEADING_FRAMES = (
     "importlib",
 )
 #: modules that are hidden after the first frame of user code
-INNER_FRAMES = ("tiflow.python.calls", "tiflow.python.runner", "tiflow.sdk.", "tiflow.replay.")
+INNER_FRAMES = (
+    "tiflow.python.calls",
+    "tiflow.python.pickling.closures",
+    "tiflow.python.pickling.digests",
+    "tiflow.python.runner",
+    "tiflow.sdk.",
+    "tiflow.replay.",
+)
 Mask: TypeAlias = Callable[[str], str]  #: hides the secrets in a text
 
 CAUSES_MAX = 8

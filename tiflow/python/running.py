@@ -7,7 +7,6 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
-from importlib import import_module
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
@@ -110,8 +109,8 @@ class WorkflowAttempt(NamedTuple):
     call: Callable[..., Any] = operator.call
 
 
-class CurrentAttempt(NamedTuple):
-    """The running attempt of a call, returned by `tiflow.current`."""
+class AttemptRecord(NamedTuple):
+    """The running attempt of a call, to which `tiflow.sdk.current.CurrentAttempt` adds the checkpoints."""
 
     job_id: str  #: the id of the job; "" outside the cluster
     attempt: int  #: the number of this attempt, starting at 1
@@ -168,51 +167,15 @@ class CurrentAttempt(NamedTuple):
             at_end = None if is_shared else _at_end  # a thread of a shared process may not know its call
             progress.writer.write((self.fence, self.task_index), done, total, message, at_end)
 
-    @property
-    def checkpoint(self) -> Any:
-        """The value that was last passed to `save`, in any attempt of this call; None if there is none.
 
-        A plain call of a task inside another task shares the outer call's checkpoint.
-
-        Each access asks the cluster. The checkpoint is deleted when the call succeeds, so `Job.retry` continues a
-        failed call from its checkpoint too.
-        """
-        return _publishing().load(self)
-
-    def save(self, value: object) -> None:
-        """Store a checkpoint from which the next attempt can continue, and return once it is durable.
-
-        This takes a few milliseconds, or waits until the masters are available again. It counts for the option
-        `heartbeat`, and also works during the grace period of an attempt that is being stopped. Outside the cluster,
-        the checkpoint lasts only for this call.
-
-        Args:
-            value: Any picklable value of up to 64 KiB, such as an offset or the path of a file.
-
-        Raises:
-            InvalidArgument: The value cannot be pickled, or is too large.
-            FailedPrecondition: This attempt has ended, and a newer one may be running; or the caller is a workflow.
-            ResourceExhausted: The project has no memory left, or earlier values of `tiflow.publish` were refused.
-        """
-        _publishing().save(self, value)
-
-    async def asave(self, value: object) -> None:
-        """Like `save`, without blocking the event loop."""
-        import asyncio  # most worker processes never need it
-
-        await asyncio.to_thread(self.save, value)
-
-
-def _publishing() -> Any:
-    """Checkpoints travel through a client, which is in a higher layer, and which most worker processes never load."""
-    return import_module("tiflow.sdk.publishing")
+CurrentAttempt = AttemptRecord  #: the name of the class in values that 0.1.0 has pickled
 
 
 class SharedCall(Protocol):
     """An async call that shares its process, and so has its own version of the globals of this module."""
 
     task_spec: TaskSpec
-    current: CurrentAttempt | None
+    current: AttemptRecord | None
     at_end: ExitStack | None
 
     def run_coroutine(self, function: Coroutine[Any, Any, Any]) -> Any:
@@ -221,7 +184,7 @@ class SharedCall(Protocol):
 
 is_shared = False  #: whether this is a worker process whose async calls run side by side
 shared_call: ContextVar[SharedCall | None] = ContextVar("shared_call", default=None)
-_current: CurrentAttempt | None = None  #: see `current`
+_current: AttemptRecord | None = None  #: see `current`
 _importer: SharedCall | None = None  #: the call for which modules are being imported
 #: the function that `run` called most recently, until that call has passed its limit check
 callee: ContextVar[object] = ContextVar("callee", default=None)
@@ -243,13 +206,13 @@ _at_end = ExitStack()  #: see `at_end_of_task`
 _context = Context()  #: see `keep_context`
 
 
-def current() -> CurrentAttempt | None:
+def current() -> AttemptRecord | None:
     """Return the attempt of the running workflow or step. Other tasks are described by `task_variables`."""
     call = shared_call.get()
     return _current if call is None else call.current
 
 
-def set_current(attempt: CurrentAttempt | None) -> None:
+def set_current(attempt: AttemptRecord | None) -> None:
     global _current
     call = shared_call.get()
     if call is None:

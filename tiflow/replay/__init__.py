@@ -19,10 +19,9 @@ an ordinary call. `tiflow.master.work.step_requests` is the leader's side of the
     check      a history that takes no new steps, used to try new code against a recorded run
     mistakes   the errors for common mistakes in async workflows, such as a call that is never awaited
     callers    the source lines of steps, and the check that the function left no state for the next replay
+    handlers   whether unwinding a waiting workflow would run the user's code
     perform    one attempt of a step
     data       the store for large values
-    digests    the canonical encoding by which a replay compares arguments
-    closures   the values that a step gets besides its arguments
     plain_calls  the check that a step changes nothing that a replay would lose, also outside the cluster
     specs      the descriptions of steps and of children, which inherit the code and settings of the workflow
 """

@@ -22,12 +22,12 @@ from operator import attrgetter
 from typing import Any
 
 from tiflow.errors import Canceled, FailedPrecondition
-from tiflow.python import handlers
+from tiflow.python.pickling.closures import SCALARS
 from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
 from tiflow.python.workflows import SavedValue
+from tiflow.replay import handlers
 from tiflow.replay.clock import Clock
-from tiflow.replay.closures import SCALARS
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
 from tiflow.replay.mistakes import UnawaitedCalls, check_function, first_in

@@ -1,7 +1,5 @@
-"""Stores the large values of steps."""
+"""Stores the large values of steps, and reads the results of the jobs among the arguments of a call."""
 
-import io
-import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -10,9 +8,10 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
-from tiflow.errors import FailedPrecondition, NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
-from tiflow.python import calls, texts
-from tiflow.python.pickling import manifest, packing, script
+from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
+from tiflow.python import texts
+from tiflow.python.pickling import packing
+from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.raised import Raised
 from tiflow.python.running import WorkflowAttempt, WorkflowHost
 from tiflow.replay.history import ask
@@ -100,37 +99,15 @@ def transferring(process: WorkflowHost) -> Iterator[None]:
         process.mark_transfer(is_active=False)
 
 
-def load_call(pickled: bytes, fetch: packing.Fetch, *, as_result: bool = False) -> Any:
-    """Load the pickle or the package of arguments that a client has encoded for a task.
-
-    With `as_result`, this process keeps its own `__main__` and its own classes, as it does when it loads a result.
-    """
-    load = _load_as_result if as_result else _load
-    if pickled[:1] != packing.PACKED:
-        return load(pickled)
-    package = packing.decode(pickled, fetch)
-    buffers = [fetch(blob) for blob in package.buffers]
-    packing.set_inputs([calls.unpack(one, fetch) for one in package.inputs])
-    try:
-        return load(packing.content(package, fetch), buffers, package.skipped)
-    finally:
-        packing.set_inputs(())
+def read_input_job(job_id: str, uid: int) -> Any:
+    return read_input_jobs([Placeholder(job_id, uid)])[0]
 
 
-def _load_as_result(pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
-    if pickled[:1] == script.CONTINUED:
-        raise FailedPrecondition("the arguments share objects with their function, so only a worker can load them")
-    unpickler = pickle.Unpickler(io.BytesIO(pickled), buffers=buffers)
-    for _ in range(skipped):
-        unpickler.load()
-    return unpickler.load()
+def read_input_jobs(jobs: Sequence[Placeholder]) -> list[Any]:
+    """Return the results that the masters have not sent along with a call; see `pickling.input_jobs`."""
+    from tiflow.client.connect import read_results  # most worker processes never need the client
 
-
-def _load(pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
-    if manifest.groups_in(pickled):  # the call of a script's task brings variables, which later calls must not see
-        script.replace_main()
-        script.current().is_spent = True
-    return script.Loader().load(pickled, buffers, skipped)
+    return _context_for_clients().run(read_results, [(job.id, job.uid) for job in jobs])
 
 
 def _context_for_clients() -> Context:

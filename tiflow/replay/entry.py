@@ -15,15 +15,16 @@ from msgspec import convert, msgpack
 from tiflow.base.annotations import signature_of
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
-from tiflow.python import calls, handlers, hints, middleware, progress, running
+from tiflow.python import calls, hints, middleware, progress, running
 from tiflow.python.pickling import input_jobs, packing
+from tiflow.python.pickling.stored_arguments import load_call
 from tiflow.python.raised import CallFailed, Raised, is_remote
 from tiflow.python.runner import layers, name_of, workflow_runner
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
-from tiflow.replay import events
+from tiflow.replay import events, handlers
 from tiflow.replay.check import CheckedHistory
-from tiflow.replay.data import WorkerStore, load_call, transferring
+from tiflow.replay.data import WorkerStore, read_input_job, transferring
 from tiflow.replay.history import WorkflowHistory, ask
 from tiflow.replay.perform import attempt_of_job, perform, run
 from tiflow.replay.replay import Replay
@@ -112,12 +113,17 @@ def _first_arguments(
     if item.pickled:
         assert isinstance(attempt.spec.work, Python)
         jobs = (attempt.spec.checks or attempt.spec.work).input_jobs
-        with input_jobs.providing(jobs, store.read), input_jobs.recording(replay.input), _loading_arguments():
+        resolve = partial(_recorded_input, replay)
+        with input_jobs.providing(jobs, store.read), input_jobs.resolving(resolve), _loading_arguments():
             args, kwargs = _unpickle(store.read(item.pickled), store)
     if item.event and events.takes_event(function):
         with _loading_arguments():
             args = [events.event_for_workflow(item.event, replay.input, store)]
     return args, kwargs
+
+
+def _recorded_input(replay: Replay, job_id: str, uid: int) -> Any:
+    return replay.input(uid, partial(read_input_job, job_id, uid))
 
 
 @contextmanager

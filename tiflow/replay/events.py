@@ -14,12 +14,11 @@ from msgspec import msgpack
 
 from tiflow.base.annotations import signature_of
 from tiflow.errors import RemoteError, TaskFailed, TaskStopped
-from tiflow.python.pickling import input_jobs
 from tiflow.python.pickling.packing import Fetch
+from tiflow.python.pickling.stored_arguments import load_arguments
 from tiflow.python.raised import Raised
 from tiflow.python.signatures import from_json
 from tiflow.replay.data import WorkerStore
-from tiflow.replay.stored_arguments import load_arguments
 from tiflow.spec.arguments import Arguments, decode_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.follow_ups import EncodedEvent
@@ -81,7 +80,7 @@ def arguments_for_task(
     return (_completed(event, _try_parts(event, download)),), {}
 
 
-def event_for_workflow(data: bytes, record: input_jobs.Recorder, store: WorkerStore) -> JobEnd:
+def event_for_workflow(data: bytes, record: Callable[[int, Callable[[], Any]], Any], store: WorkerStore) -> JobEnd:
     """Load an `EncodedEvent`. The first run records which parts it could load, and each replay loads those parts."""
     event = msgpack.decode(data, type=EncodedEvent)
     names = record(0, lambda: list(_try_parts(event, store.download)))

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, HasFuture, timed_out
+from tiflow.python.pickling.digests import scalars_digest
 from tiflow.python.runner import Converter, wait_ms
 from tiflow.python.signals import Signal, checked_name
 from tiflow.python.texts import Summarized
 from tiflow.python.workflows import StepInput
 from tiflow.replay.data import WorkerStore
-from tiflow.replay.digests import scalars_digest
 from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis

@@ -9,7 +9,7 @@ from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, middleware, progress, running, workflows
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup
 from tiflow.python.runner import Arguments, name_of
-from tiflow.python.running import CurrentAttempt, WorkflowAttempt, WorkflowHost
+from tiflow.python.running import AttemptRecord, WorkflowAttempt, WorkflowHost
 from tiflow.python.scheduled import scheduled_at
 from tiflow.replay import data
 from tiflow.replay.plain_calls import ChangeCheck
@@ -19,11 +19,11 @@ from tiflow.spec.names import key_of
 from tiflow.spec.steps import RecordedStep, StepOutcome, outcome_if_skipped
 
 
-def attempt_of_job(attempt: WorkflowAttempt) -> CurrentAttempt:
+def attempt_of_job(attempt: WorkflowAttempt) -> AttemptRecord:
     """Return what `tiflow.current` says in the function of a workflow. The attempts of steps are derived from it."""
     variables = task_variables()
     job_id = variables.get("TIFLOW_JOB_ID", "")
-    job = CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence, scheduled_at=scheduled_at())
+    job = AttemptRecord(job_id, attempt.failures + 1, attempt.job_key, attempt.fence, scheduled_at=scheduled_at())
     if variables.get("TIFLOW_HEADERS"):
         return job._replace(headers=middleware.own_headers())
     return job
@@ -38,7 +38,7 @@ def perform(
     arguments: bytes | Arguments,
     inputs: Sequence[RecordedStep],
     retry: RetryPolicy | None,
-    job: CurrentAttempt,
+    job: AttemptRecord,
     process: WorkflowHost,
     attempt: WorkflowAttempt,
     store: data.WorkerStore,
@@ -46,7 +46,7 @@ def perform(
     """Call a function as a step. If one of its `inputs` has failed, the step is skipped instead.
 
     Args:
-        digest: See `CurrentAttempt.digest`.
+        digest: See `AttemptRecord.digest`.
         arguments: A pickle, or else (args, kwargs) if the call can change nothing that its workflow has.
         job: The result of `attempt_of_job`, with the index of the task that runs the step.
 
@@ -59,7 +59,7 @@ def perform(
     key, index = derive_key(attempt.job_key, path), job.task_index
     outer, reported, at_end = running.current(), progress.writer.newest, running.at_end_of_task()
     identity = job.job_id, attempt_number, key, attempt.fence, number, index, job.scheduled_at
-    running.set_current(CurrentAttempt(*identity, is_last_attempt=retry is None, headers=job.headers, digest=digest))
+    running.set_current(AttemptRecord(*identity, is_last_attempt=retry is None, headers=job.headers, digest=digest))
     try:
         check = None
         if not isinstance(arguments, tuple):

@@ -17,9 +17,9 @@ from typing import Any
 
 from tiflow.errors import FailedPrecondition
 from tiflow.python.pickling import pickler
+from tiflow.python.pickling.closures import SCALARS, bound_arguments, variables
+from tiflow.python.pickling.digests import Digest
 from tiflow.python.runner import Function, awaited_call, is_async, name_of
-from tiflow.replay.closures import SCALARS, bound_arguments, variables
-from tiflow.replay.digests import Digest
 
 
 class _Snapshot(Digest):

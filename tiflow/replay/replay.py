@@ -18,6 +18,8 @@ from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits
+from tiflow.python.pickling.closures import SCALARS, bound_values
+from tiflow.python.pickling.digests import Digest, scalars_digest
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, user_traceback
 from tiflow.python.runner import (
     Arguments,
@@ -32,9 +34,7 @@ from tiflow.python.runner import (
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
-from tiflow.replay.closures import SCALARS, bound_values
 from tiflow.replay.data import WorkerStore
-from tiflow.replay.digests import Digest, scalars_digest
 from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.perform import attempt_of_job, perform, value_of

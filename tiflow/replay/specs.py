@@ -12,11 +12,11 @@ from tiflow.python.encoding import call_item
 from tiflow.python.identity import identity_of, with_filled_key, with_identity
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.pickling.app_classes import describe_classes
+from tiflow.python.pickling.closures import binds_nothing
 from tiflow.python.runner import Function, callable_of, is_async, options_for
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.specs import dependent_task_spec
 from tiflow.python.workflows import WorkflowItem, dump, job_arguments, name_of, with_items, with_jobs
-from tiflow.replay.closures import binds_nothing
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded

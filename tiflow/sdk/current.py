@@ -9,9 +9,54 @@ from typing import Any
 from tiflow.base.task_variables import task_variables
 from tiflow.python import running
 from tiflow.python.middleware import own_headers
-from tiflow.python.running import CurrentAttempt
+from tiflow.python.running import AttemptRecord
 from tiflow.python.scheduled import scheduled_at
 from tiflow.spec.keys import derive_key
+
+
+class CurrentAttempt(AttemptRecord):
+    """The running attempt of a call, returned by `tiflow.current`."""
+
+    __slots__ = ()
+
+    @property
+    def checkpoint(self) -> Any:
+        """The value that was last passed to `save`, in any attempt of this call; None if there is none.
+
+        A plain call of a task inside another task shares the outer call's checkpoint.
+
+        Each access asks the cluster. The checkpoint is deleted when the call succeeds, so `Job.retry` continues a
+        failed call from its checkpoint too.
+        """
+        from tiflow.sdk import checkpoints  # a module that only defines tasks does not need cloudpickle
+
+        return checkpoints.load(self)
+
+    def save(self, value: object) -> None:
+        """Store a checkpoint from which the next attempt can continue, and return once it is durable.
+
+        This takes a few milliseconds, or waits until the masters are available again. It counts for the option
+        `heartbeat`, and also works during the grace period of an attempt that is being stopped. Outside the cluster,
+        the checkpoint lasts only for this call.
+
+        Args:
+            value: Any picklable value of up to 64 KiB, such as an offset or the path of a file.
+
+        Raises:
+            InvalidArgument: The value cannot be pickled, or is too large.
+            FailedPrecondition: This attempt has ended, and a newer one may be running; or the caller is a workflow.
+            ResourceExhausted: The project has no memory left, or earlier values of `tiflow.publish` were refused.
+        """
+        from tiflow.sdk import checkpoints  # as above
+
+        checkpoints.save(self, value)
+
+    async def asave(self, value: object) -> None:
+        """Like `save`, without blocking the event loop."""
+        import asyncio  # most worker processes never need it
+
+        await asyncio.to_thread(self.save, value)
+
 
 #: describes a plain call of a task outside the cluster; created when the task first calls `current`
 _local_call: ContextVar[list[CurrentAttempt] | None] = ContextVar("local_call", default=None)
@@ -24,8 +69,8 @@ def current() -> CurrentAttempt:
     task is part of the outer attempt, and so has the same `key`. Outside the cluster, each outermost call of a task
     counts as a first attempt with a new key.
     """
-    if (attempt := running.current()) is not None:
-        return attempt
+    if (record := running.current()) is not None:
+        return CurrentAttempt._make(record)
     env = task_variables()
     if "TIFLOW_JOB_KEY" in env:
         index = int(env["TIFLOW_INDEX"])

@@ -1,15 +1,9 @@
-"""`tiflow.publish`, and the checkpoints of `tiflow.current()`."""
+"""`tiflow.publish`, which makes values readable while a job is running."""
 
-from functools import lru_cache
-from typing import Any
-
-from tiflow.base.task_variables import call_variables
-from tiflow.errors import FailedPrecondition
-from tiflow.python import calls, running
+from tiflow.python import calls
 from tiflow.python.runner import replay_runner
-from tiflow.python.running import CurrentAttempt
+from tiflow.sdk.checkpoints import author_of
 from tiflow.sdk.current import current
-from tiflow.spec.published import Author
 from tiflow.spec.steps import check_name
 
 
@@ -42,54 +36,4 @@ def publish(name: str, value: object) -> None:
     if attempt.job_id:
         from tiflow.client import attempt_outbox  # most worker processes never need the client
 
-        attempt_outbox.publish(_author_of(attempt), name, data)
-
-
-def save(attempt: CurrentAttempt, value: object) -> None:
-    """See `CurrentAttempt.save`."""
-    _refuse_in_workflow()
-    data = calls.encode_small(value, "checkpoint")
-    if not attempt.job_id:
-        _local_checkpoint(attempt.key)[:] = data
-        return
-    from tiflow.client import attempt_outbox  # as above
-
-    attempt_outbox.save(_author_of(attempt), data)
-
-
-def load(attempt: CurrentAttempt) -> Any:
-    """See `CurrentAttempt.checkpoint`."""
-    _refuse_in_workflow()
-    if attempt.job_id:
-        from tiflow.client import attempt_outbox  # as above
-
-        data = attempt_outbox.load(_author_of(attempt))
-    else:
-        data = bytes(_local_checkpoint(attempt.key))
-    if not data:
-        return None
-    return calls.decode(data)
-
-
-@lru_cache(maxsize=256)
-def _local_checkpoint(key: str) -> bytearray:
-    """Return the encoded checkpoint of a recent call outside the cluster."""
-    return bytearray()
-
-
-def _refuse_in_workflow() -> None:
-    if replay_runner() is not None:
-        raise FailedPrecondition(
-            "a workflow has no checkpoints, because its steps are recorded; save in a task, or use tiflow.publish"
-        )
-
-
-def _author_of(attempt: CurrentAttempt) -> Author:
-    if running.is_shared and call_variables.get() is None:  # the request would have the token of any of the calls
-        raise RuntimeError(
-            "this thread belongs to none of the calls that share its process (calls_per_worker), so it cannot use "
-            "checkpoints; start it with asyncio.to_thread"
-        )
-    return Author(
-        attempt.job_id, attempt.attempt, attempt.key, attempt.fence, attempt.step, attempt.task_index, attempt.digest
-    )
+        attempt_outbox.publish(author_of(attempt), name, data)

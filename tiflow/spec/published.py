@@ -22,7 +22,7 @@ Encoded: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=INLINE_BYTES
 
 
 class Author(Record, frozen=True):
-    """The attempt that saves or publishes. See `CurrentAttempt` for the fields."""
+    """The attempt that saves or publishes. See `AttemptRecord` for the fields."""
 
     job_id: Annotated[str, Meta(max_length=4_096)]
     attempt: Count

@@ -13,8 +13,9 @@ from typing import Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
 from tiflow.python import calls, middleware, running
+from tiflow.python.pickling import input_jobs
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.replay.data import WorkerStore
+from tiflow.replay.data import WorkerStore, read_input_job
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob, TaskSpec
 from tiflow.spec.steps import Data
 
@@ -48,7 +49,8 @@ class MemoryStore(WorkerStore):
 
 def call_function(function: Callable[..., Any], arguments: bytes) -> bytes:
     """Call a task with its own copy of the pickled (args, kwargs), and return its encoded result."""
-    args, kwargs = pickle.loads(arguments)
+    with input_jobs.resolving(read_input_job):
+        args, kwargs = pickle.loads(arguments)
     if middleware.installed:
         function = middleware.surrounded(function)
     try:
@@ -115,7 +117,7 @@ class _AttemptState:
     """See `running.SharedCall`."""
 
     task_spec: TaskSpec
-    current: running.CurrentAttempt | None = None
+    current: running.AttemptRecord | None = None
     at_end: ExitStack | None = None
 
     def run_coroutine(self, function: Coroutine[Any, Any, Any]) -> Any:

@@ -18,22 +18,23 @@ from tiflow.client.fetch import StoredResult
 from tiflow.client.job import Job
 from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.threads import resolve
+from tiflow.client.workflows import determinism
 from tiflow.client.workflows.submission import pickling_arguments
 from tiflow.errors import FailedPrecondition, InvalidArgument, TaskFailed
-from tiflow.python import calls, commands, determinism, middleware, runner, running, workflows
+from tiflow.python import calls, commands, middleware, runner, running, workflows
 from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.identity import with_filled_key, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits, pickler
+from tiflow.python.pickling.digests import exact_digest
 from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.scheduled import check_has_times
 from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import build_task_spec, current_directory
-from tiflow.replay.digests import exact_digest
 from tiflow.rpc.patience import Wait
 from tiflow.spec.data.items import items_encode, job_text
 from tiflow.spec.failures import CannotRun, describe

@@ -25,7 +25,6 @@ from tiflow.master.work.step_requests import CheckedSteps
 from tiflow.python import middleware, running
 from tiflow.python.commands import line_of, replacement_of
 from tiflow.python.encoding import call_item, call_parts
-from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.pickling import pickler
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import name_of
@@ -33,6 +32,7 @@ from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import events
 from tiflow.replay.entry import run_job, run_step
+from tiflow.replay.handlers import stack_has_handlers
 from tiflow.sched.actions import attempts
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.lookup import key_of, leased_call, options_of

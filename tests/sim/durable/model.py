@@ -14,7 +14,7 @@ from tests.sim.durable.values import Value, Values
 from tests.sim.raft.oracle import Violation
 from tiflow.master.work.steps import rows_of, step_of
 from tiflow.python import calls
-from tiflow.python.running import CurrentAttempt
+from tiflow.python.running import AttemptRecord
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.repairs.selection import cleanup_step
 from tiflow.sched.state.calls import Call, Code, Event, Outcome, Phase
@@ -112,7 +112,7 @@ class Model:
 
     # ---- what processes do
 
-    def effect(self, process: Process, step: CurrentAttempt, name: str) -> tuple[tuple[int, ...], bool]:
+    def effect(self, process: Process, step: AttemptRecord, name: str) -> tuple[tuple[int, ...], bool]:
         """Return a new value, and whether the step fails."""
         job, number, state = self.jobs[process.uid], step.step, self._state()
         if process.round != job.round:  # its executor was lost
@@ -131,7 +131,7 @@ class Model:
         value = job.effects[number, step.fence] = process.uid, number, step.fence, self._rng.getrandbits(32)
         return value, self._rng.random() < self.failure_rate
 
-    def _check_effect(self, process: Process, step: CurrentAttempt, name: str) -> None:
+    def _check_effect(self, process: Process, step: AttemptRecord, name: str) -> None:
         job, state = self.jobs[process.uid], self._state()
         self.require(process.version == state.calls[process.uid].version, "a step runs old code", process, step)
         self.require(step.step not in job.ended, "a recorded step runs again", process, step)

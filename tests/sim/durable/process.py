@@ -82,7 +82,7 @@ class Process:
         self.round = job.round
         self.canceled: BaseException | None = None
         self._calls, self._spec, self._call_id, self._reply = calls, spec, 0, b""
-        self._current: running.CurrentAttempt | None = None
+        self._current: running.AttemptRecord | None = None
         self._loop: tuple[Any, Any, Any] | None = None  #: set if it is paused in a task of an async workflow
         self._step = 0
         self._greenlet = greenlet(self._run)

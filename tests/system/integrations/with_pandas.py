@@ -2,7 +2,7 @@
 
 import pandas as pd
 
-from tiflow.replay.digests import Digest
+from tiflow.python.pickling.digests import Digest
 
 
 def test_a_table_is_compared_with_its_exact_integers_and_the_order_of_its_categories():

@@ -197,7 +197,7 @@ import json, msgspec
 @tiflow.task
 def f(): ...
 
-from tiflow.python import discovery
+from tiflow.exec.worker import discovery
 honest = discovery._describe
 changes = json.load(open("changes.json"))
 discovery._describe = lambda *args: msgspec.structs.replace(honest(*args), **changes)

@@ -12,7 +12,7 @@ import tiflow
 import tiflow.opentelemetry
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
-from tiflow.django.workers import CONNECTED_CALLS_MAX
+from tiflow.exec.worker.surroundings.django_middleware import CONNECTED_CALLS_MAX
 
 MIDDLEWARE = """
 class Refuse(tiflow.Middleware):

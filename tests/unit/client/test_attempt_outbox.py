@@ -16,6 +16,7 @@ from tiflow.exec.reports.progress import ProgressReader
 from tiflow.python import progress, running
 from tiflow.rpc.api.published import Publish
 from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.sdk.current import CurrentAttempt
 from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.published import Author, ValueBatch
 
@@ -75,4 +76,4 @@ def test_a_thread_that_belongs_to_no_call_of_a_shared_process_is_told_how_to_sav
     monkeypatch.setattr(running, "is_shared", True)
 
     with pytest.raises(RuntimeError, match=r"start it with asyncio\.to_thread"):
-        running.CurrentAttempt("job", 1, "key", 1).save(1)
+        CurrentAttempt("job", 1, "key", 1).save(1)

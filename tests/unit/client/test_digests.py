@@ -25,7 +25,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tiflow.exec.data import layout
-from tiflow.replay.digests import Digest, exact_digest, scalars_digest
+from tiflow.python.pickling.digests import Digest, exact_digest, scalars_digest
 from tiflow.replay.plain_calls import ChangeCheck
 from tiflow.sdk.task import FutureList
 

@@ -9,7 +9,8 @@ import textwrap
 
 import pytest
 
-from tiflow.python import handlers, running
+from tiflow.python import running
+from tiflow.replay import handlers
 
 
 @pytest.mark.parametrize(

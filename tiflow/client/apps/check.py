@@ -13,7 +13,6 @@ from tiflow.client import starting
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.python.discovery import Description
 from tiflow.python.encoding import ARGUMENTS
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import DeleteJob, ListJobs
@@ -22,6 +21,7 @@ from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import DESCRIBE_APP, AppVersion
+from tiflow.spec.deployed.description import Description
 from tiflow.spec.model import DAY_MS, JobSpec, Millis, Python
 from tiflow.spec.selectors import can_match, matches
 from tiflow.views.job_filter import JobFilter

@@ -18,7 +18,6 @@ from tiflow.client.shipping.package_files import read_package_files
 from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.python.discovery import Description
 from tiflow.spec.deployed.apps import (
     APP_VARIABLE,
     DEFAULTS_VARIABLE,
@@ -28,6 +27,7 @@ from tiflow.spec.deployed.apps import (
     VERSION_ID_CHARS,
     AppVersion,
 )
+from tiflow.spec.deployed.description import Description
 from tiflow.spec.model import CURRENT_RULES, Attachment, Files, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 

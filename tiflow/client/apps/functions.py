@@ -17,12 +17,12 @@ from tiflow.client.shipping import local_projects, ship
 from tiflow.client.shipping.packing import SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.python.discovery import FOLLOW_UP_RULE, Found
 from tiflow.python.encoding import ARGUMENTS
 from tiflow.python.workflows import WorkflowItem
 from tiflow.spec.data import packs
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, Timing
+from tiflow.spec.deployed.description import FOLLOW_UP_RULE, Found
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, is_job_file
 from tiflow.spec.job_file import with_job_options
 from tiflow.spec.model import JobSpec, Python, TaskSpec

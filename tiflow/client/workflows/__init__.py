@@ -1,1 +1,1 @@
-"""Starts and deploys workflows."""
+"""Starts and deploys workflows. `determinism` warns about a workflow that reads the clock or uses random numbers."""

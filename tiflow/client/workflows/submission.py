@@ -16,8 +16,9 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, CallPacker, placeholder_for
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.start_batches import Batch
+from tiflow.client.workflows import determinism
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, code, determinism, running, texts, workflows
+from tiflow.python import calls, code, running, texts, workflows
 from tiflow.python.identity import with_identity
 from tiflow.python.limits import KeyReader
 from tiflow.python.pickling import classes, culprits, manifest, pickler, versions

@@ -42,7 +42,7 @@ from tiflow.exec.linux.trees import remove_tree
 
 KINDS = ("results", "files", "logs")
 FORKS_SUFFIX = ".forks"
-#: Of the working directories of a fork server and of its workers. `replay.digests` recognizes them by this form.
+#: Of the working directories of a fork server and of its workers. `pickling.digests` recognizes them by this form.
 FORKED_NAME = "w0"
 WORK_DIR_PATTERN = r"work/\d+(?:\.forks/\d+)?/\w+"  #: matches the working directory of any process
 

@@ -67,10 +67,9 @@ def main() -> None:
     from tiflow.exec.supervisor.isolation.policy import Policy
     from tiflow.exec.supervisor.server import Supervisor, salvage_file
     from tiflow.exec.worker import main as worker
-    from tiflow.exec.worker.loading import functions
 
     importlib.import_module("tiflow.exec.worker.loading.calls")
-    importlib.import_module(functions.DURABLE.partition(":")[0])  # this module also defines the task decorators
+    importlib.import_module("tiflow.replay.entry")
     for _ in range(WARM_UPS):
         worker.warm_up()
     gc.collect()

@@ -33,10 +33,10 @@ from tiflow.exec.worker import breakpoints, main, shared
 from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Batch, Functions
 from tiflow.exec.worker.protocol.forks import ADOPTED, FDS_MAX, Handover, LoadReport
-from tiflow.exec.worker.surroundings import unfinished
+from tiflow.exec.worker.surroundings import integrations, unfinished
 from tiflow.exec.worker.surroundings.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
-from tiflow.python import event_loop, exiting, loop_state, middleware, running, texts
+from tiflow.python import event_loop, exiting, loop_state, running, texts
 from tiflow.spec.failures import cut, describe
 
 _ORPHAN_CHECK_S = 0.0002
@@ -131,7 +131,7 @@ class ForkServer:
 
     def _import(self) -> None:
         self._functions.preload(self._batch)
-        middleware.install_for_libraries()
+        integrations.install_for_libraries()
         self._files.flush(search=True, may_have_raised=False)  # or every fork would write the buffers again
         if self._sent is not None:
             self._sent.keep_imports()

@@ -16,7 +16,6 @@ from msgspec import msgpack
 from tiflow.base.files import memory_file
 from tiflow.exec.worker import env_imports
 from tiflow.exec.worker import main as worker
-from tiflow.exec.worker.loading import functions
 from tiflow.python.pickling.versions import PYTHON
 
 OWN_CODE = "/.tiflow/python"  #: the directory in a container that has the executor's tiflow
@@ -62,7 +61,7 @@ def command(fd: int, memory_fd: int, settings: worker.Settings) -> list[str]:
 def main(path: Sequence[str], own_path: Sequence[str], present: Mapping[str, object]) -> Never:
     """Run a worker process. `path` and `present` are `sys.path` and `sys.modules` of the image."""
     import_module("tiflow.exec.worker.loading.calls")
-    import_module(functions.DURABLE.partition(":")[0])
+    import_module("tiflow.replay.entry")
     env_imports.separate(own_path, keep=lambda name: name in present or name.startswith("_sysconfigdata"))
     sys.path[:] = path
     fd, memory_fd, settings_fd = map(int, sys.argv[1:])

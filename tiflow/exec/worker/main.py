@@ -38,13 +38,14 @@ from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.loading.functions import Batch, BatchTasks, Functions, Template
 from tiflow.exec.worker.step_clock import STEP, StepClock
-from tiflow.exec.worker.surroundings import environment, task_paths, unfinished
+from tiflow.exec.worker.surroundings import environment, integrations, task_paths, unfinished
 from tiflow.exec.worker.surroundings.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
 from tiflow.exec.worker.surroundings.streams import Streams
-from tiflow.python import handlers, loop_state, middleware, running, texts
+from tiflow.python import loop_state, middleware, running, texts
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup, user_traceback
+from tiflow.replay import handlers
 from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.failures import STOP_REASONS, TIMEOUT_NOTE, CannotRun, cut
 from tiflow.spec.keys import item_key
@@ -845,7 +846,7 @@ class Worker:
         if self.fd < 0:  # a child that an import or an initializer has forked
             exit_process()
         if self._module_count != len(sys.modules):
-            middleware.install_for_libraries()
+            integrations.install_for_libraries()
             self._module_count = len(sys.modules)
         if self._sent is not None and not self._has_files:
             self._sent.keep_imports()

@@ -166,7 +166,7 @@ class _WorkerCall:
         #: replies from the leader; None means that the call is being stopped
         self.replies: SimpleQueue[bytes | None] = SimpleQueue()
         self.task_spec = batch.spec
-        self.current: running.CurrentAttempt | None = None
+        self.current: running.AttemptRecord | None = None
         self.at_end: ExitStack | None = None
         self.stopped = False
         self.is_leaving = False

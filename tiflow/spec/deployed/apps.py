@@ -26,7 +26,8 @@ from tiflow.spec.model import RULES_0_2, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.record import Record, Since
 from tiflow.spec.rules import Length, OneOf
 
-DESCRIBE_APP = "tiflow.python.discovery:describe_app"  #: the function of the job that checks a new version
+#: The stored name of the function that checks a new version. Its code is in `tiflow.exec.worker.discovery`.
+DESCRIBE_APP = "tiflow.python.discovery:describe_app"
 OUTBOX_SWEEP = "._sweep"  #: follows the path of an outbox in the target of its scheduled task
 APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of this app by name
 #: These variables tell the tasks of an app what the decorators in its code do not say: `defaults` as JSON, and the

@@ -12,6 +12,7 @@ from tiflow.python.encoding import CALL, call_parts
 from tiflow.python.pickling import initializer, input_jobs, manifest, packing, pickler, script, states
 from tiflow.python.raised import InitializerFailed
 from tiflow.python.running import importing
+from tiflow.replay.data import read_input_jobs
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import Python
 
@@ -124,7 +125,7 @@ class Calls:
             load_input = partial(self._load_input, keys)
             assert self._prepared is not None
             with input_jobs.providing(self._prepared.input_jobs, self._fetch, load_input):
-                values = _load(what, input_jobs.load_inputs, package.inputs, self._fetch, load_input)
+                values = _load(what, input_jobs.load_inputs, package.inputs, self._fetch, load_input, read_input_jobs)
             packing.set_inputs(values)
             try:
                 buffers = [_load(what, self._fetch, blob) for blob in package.buffers]

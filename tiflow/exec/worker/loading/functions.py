@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from operator import is_
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -32,9 +32,8 @@ if TYPE_CHECKING:
     from tiflow.python.pickling.constant_functions import FunctionSnapshot
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
-DURABLE = "tiflow.replay.entry:run_task"
-LOAD_EVENT = "tiflow.replay.events:arguments_for_task"
-_BUILT_IN = {WEBHOOK: "tiflow.exec.worker.webhook:post"}  #: where the functions with a stored name are
+#: where the functions with a stored name are
+_BUILT_IN = {DESCRIBE_APP: "tiflow.exec.worker.discovery:describe_app", WEBHOOK: "tiflow.exec.worker.webhook:post"}
 PAUSED = (
     "tiflow: the asyncio tasks that setup has started run only during async calls, and pause during this call; "
     "if this call needs them, make its function async, or do their work in a thread\n"
@@ -232,9 +231,10 @@ class Functions:
         if kind == JSON:
             arguments = self._from_json(work, function, item)
         elif kind == EVENT:
-            load: Callable[..., Arguments] = self._find(LOAD_EVENT)
+            from tiflow.replay.events import arguments_for_task  # see `_run_workflow_task`
+
             with importing():
-                arguments = load(function, item.data)
+                arguments = arguments_for_task(function, item.data)
         if arguments is None:
             arguments = _decode(item.data) if kind == ARGUMENTS else ((item,), {})
         return _result, (function, *arguments, batch)
@@ -299,7 +299,13 @@ class Functions:
             mask,
             definitions,
         )
-        return (self._found.get(DURABLE) or self._find(DURABLE)), (process, attempt, function, item)
+        return self._run_workflow_task, (process, attempt, function, item)
+
+    @cached_property
+    def _run_workflow_task(self) -> Callable[..., Any]:
+        from tiflow.replay.entry import run_task  # the agent imports this module too, and must not load pickles
+
+        return run_task
 
     def _load_script(self, work: Python, sent: code.WorkflowCode, *, is_fresh: bool) -> "_Script":
         if not sent.pickled:

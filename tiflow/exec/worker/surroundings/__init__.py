@@ -7,6 +7,7 @@ Most of this code runs between any two tasks, so it avoids system calls when a t
     resources        applies limits, measures usage, and empties the directory of a job that has sent no files
     environment      sets the environment variables of each task
     task_paths       computes the search paths among those variables
+    integrations     gives each task its own Sentry scope, and installs `django_middleware` for database connections
     streams          keeps the output of consecutive tasks apart
     leftovers        remembers which threads and child processes each task has left running
     unfinished       finds busy threads, child processes and unflushed files

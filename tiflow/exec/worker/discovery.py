@@ -16,74 +16,40 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.util import find_spec
 from itertools import chain, islice
 from types import ModuleType
-from typing import Annotated, Any, Literal
+from typing import Any
 from warnings import catch_warnings
 from zlib import crc32
 
-from msgspec import Meta, Struct, msgpack
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.startup import if_imported
 from tiflow.base.task_variables import DEV_DEBUGGER
+from tiflow.client.workflows import determinism
 from tiflow.errors import InvalidArgument
-from tiflow.python import determinism, middleware, running, signals
+from tiflow.outbox import sweeper
+from tiflow.python import middleware, running, signals
 from tiflow.python.identity import passing_of
 from tiflow.python.pickling.app_classes import classes_below
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Function, options_for
 from tiflow.python.signatures import describe_signal, parameters_of, unchecked_constraints
 from tiflow.python.workflows import follow_ups_of
+from tiflow.sdk.crashes import tiflow_report_crash
 from tiflow.spec.deployed.apps import SUMMARY_CHARS_MAX, qualified_name
+from tiflow.spec.deployed.description import (
+    FOLLOW_UP_RULE,
+    LINE_CHARS_MAX,
+    VARIABLES_MAX,
+    WARNINGS_MAX,
+    Description,
+    Found,
+    Integration,
+)
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
-from tiflow.spec.deployed.unique_keys import DIRECT
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, TASK, plain, without_retry_functions
-
-FOLLOW_UP_RULE = "in an app, it must be a task, a workflow, a URL, or a command that is installed on the executors"
-_REPORT_CRASH = "tiflow.sdk.crashes:tiflow_report_crash"
-_OUTBOXES = "tiflow.outbox.sweeper"  #: an app has imported this module if it has an outbox
-_WARNINGS_MAX, _VARIABLES_MAX, _LINE_CHARS_MAX = 20, 1_000, 500
-_Line = Annotated[str, Meta(max_length=_LINE_CHARS_MAX)]
-
-
-class Found(Struct, frozen=True):
-    """The description of a task or a workflow."""
-
-    target: str  #: module:qualified.name
-    is_workflow: bool
-    parameters: tuple[Parameter, ...]
-    options: dict[str, Any]  #: as a job file would have them, without `follow_ups`
-    follow_ups: dict[Literal["on_failure", "on_success"], str]  #: the names of the functions in these options
-    summary: str  #: the first paragraph of its docstring
-    on_abort: str = ""  #: see `AppFunction`
-    checksum: int = 0  #: see `AppFunction`
-    passing: int = DIRECT  #: see `AppFunction.passing`
-    cancel_is_abort: bool = False  #: see `AppFunction`
-
-
-class Integration(Struct, frozen=True):
-    """What a module that adapts another framework returns from its function `tiflow_describe`.
-
-    That function raises InvalidArgument to refuse the deploy.
-    """
-
-    catalog: bytes = b""  #: see `AppVersion.catalog`
-    warnings: tuple[str, ...] = ()
-
-
-class Description(Struct, frozen=True):
-    """The functions of an app by name, or the error that prevented finding them."""
-
-    functions: dict[str, Found] = {}
-    error: str = ""
-    traceback: str = ""
-    classes: dict[str, int] = {}  #: see `AppVersion.classes`
-    variables: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: see `Deployment.variables`
-    warnings: Annotated[tuple[_Line, ...], Meta(max_length=_WARNINGS_MAX)] = ()
-    middleware_modules: Annotated[tuple[_Line, ...], Meta(max_length=_VARIABLES_MAX)] = ()  #: in the order of import
-    catalog: bytes = b""  #: see `AppVersion.catalog`
-    signals: tuple[Parameter, ...] = ()  #: see `AppVersion.signals`
 
 
 def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> bytes:
@@ -127,8 +93,8 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
     description = Description(
         dict(sorted(functions.items())),
         classes=classes_below(running.working_dir),
-        variables=_lines(variables, _VARIABLES_MAX),
-        warnings=_lines(warnings, _WARNINGS_MAX),
+        variables=_lines(variables, VARIABLES_MAX),
+        warnings=_lines(warnings, WARNINGS_MAX),
         middleware_modules=tuple(middleware.installing_modules),
         catalog=integration.catalog,
         signals=typed_signals,
@@ -190,7 +156,7 @@ def _determinism_warnings(functions: Iterable[Function]) -> list[str]:
 
 
 def _lines(texts: Iterable[str], most: int) -> tuple[str, ...]:
-    return tuple(_line(text, _LINE_CHARS_MAX) for text in islice(texts, most))
+    return tuple(_line(text, LINE_CHARS_MAX) for text in islice(texts, most))
 
 
 def _check_django_paths() -> None:
@@ -241,8 +207,7 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
         pending += own
     if running.working_dir and any("*" in entry for entry in modules):  # as in Celery, an imported task counts too
         pending += _imported_functions()
-    if _OUTBOXES in sys.modules:
-        pending += sys.modules[_OUTBOXES].tasks_to_deploy()
+    pending += sweeper.tasks_to_deploy()
     found: dict[str, Function] = {}
     while pending:
         function = pending.pop()
@@ -260,9 +225,7 @@ def find_functions(modules: Mapping[str, Iterable[str]]) -> dict[str, Function]:
 
 
 def _has_outbox(modules: Iterable[str]) -> bool:
-    if _OUTBOXES not in sys.modules:
-        return False
-    return any(sys.modules[_OUTBOXES].outboxes_in(sys.modules[name]) for name in modules)
+    return any(sweeper.outboxes_in(sys.modules[name]) for name in modules)
 
 
 def _imported_functions() -> Iterator[Function]:
@@ -280,7 +243,7 @@ def _on_abort_of(function: Function) -> Function | None:
     if on_abort is not None or function.is_workflow or function.__module__.startswith("tiflow."):
         return on_abort
     if middleware.reports_errors():
-        on_abort = pkgutil.resolve_name(_REPORT_CRASH)
+        on_abort = tiflow_report_crash
     return on_abort
 
 

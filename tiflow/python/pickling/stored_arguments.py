@@ -1,15 +1,17 @@
-"""Loads the arguments of a job outside of that job: for its follow-up, and for `Job.arguments`."""
+"""Loads the stored arguments of a job for its follow-up, for `Job.arguments`, and for a workflow called by name."""
 
-from collections.abc import Callable
+import io
+import pickle
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from msgspec import convert, msgpack
 
-from tiflow.python import encoding
-from tiflow.python.pickling import input_jobs
+from tiflow.errors import FailedPrecondition
+from tiflow.python import calls, encoding
+from tiflow.python.pickling import input_jobs, manifest, packing, script
 from tiflow.python.pickling.packing import Fetch
 from tiflow.python.workflows import WorkflowItem
-from tiflow.replay.data import load_call
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.model import Blob
 
@@ -49,3 +51,36 @@ def _load_item(
     if item.code == encoding.JSON:
         return load_json(read(encoding.json_text_of(item)))
     raise ValueError("they depend on a job that is not available here")
+
+
+def load_call(pickled: bytes, fetch: packing.Fetch, *, as_result: bool = False) -> Any:
+    """Load the pickle or the package of arguments that a client has encoded for a task.
+
+    With `as_result`, this process keeps its own `__main__` and its own classes, as it does when it loads a result.
+    """
+    load = _load_as_result if as_result else _load
+    if pickled[:1] != packing.PACKED:
+        return load(pickled)
+    package = packing.decode(pickled, fetch)
+    buffers = [fetch(blob) for blob in package.buffers]
+    packing.set_inputs([calls.unpack(one, fetch) for one in package.inputs])
+    try:
+        return load(packing.content(package, fetch), buffers, package.skipped)
+    finally:
+        packing.set_inputs(())
+
+
+def _load_as_result(pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
+    if pickled[:1] == script.CONTINUED:
+        raise FailedPrecondition("the arguments share objects with their function, so only a worker can load them")
+    unpickler = pickle.Unpickler(io.BytesIO(pickled), buffers=buffers)
+    for _ in range(skipped):
+        unpickler.load()
+    return unpickler.load()
+
+
+def _load(pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
+    if manifest.groups_in(pickled):  # the call of a script's task brings variables, which later calls must not see
+        script.replace_main()
+        script.current().is_spent = True
+    return script.Loader().load(pickled, buffers, skipped)

@@ -25,8 +25,8 @@ from uuid import UUID
 
 from tiflow.python import workflows
 from tiflow.python.pickling import singletons
+from tiflow.python.pickling.closures import SCALARS, Changeable, bound_values, class_name
 from tiflow.python.runner import Function
-from tiflow.replay.closures import SCALARS, Changeable, bound_values, class_name
 
 _MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identity of objects
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the default `repr`
