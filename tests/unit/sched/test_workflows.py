@@ -8,9 +8,11 @@ from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.actions import executors, jobs, workflows
+from tiflow.sched.actions.calls import OUTCOME_IS_LOST, missed_job
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.actions.workflows import history, signals
+from tiflow.sched.actions.workflows.process import pause_at_lost_outcome
 from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
 from tiflow.spec.model import GRACE_MS
 from tiflow.spec.steps import ANY, CALL, CONTINUE, END, JOB, START, StepSpec
@@ -397,3 +399,17 @@ def test_a_child_that_its_parent_has_canceled_passes_on_the_failure_of_its_clean
     child.fail()
 
     assert run.codes()[1] is Code.RAISED
+
+
+def test_the_reason_that_a_user_gives_for_a_pause_is_not_mistaken_for_a_lost_outcome() -> None:
+    cluster = cluster_with_workflow()
+    run = Run.start(cluster)
+    set_paused = partial(jobs.set_paused, job_id=run.job.request.id)
+
+    cluster.run(pause_at_lost_outcome, run.holder, StepSpec(1, JOB), "child")
+    assert missed_job(run.job) == "child"
+
+    cluster.commit(partial(set_paused, is_paused=False))
+    cluster.commit(partial(set_paused, is_paused=True, reason=f"{OUTCOME_IS_LOST}child"))
+    assert run.job.is_paused
+    assert missed_job(run.job) == ""

@@ -316,14 +316,14 @@ def has_lost_steps(job: Call) -> bool:
 def missed_job(job: Call) -> str:
     """Return the id of the job at whose lost outcome a workflow has paused, or "" if there is none."""
     pauses = [note for note in job.notes if note.event in (Event.RESTORED, Event.PAUSED)]
-    if not job.is_paused or not pauses or not pauses[-1].text.startswith(OUTCOME_IS_LOST):
+    if not job.is_paused or not pauses:
         return ""
-    return pauses[-1].text.removeprefix(OUTCOME_IS_LOST)
+    return pauses[-1].missed_job
 
 
-def with_note(state: State, call: Call, event: Event, by: str = "", text: str = "") -> Call:
+def with_note(state: State, call: Call, event: Event, by: str = "", text: str = "", missed_job: str = "") -> Call:
     """Return a call with one more event in its history."""
-    note = Note(event, state.clock.wall_ms, by, text[:NOTE_CHARS_MAX])
+    note = Note(event, state.clock.wall_ms, by, text[:NOTE_CHARS_MAX], missed_job=missed_job)
     return replace(call, notes=(*call.notes, note)[-NOTES_KEPT:])
 
 

@@ -434,13 +434,15 @@ def cancel_call(state: State, call: Call, outcome: Outcome) -> None:
         calls.interrupt(state, state.calls.put(call), Code.CANCELED)
 
 
-def set_paused(state: State, job_id: str, uid: int = 0, *, is_paused: bool, by: str = "", reason: str = "") -> None:
-    """Pause or resume a job. Attempts that have begun continue. Raises NotFound."""
+def set_paused(
+    state: State, job_id: str, uid: int = 0, *, is_paused: bool, by: str = "", reason: str = "", missed_job: str = ""
+) -> None:
+    """Pause or resume a job. Attempts that have begun continue. See `Note` for `missed_job`. Raises NotFound."""
     job = find_job(state, job_id, uid)
     if job.is_paused == is_paused or job.phase in ENDED or job.stop is not None or job.cleanup_from:
         return
     event = Event.PAUSED if is_paused else Event.RESUMED
-    job = calls.with_note(state, job, event, by, reason)
+    job = calls.with_note(state, job, event, by, reason, missed_job)
     calls.reconsider(state, replace(job, is_paused=is_paused))
     calls.review_owned(state, job.uid)
 

@@ -314,6 +314,8 @@ class Note(Record, frozen=True):
     by: str = ""
     text: str = ""
     failure: Outcome | None = None  #: for ENDED, why the job had failed; without values
+    #: for PAUSED, the id of the job whose outcome the workflow needs, if a rebuild has lost that outcome
+    missed_job: Annotated[str, Since(2)] = ""
 
 
 class Role(IntEnum):

@@ -184,12 +184,13 @@ def pause_at_lost_outcome(state: State, holder: LeaseHolder, spec: StepSpec, job
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
         return
-    reason = calls.OUTCOME_IS_LOST + names.shown(job_id)
+    shown_id = names.shown(job_id)
+    reason = calls.OUTCOME_IS_LOST + shown_id
     if workflow.cleanup_from:  # a cleanup cannot be paused
         suspend(state, holder, 0, retry_after_ms=LOST_RETRY_MS, reason=f"{reason}; delete that job to run it again")
         return
     _replay(state, holder)
-    jobs.set_paused(state, workflow.request.id, workflow.uid, is_paused=True, reason=reason)
+    jobs.set_paused(state, workflow.request.id, workflow.uid, is_paused=True, reason=reason, missed_job=shown_id)
 
 
 def forget_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, start: Step) -> None:
