@@ -9,14 +9,11 @@ Install it in callers and in worker processes, after you have configured your tr
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from opentelemetry import context, propagate, trace
 
 import tiflow
-
-if TYPE_CHECKING:  # these types would load the whole client
-    from tiflow.python.middleware import IncomingCall, OutgoingCall
+from tiflow.python.middleware import IncomingCall, OutgoingCall
 
 __all__ = ["Tracing"]
 
@@ -34,7 +31,7 @@ class Tracing(tiflow.Middleware):
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer("tiflow", tiflow.__version__, tracer_provider)
 
-    def before_call(self, call: "OutgoingCall") -> None:
+    def before_call(self, call: OutgoingCall) -> None:
         attributes = _attributes(call.name, call.method, "send")
         with self._tracer.start_as_current_span(
             f"{call.method} {call.name}", kind=trace.SpanKind.PRODUCER, attributes=attributes
@@ -42,7 +39,7 @@ class Tracing(tiflow.Middleware):
             propagate.inject(call.headers)
 
     @contextmanager
-    def around(self, attempt: "IncomingCall") -> Iterator[None]:
+    def around(self, attempt: IncomingCall) -> Iterator[None]:
         current = tiflow.current()
         attributes = _attributes(attempt.name, "process", "process")
         attributes |= {"messaging.message.id": current.job_id, "tiflow.attempt": current.attempt}
