@@ -14,9 +14,9 @@ ROOT = Path(__file__).parents[2]
 #: the files that name a module of a higher layer without loading it, and those layers
 ONLY_NAMED = {
     "client/apps/celery_settings.py": {"celery"},  # tells workers what to import
-    "client/connect.py": {"testing"},  # in an error message
     "python/raised.py": {"celery", "django", "exec", "replay", "sdk", "testing"},  # hides frames in tracebacks
     "python/texts.py": {"client"},  # compares the name of a class
+    "spec/deployed/apps.py": {"python"},  # the function of a job
     "web/engine.py": {"fake"},  # the function of a job
 }
 
