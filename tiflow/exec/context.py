@@ -13,7 +13,7 @@ from tiflow.exec.reports.progress import ProgressReader, UsageReport
 from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.sandboxes.pool import SandboxPool
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
-from tiflow.exec.worker.main import Settings
+from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.security.tls import Credentials
 from tiflow.spec.model import AMOUNT_MAX

@@ -40,8 +40,7 @@ from tiflow.exec.run.thread_disk_limits import LimitEnforcer
 from tiflow.exec.sandboxes.confinement import Confinement
 from tiflow.exec.sandboxes.pool import SandboxPool
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
-from tiflow.exec.worker.forking.safety import ForkSupport
-from tiflow.exec.worker.main import Settings
+from tiflow.exec.worker.protocol.settings import ForkSupport, Settings
 from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.options import RESERVED_ADDRESS, SERVER_OPTIONS

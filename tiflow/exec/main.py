@@ -34,7 +34,7 @@ from tiflow.exec.dev.variables import developer_variables
 from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user
 from tiflow.exec.sandboxes import confinement
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
-from tiflow.exec.worker.main import Settings
+from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.security.principal import EXECUTOR
 from tiflow.spec.model import BLOCKED_MAX, DEVICE
 

@@ -33,7 +33,7 @@ from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.sandboxes.pool import SandboxPool
 from tiflow.exec.supervisor.isolation.policy import Policy
-from tiflow.exec.worker.main import Settings
+from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.rpc import tiflow_pb2 as pb
 
 #: for tests in which one task times out, while others must have enough time
@@ -59,11 +59,11 @@ import io, os, resource, shutil, signal, subprocess, sys, time
 def same(x): return x
 def scribble(garbage):  # into the memory that its worker shares with the agent
     import gc
-    from tiflow.exec.worker import main
-    (own,) = (one for one in gc.get_objects() if type(one) is main.Worker)
-    for word, value in garbage: own._words[word] = value
+    from tiflow.exec.worker.process import Worker
+    (own,) = (one for one in gc.get_objects() if type(one) is Worker)
+    for word, value in garbage: own.memory._words[word] = value
     print("written"); sys.stdout.flush()
-    own._sock.send(b".")
+    own.connection.notify()
     time.sleep(0.1)
     os._exit(3)
 def truncate_all(i):  # also the memory that its worker shares with the agent

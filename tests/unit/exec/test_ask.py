@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tiflow.exec.worker.main import LENGTH
+from tiflow.exec.worker.protocol.messages import LENGTH
 
 SCRIPT = """
-import mmap, sys
-from tiflow.exec.worker import main
-process = main.Worker(int(sys.argv[1]), mmap.mmap(-1, main.SHARED_BYTES), main.Settings(sys.argv[2], 1, 1))
+import sys
+from tiflow.exec.worker.connection import AgentConnection
+connection = AgentConnection(int(sys.argv[1]))
 try:
-    process.ask(b"request")
+    connection.ask(b"request")
 finally:
     open(sys.argv[2] + "/finally", "w")
 """

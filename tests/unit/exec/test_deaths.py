@@ -5,7 +5,7 @@
 import os
 import resource
 import signal
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -15,7 +15,7 @@ from tests.support.cluster import SLOWDOWN
 from tests.unit.exec.conftest import alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python, reported_tasks
 from tiflow.exec.reports import spool
-from tiflow.exec.worker import main
+from tiflow.exec.worker.protocol.memory import SharedMemory
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command
 
@@ -210,8 +210,8 @@ def has_ends(supervisor: int) -> bool:
     for fd in Path(f"/proc/{supervisor}/fd").iterdir():
         with suppress(FileNotFoundError):
             if "memfd:tiflow-worker" in os.readlink(fd):
-                with fd.open("rb") as memory:
-                    if memoryview(memory.read(main.ENDS_AT)).cast("Q")[main.FILLED]:
+                with fd.open("r+b") as file, closing(SharedMemory(file.fileno())) as memory:
+                    if memory.look_for_ends():
                         return True
     return False
 

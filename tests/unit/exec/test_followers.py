@@ -239,14 +239,14 @@ batches.STARTED_AFTER_S = 3_600
 CALLS = """
 import os, pathlib, subprocess, sys, time
 import tiflow
-from tiflow.exec.worker import main
+from tiflow.exec.worker import batches
 
-main.BATCH_S = 3_600
+batches.BATCH_S = 3_600
 HERE = pathlib.Path(__file__).parent
 
 def call(what):
     own = tiflow.current()
-    batch = next(frame.f_locals["self"]._number for frame in frames() if frame.f_code.co_name == "_run_batch")
+    batch = next(frame.f_locals["first"].number for frame in frames() if frame.f_code.co_name == "run_message")
     print("out of", own.fence); print("err of", own.fence, file=sys.stderr)
     with open(HERE / "ran", "a") as file: file.write(f"{own.fence} ")
     if what == "crash": os._exit(3)

@@ -1,29 +1,27 @@
 """Results and output files on their way from the sandbox of a worker process to the data directory."""
 
 import asyncio
-import mmap
 import os
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import eventually
-from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.data import layout, outputs, persist
-from tiflow.exec.data.results import ResultWriter
+from tiflow.exec.data.results import End, ResultWriter
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.supervisor import helpers
 from tiflow.exec.supervisor.protocol import Exited
-from tiflow.exec.worker import main
+from tiflow.exec.worker.protocol.memory import SharedMemory, create_file
 from tiflow.spec.model import Python, TaskSpec
 
 LARGE = bytes(100_000)
@@ -32,19 +30,21 @@ RUN = Run(0, 1, Assignment(5, "j", 7, TaskSpec(Python("a:b"), 5, outputs=("*",))
 FIRST = persist.task_of(RUN, 3)
 
 
-def finish(sandbox: str, index: int) -> main.End:
+def finish(sandbox: str, index: int) -> End:
     """Leave a file and a large result in a sandbox, as a worker process does."""
     os.makedirs(files := layout.new_files(sandbox, index, 1))
     Path(files, "out").write_text(str(index))
-    return main.End(ResultWriter(sandbox, 1 << 20).write(7, index, 1, LARGE), 1)
+    return End(ResultWriter(sandbox, 1 << 20).write(7, index, 1, LARGE), 1)
 
 
-def write(memory_fd: int, ends: list[main.End], words: dict[int, int]) -> None:
-    data = b"".join(map(msgpack.encode, ends))
-    with mmap.mmap(memory_fd, main.SHARED_BYTES) as memory, memoryview(memory).cast("Q") as view:
-        memory[main.ENDS_AT : main.ENDS_AT + len(data)] = data
-        for word, value in ({main.FILLED: len(ends) << 32 | len(data)} | words).items():
-            view[word] = value
+def write(memory_fd: int, ends: list[End], *, fence: int = 5, start: int = 3, is_done: bool = False) -> None:
+    with closing(SharedMemory(memory_fd)) as memory:
+        memory.assign(RUN.number, fence, start)
+        for index, end in enumerate(ends, start):
+            memory.claim_task(RUN.number, index)
+            memory.publish_end(end)
+        if is_done:
+            memory.finish_message()
 
 
 def is_kept(data_dir: Path, index: int) -> bool:
@@ -61,15 +61,14 @@ def sandbox(tmp_path: Path) -> str:
 
 @pytest.fixture
 def memory() -> Iterator[int]:
-    fd = memory_file("test")
-    os.ftruncate(fd, main.SHARED_BYTES)
+    fd = create_file()
     yield fd
     os.close(fd)
 
 
 def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, sandbox: str, memory: int):
     ends = [finish(sandbox, 3), finish(sandbox, 4)]
-    write(memory, ends, {main.PLACEMENT: 5, main.START: 3})
+    write(memory, ends, fence=5, start=3)
     persist.store_ends(sandbox, FIRST, ends[:1], has_outputs=True)
     persist.store_files(sandbox, FIRST._replace(number=4))
 
@@ -95,7 +94,7 @@ def test_salvage_reports_a_single_task_only_if_its_result_is_durable(
     run = Run(0, 1, Assignment(5, "j", 7, TaskSpec(Python("a:b")), 0, 1, 1), 0, 1, ())
     Path(layout.batch_path(sandbox)).write_bytes(salvage.record(run))
     result = ResultWriter(sandbox, 1 << 20).write(7, 0, 1, bytes(size), is_durable=True)
-    write(memory, [main.End(result, 1)], {main.PLACEMENT: 5, main.START: 0})
+    write(memory, [End(result, 1)], fence=5, start=0)
 
     assert [report.kind for report in salvage.reports(memory, sandbox)] == kinds
 
@@ -104,7 +103,7 @@ def test_salvage_gives_each_follower_its_own_outcome(sandbox: str, memory: int):
     spec = TaskSpec(Python("a:b"))
     first, *followers = (Run(0, n, Assignment(n, "j", n, spec, 0, 1, 1), 0, 1, ()) for n in (5, 6, 7))
     Path(layout.batch_path(sandbox)).write_bytes(salvage.record(replace(first, followers=tuple(followers))))
-    write(memory, [main.End(b"a", 1), main.End(None, 1, "error")], {main.PLACEMENT: 5, main.START: 0})
+    write(memory, [End(b"a", 1), End(None, 1, "error")], fence=5, start=0)
 
     assert [(one.placement, one.kind) for one in salvage.reports(memory, sandbox)] == [
         (5, "succeeded"),
@@ -117,7 +116,7 @@ def test_a_task_cannot_report_for_tasks_outside_of_its_batch(
     tmp_path: Path, sandbox: str, memory: int, placement: int, start: int, count: int
 ):
     ends = [finish(sandbox, index) for index in range(start, start + count)]
-    write(memory, ends, {main.PLACEMENT: placement, main.START: start})
+    write(memory, ends, fence=placement, start=start)
 
     assert salvage.reports(memory, sandbox) == []
     assert os.listdir(tmp_path) == ["work"]
@@ -161,7 +160,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     process = driver.busy[0]
     os.mkdir(process.sandbox.work_dir)
     end = finish(process.sandbox.path, 3)
-    write(memories[0], [end], {main.POSITION: RUN.number << 32 | 3})
+    write(memories[0], [end])
     os.close(memories[0])
 
     driver.child_ended(Exited(process.token, 9), "")
@@ -182,13 +181,13 @@ async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_ta
     driver = PythonDriver(context_in(tmp_path, agent=agent, supervisor=supervisor), lambda actions: None)
     spec = replace(RUN.assignment.spec, outputs=())
     driver.start(replace(RUN, assignment=replace(RUN.assignment, spec=spec), stop=4))
-    ends = [main.End(None, 1, "boom")]
+    ends = [End(None, 1, "boom")]
 
-    write(memories[0], ends, {})
+    write(memories[0], ends)
     driver.poll()
     assert not agent.method_calls
 
-    write(memories[0], ends, {main.DONE: RUN.number})
+    write(memories[0], ends, is_done=True)
     driver.poll()
     assert [call[0] for call in agent.method_calls] == ["failed", "batch_ended"]
     os.close(memories[0])

@@ -15,8 +15,7 @@ from msgspec import msgpack
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, descendants
 from tests.unit.exec.fake_leader import command, eventually, python
-from tiflow.exec.worker import main as worker
-from tiflow.exec.worker.surroundings import streams
+from tiflow.exec.worker.protocol import memory
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 
@@ -118,13 +117,14 @@ async def test_garbage_in_the_shared_memory_of_a_worker_fails_only_the_task_that
     await start(leader, slots=2)
     leader.assign(python(1, "tasks:end_after", path=[tasks], items=msgpack.encode([f"{tmp_path}/go"])))
     largest = (1 << 64) - 1
-    words = (worker.POSITION, worker.STARTED_NS, worker.FILLED, worker.DONE, streams.TAKEN)
+    words = (memory._POSITION, memory._STAGE_SINCE_NS, memory._PUBLISHED, memory._DONE, memory._COPIED_BYTES)
 
     items = [[(word, value)] for word in words for value in (1 << 40, largest)]
     leader.assign(python(2, "tasks:scribble", len(items), path=[tasks], items=msgpack.encode(items)))
     await leader.until(lambda: len(leader.ends()) == len(items))
 
     assert {(key, end.kind) for key, end in leader.ends().items()} == {((2, i), "failed") for i in range(len(items))}
+    assert not any(end.exception for end in leader.ends().values()), "a task has not reached the memory"
     (tmp_path / "go").touch()
     await leader.until(lambda: (1, 0) in leader.ends())
     assert leader.results(1) == {0: "ended"}

@@ -41,7 +41,7 @@ class End(Struct, array_like=True, frozen=True):
     stopped: bool = False  #: whether the agent stopped the task
     cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
     memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
-    leaves: bool = False  #: whether a workflow has stopped itself, see `Worker.leave`
+    leaves: bool = False  #: whether a workflow has stopped itself, see `WorkflowHost.leave`
     exception: Result | None = None  #: the exception that the task raised
     trace: Annotated[str, Meta(max_length=TRACEBACK_CHARS_MAX)] = ""  #: the agent adds it to the task's log
     is_fault: bool = False  #: whether the executor has caused the failure, for example by a full disk

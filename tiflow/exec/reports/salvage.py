@@ -3,8 +3,8 @@
 The outcomes of Python tasks are in the shared memory of worker processes. The supervisor keeps outcomes of commands.
 """
 
-import mmap
 import os
+from contextlib import closing
 
 import msgspec
 from msgspec import Struct
@@ -14,7 +14,7 @@ from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.results import End
 from tiflow.exec.supervisor.protocol import EndedCommand
-from tiflow.exec.worker import main
+from tiflow.exec.worker.protocol.memory import DamagedMemory, SharedMemory
 from tiflow.spec.model import ERROR_CHARS_MAX
 
 
@@ -60,19 +60,13 @@ def record(run: Run) -> bytes:
 
 def reports(memory_fd: int, sandbox: str) -> list[PendingReport]:
     """Return the reports of a worker process's last batch, one per task, because some may have been sent already."""
-    with mmap.mmap(memory_fd, main.SHARED_BYTES, prot=mmap.PROT_READ) as memory:
-        words = memoryview(memory)[: main.ENDS_AT].cast("Q")
-        placement, start, filled = words[main.PLACEMENT], words[main.START], words[main.FILLED]
-        words.release()
-        try:
-            with open(layout.batch_path(sandbox), "rb") as file:
-                batch = msgspec.json.decode(file.readline(), type=_SalvagedBatch)
-            count = sum(part.stop - part.start for part in batch.parts)
-            ends = main.ends(memory, 0, filled, count, is_durable=batch.has_durable_result)
-        except (OSError, ValueError, RecursionError, main.DamagedMemory):
-            return []
-    # this also happens if the copy could not be written
-    if not batch.parts or (placement, start) != (batch.parts[0].placement, batch.parts[0].start):
+    try:
+        with open(layout.batch_path(sandbox), "rb") as file:
+            batch = msgspec.json.decode(file.readline(), type=_SalvagedBatch)
+        ends = _read_ends(memory_fd, batch)
+    except (OSError, ValueError, RecursionError, DamagedMemory):
+        return []
+    if not ends:
         return []
     found = []
     for part in batch.parts:
@@ -80,6 +74,16 @@ def reports(memory_fd: int, sandbox: str) -> list[PendingReport]:
         found += _reports_of(sandbox, batch, part, ends[:count])
         ends = ends[count:]
     return found
+
+
+def _read_ends(memory_fd: int, batch: _SalvagedBatch) -> list[End]:
+    with closing(SharedMemory(memory_fd)) as memory:
+        # The record describes an earlier batch if the agent has died before writing it, or the disk was full.
+        if not (batch.parts and memory.is_assigned(batch.parts[0].placement, batch.parts[0].start)):
+            return []
+        memory.look_for_ends()
+        most = sum(part.stop - part.start for part in batch.parts)
+        return memory.take_ends(most, is_durable=batch.has_durable_result)
 
 
 def _reports_of(sandbox: str, batch: _SalvagedBatch, part: _Tasks, ends: list[End]) -> list[PendingReport]:

@@ -29,8 +29,8 @@ from tiflow.exec.run.driver import batch_variables, identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.supervisor.protocol import StartForkServer
-from tiflow.exec.worker.main import EXIT_S_MAX
 from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
+from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
 from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.failures import cut
@@ -100,7 +100,9 @@ class ServerProcess:
         return bool(self.late_workers(FORK_S_MAX))
 
     def late_workers(self, limit_s: float) -> list[WorkerProcess]:
-        return [one for one, since_s in self.workers.items() if not one.has_started and now() > since_s + limit_s]
+        return [
+            one for one, since_s in self.workers.items() if not one.memory.has_started and now() > since_s + limit_s
+        ]
 
     def keep_warm(self, for_s: float) -> None:
         self.idle_until_s = min(max(self.idle_until_s, now() + for_s), now() + self.keep_warm_s_max)
@@ -152,7 +154,7 @@ class ServerProcess:
         if not data:
             return
         oldest = next(iter(self.workers), None)
-        if self.is_loading and oldest is not None and not oldest.has_started:
+        if self.is_loading and oldest is not None and not oldest.memory.has_started:
             oldest.write(stream, data)
         else:
             logs.write_worker_log(self._context.data_dir, data, self._context.settings.log_bytes_max)

@@ -20,8 +20,8 @@ from tiflow.exec.supervisor.protocol import (
     Exited,
 )
 from tiflow.exec.worker.image_entry import UNUSABLE_EXIT_CODE
-from tiflow.exec.worker.main import DamagedMemory
-from tiflow.spec.failures import cut
+from tiflow.exec.worker.protocol.memory import DamagedMemory
+from tiflow.spec.failures import cut, stop_reason_for_task
 
 log = structlog.get_logger()
 
@@ -43,7 +43,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def skip(self, slot: int, number: int) -> None:
         if slot in self.busy:
-            self.busy[slot].skip(number)
+            self.busy[slot].memory.skip(number)
 
     def resume(self, slot: int, *, must_exit: bool) -> None:
         if slot in self.busy:
@@ -56,7 +56,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def terminate(self, slot: int, reason: str) -> None:
         if slot in self.busy:
-            self.busy[slot].stop(reason)
+            self.busy[slot].memory.stop(stop_reason_for_task(reason))
         super().terminate(slot, reason)
 
     def signal(self, slot: int, signum: int) -> None:
@@ -82,10 +82,10 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def timed_step(self, slot: int) -> TimedStep | None:
         worker = self.busy.get(slot)
-        return None if worker is None else worker.step_clock.timed_step()
+        return None if worker is None else worker.memory.timed_step()
 
     def stages(self) -> dict[int, Stage]:
-        return {slot: process.stage for slot, process in self.busy.items()}
+        return {slot: process.memory.stage for slot, process in self.busy.items()}
 
     def positions(self) -> dict[int, Position]:
         positions = {}
@@ -210,15 +210,17 @@ class PythonDriver(Driver[WorkerProcess]):
 
     async def _worker_died(self, worker: WorkerProcess, run: Run, end: ChildEnded, kill_reason: str) -> None:
         """Report the death of a worker process that had not completed its batch."""
-        position, step = worker.position(), worker.step_clock.marked_step
-        is_shared = worker.has_left_threads
+        position, step = worker.position(), worker.memory.marked_step
+        is_shared = worker.memory.has_left_threads
         running = None
         if position is not None and position[0] is run and isinstance(end, Exited) and not worker.has_failed_to_fork:
             running = position[1]
         elif worker.is_damaged and run.assignment.spec.at_most_once:  # the agent would start the task again
             running = worker.next_index
         # a task can exit with the same code, but only in a process that has started
-        is_unusable = isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.has_started
+        is_unusable = (
+            isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.memory.has_started
+        )
         error = kill_reason or self._describe_death(end)
         if kill_reason:
             await asyncio.to_thread(clear, worker.sandbox.work_dir)  # its files are not kept

@@ -309,7 +309,7 @@ class AgentRunner:
             for slot, process in driver.busy.items():
                 worker = self.workers.processes.get(process.token)
                 if worker is not None:
-                    self._agent.restart_time_limits(slot, min(worker.debugged_at, now_s))
+                    self._agent.restart_time_limits(slot, min(worker.memory.debugged_at, now_s))
 
     # ---- state
 

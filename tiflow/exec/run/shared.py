@@ -24,8 +24,8 @@ from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.supervisor.protocol import ChildEnded
-from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.protocol import shared_calls as protocol
+from tiflow.exec.worker.protocol.memory import END_BYTES_MAX
 from tiflow.exec.worker.surroundings.streams import NAMES
 from tiflow.spec.failures import cut, stop_reason_for_task
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, Python
@@ -33,7 +33,7 @@ from tiflow.spec.steps import REQUEST_BYTES_MAX
 
 READ_PAUSE_S = 0.004  #: after each read, so that the calls that end meanwhile are reported together
 RECEIVE_BYTES = 1 << 20  #: more than the socket can hold
-MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX + worker.END_BYTES_MAX
+MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX + END_BYTES_MAX
 
 _decode = msgpack.Decoder(protocol.ToAgent).decode
 
@@ -92,7 +92,7 @@ class SharedDriver(Driver[WorkerProcess]):
         return [action for slot in list(self.busy) for action in self._read(slot)]
 
     def stages(self) -> dict[int, Stage]:
-        return {slot: process.stage for slot, process in self.busy.items()}
+        return {slot: process.memory.stage for slot, process in self.busy.items()}
 
     def positions(self) -> dict[int, Position]:
         return {}
@@ -308,7 +308,7 @@ class _Channel:
         """Log what was written to a descriptor, if there is only one call that can have written it.
 
         The output of a fork server goes to the first call."""
-        if not self.calls or (len(self.calls) > 1 and self.process.has_started):
+        if not self.calls or (len(self.calls) > 1 and self.process.memory.has_started):
             return False
         self._log(next(iter(self.calls.values())), stream, data)
         return True
@@ -330,7 +330,7 @@ class _Channel:
             self._log(call, stream, b"", is_last=True)
 
     def death(self, error: str) -> Death:
-        return Death(error, has_begun=self.process.begun == self._newest)
+        return Death(error, has_begun=self.process.memory.newest_shared_batch == self._newest)
 
     def close(self) -> None:
         """Give the socket back to the process."""

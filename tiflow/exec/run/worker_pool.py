@@ -120,7 +120,7 @@ class WorkerPool:
             return []
         now_s, found = now(), []
         for process in reversed(self._idle):
-            if assignment.losses and process.has_left_threads:
+            if assignment.losses and process.memory.has_left_threads:
                 continue  # the task must run alone, so that another crash has a known culprit
             is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
             if not (is_available and process.key == key and assignment.gid in (0, process.sandbox.gid)):
@@ -212,7 +212,7 @@ class WorkerPool:
         if process.parked_job:  # an earlier attempt may have been parked too, if this one did not get its process
             self._end_idle(lambda other: other.parked_job == process.parked_job)
         if process.must_recycle or (process.bound_job and (process.has_job_ended or process.ends_job)):
-            if process.server and process.stage < Stage.RUNNING and not process.stopping:
+            if process.server and process.memory.stage < Stage.RUNNING and not process.stopping:
                 self.servers.note_outdated(process)
             self._end(process)
             return
@@ -259,7 +259,7 @@ class WorkerPool:
 
     def _idle_bytes(self) -> int:
         """The memory of a server with a busy worker counts as part of that worker's `memory`."""
-        size_bytes = sum(process.resident_bytes for process in self._idle)
+        size_bytes = sum(process.memory.resident_bytes for process in self._idle)
         for server in self.servers.running():
             if all(process in self._idle or process.token in self._ending for process in server.workers):
                 size_bytes += server.resident_bytes
@@ -280,16 +280,16 @@ class WorkerPool:
         """End the idle processes whose `keep_warm` has passed or whose memory is needed. Call this periodically."""
         self._end_idle(lambda process: process.idle_until_s <= now())
         self.servers.trim()
-        used = [process for process in self.processes.values() if process.resident_bytes]
+        used = [process for process in self.processes.values() if process.memory.resident_bytes]
         is_short = bool(used or self._idle or self.servers.by_token) and capacity.is_memory_short()
         if is_short:
             self._evict_one()  # only one, because its exit takes time and may free enough
         self.make_room()
-        sizes = {process: process.resident_bytes for process in used if process.token not in self._ending}
+        sizes = {process: process.memory.resident_bytes for process in used if process.token not in self._ending}
         free_bytes = self._context.memory_bytes - sum(sizes.values())
         free_bytes -= sum(server.resident_bytes for server in self.servers.running())
         for process, size_bytes in sizes.items():
-            process.allow_memory(0 if is_short else size_bytes + free_bytes)
+            process.memory.allow_size(0 if is_short else size_bytes + free_bytes)
 
     def _end_idle(self, condition: Callable[[WorkerProcess], bool]) -> None:
         ending = [process for process in self._idle if condition(process)]

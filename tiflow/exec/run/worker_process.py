@@ -1,12 +1,9 @@
-"""The agent's end of one worker process. `tiflow.exec.worker.main` is the code at the other end."""
+"""The agent's end of one worker process. `tiflow.exec.worker` is the code at the other end."""
 
 import asyncio
 import contextlib
-import fcntl
-import mmap
 import os
 import re
-import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,7 +11,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.base.files import memory_file
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
@@ -30,17 +26,15 @@ from tiflow.exec.run.driver import identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.sandboxes.pool import Sandbox
-from tiflow.exec.worker import breakpoints
-from tiflow.exec.worker import main as worker
-from tiflow.exec.worker.loading import functions
-from tiflow.exec.worker.step_clock import StepClock
+from tiflow.exec.worker.protocol.memory import DamagedMemory, SharedMemory, TaskPosition, create_file
+from tiflow.exec.worker.protocol.messages import ASK, LENGTH, SHARE, STACK_SIGNAL, BatchTasks, Template
+from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
-from tiflow.spec.failures import STOP_REASONS, cut, stop_reason_for_task
+from tiflow.spec.failures import cut
 from tiflow.spec.model import KeptResult, Python
 from tiflow.spec.steps import EXIT, REQUEST_BYTES_MAX, StepRequest
 from tiflow.views.attempts import STACK_S_MAX
 
-FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
 RECEIVE_BYTES = 1 << 16
 STACK_BYTES_MAX = 256 << 10
 STACK_QUIET_S = 0.2  #: `faulthandler` does not mark the end of its output, so a pause of this length does
@@ -50,17 +44,16 @@ _STACK_LINE = re.compile(rb'^(?:Thread 0x|Current thread 0x|  File "|  \.\.\.).*
 PERSIST_THREADS = ThreadPoolExecutor(8, thread_name_prefix="tiflow-persist")
 _encode = msgpack.Encoder().encode
 _decode_request = msgpack.Decoder(StepRequest).decode
-_barrier = threading.Lock()  #: a processor may reorder a write and a later read, unless a lock changes hands between
 
 
-def template_of(assignment: Assignment, variables: dict[str, str]) -> functions.Template:
+def template_of(assignment: Assignment, variables: dict[str, str]) -> Template:
     files = assignment.packs, assignment.blob_dir, assignment.reserve_bytes
     return assignment.spec, assignment.project, variables | assignment.secrets, *files
 
 
-def tasks_of(run: Run, variables: dict[str, str], token: str = "") -> functions.BatchTasks:
+def tasks_of(run: Run, variables: dict[str, str], token: str = "") -> BatchTasks:
     assignment = run.assignment
-    return functions.BatchTasks(
+    return BatchTasks(
         run.number,
         assignment.placement,
         assignment.job_uid,
@@ -91,7 +84,6 @@ class WorkerProcess:
         self._step_calls = step_calls
         self._perform = perform
         self._held_reply = b""  #: for a workflow that has yielded, until it has a slot again
-        self._told = 0  #: the value of `worker.TOLD` whose request was passed on last
         self._received = bytearray()  #: the beginning of a request of a workflow
         self._call_id = 0  #: id of the workflow's last request
         self._context = context
@@ -109,7 +101,6 @@ class WorkerProcess:
         #: The current batch; None: idle or clean. The process itself may have reached a follower; see `move_on`.
         self.run: Run | None = None
         self._followers: list[Run] = []  #: the batches after `run` that the process may still reach
-        self._first_number = 0  #: of the batch that they have followed at first
         self._is_durable = False  #: `has_durable_result` of `template`
         #: Whether the process was sent a signal, or is exiting. It then gets no further batch, even if its task has
         #: ended in time: the signal may still be on its way, and would hit a task that nobody has stopped.
@@ -129,7 +120,6 @@ class WorkerProcess:
         self._is_shared = False  #: see `share`, which also sets `_on_output`
         self._on_output: Callable[[str, bytes], bool] | None = None
         self._on_ends = on_ends
-        self._read = 0  #: value of FILLED up to which the Ends were read
         self._unreported: list[End] = []  #: those of them that `ends` has not returned yet
         self._ends = 0  #: number of the Ends of `run` that it has returned
         self.is_damaged = False  #: whether a task has overwritten the shared memory
@@ -139,22 +129,17 @@ class WorkerProcess:
         self._sending = Scope("worker process")  #: sends the messages that did not fit into the socket
         self.sock, process_end = procs.socket_to_task()
         self.sock.setblocking(False)
-        memory_fd = memory_file("tiflow-worker")
-        os.ftruncate(memory_fd, worker.SHARED_BYTES)
-        fcntl.fcntl(memory_fd, procs.F_ADD_SEALS, FIXED_SIZE)  # reading truncated memory would crash the agent
-        self._memory = mmap.mmap(memory_fd, worker.SHARED_BYTES)
-        self._words = memoryview(self._memory)[: worker.ENDS_AT].cast("Q")
-        self.step_clock = StepClock(self._memory, self._words)
-        self.allow_memory(context.memory_bytes)
+        memory_fd = create_file()
+        self.memory = SharedMemory(memory_fd)
+        self.memory.allow_size(context.memory_bytes)
         self._pipes = OutputPipes(self._copy)
-        self._taken = [0] * len(streams.NAMES)  #: bytes read; a task may overwrite the copies in the shared memory
         self.child_fds = [process_end.detach(), memory_fd, *self._pipes.write_ends]  #: for the supervisor
         asyncio.get_running_loop().add_reader(self.sock, self._on_notification)
 
     def start(self, run: Run, variables: dict[str, str] | None) -> None:
         """Send a batch and its followers. `variables` is None if the process has their template already."""
-        self.run, self._followers, self._first_number = run, list(run.followers), run.number
-        self._read = self._ends = 0
+        self.run, self._followers = run, list(run.followers)
+        self._ends = 0
         self._unreported = []
         assignment = run.assignment
         template = None
@@ -163,17 +148,12 @@ class WorkerProcess:
             self.template, self._is_durable = replace(assignment, items=()), assignment.spec.has_durable_result
         self.note_job(assignment)
         self.sandbox.write_token(run)
-        self._words[worker.FILLED] = 0
-        self._words[worker.PLACEMENT] = assignment.placement
-        self._words[worker.START] = run.start
-        self._words[worker.PARKED] = worker.MAY_PARK if self.may_park else 0
-        if (self.server or assignment.container is not None) and not self._words[worker.POSITION]:
+        self.memory.assign(run.number, assignment.placement, run.start, may_park=self.may_park)
+        if self.server or assignment.container is not None:
             # The interpreter is code from the image, so its startup is part of the first task. The startup uses that
             # task's time limit and log, and the task fails if the interpreter exits. The wait for a fork server
             # counts as loading.
-            self._words[worker.STAGE] = Stage.LOADING if self.server else Stage.STARTING
-            self._words[worker.STARTED_NS] = procs.boot_ns()
-            self._words[worker.POSITION] = run.number << 32 | run.start
+            self.memory.charge_startup_to(run.number, run.start, Stage.LOADING if self.server else Stage.STARTING)
         try:
             if self._batch_fd < 0:
                 self._batch_fd = os.open(layout.batch_path(self.sandbox.path), os.O_WRONLY | os.O_CREAT, 0o600)
@@ -188,22 +168,17 @@ class WorkerProcess:
     def move_on(self) -> bool:
         """Make the next follower the current batch, if the process has reached it and the current one has ended."""
         assert self.run is not None
-        if not (self._followers and self._ends) or self._words[worker.POSITION] >> 32 <= self.run.number:
+        if not (self._followers and self._ends and self.memory.has_passed(self.run.number)):
             return False
         self.run, self._ends = self._followers.pop(0), 0
         self.note_job(self.run.assignment)
         return True
 
     def hold_followers(self) -> int:
-        """Let the process begin no further follower, and return the number of the last batch that may begin.
-
-        The process writes its position before it reads SKIP. So either it sees SKIP, or this method sees it move."""
+        """Let the process begin no further follower, and return the number of the last batch that may begin."""
         assert self.run is not None
-        with _barrier:
-            self.skip(self.run.number)
-        with _barrier:
-            position = self.position()
-        last = self.run if position is None else position[0]
+        position = self.memory.take_back(self.run.number)
+        last = self._batch_at(position) or self.run
         del self._followers[last.number - self.run.number :]
         return last.number
 
@@ -212,7 +187,7 @@ class WorkerProcess:
         self.job_id, self.job_uid = assignment.job_id, assignment.job_uid
         self.has_job_ended, self.ends_job = False, assignment.is_whole_job
         self._keep_warm_s = assignment.spec.keep_warm_ms / 1_000
-        self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
+        self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), EXIT_S_MAX)
         if assignment.secrets and not self._masks:
             self._masks = {stream: assignment.mask() for stream in streams.NAMES}
 
@@ -223,23 +198,13 @@ class WorkerProcess:
         self._on_output = on_output
         if not self._is_shared:
             self._is_shared = True
-            self._send(worker.SHARE)
-
-    @property
-    def begun(self) -> int:
-        """The number of the newest batch that a shared process has begun."""
-        return self._words[worker.BEGUN]
-
-    @property
-    def debugged_at(self) -> float:
-        """When a debugger has last let the process continue. While the process is stopped, this is in the future."""
-        return self._words[breakpoints.DEBUGGED_NS] / 1e9
+            self._send(SHARE)
 
     def drain_output(self) -> None:
         self._pipes.drain()
 
     def _send(self, body: bytes) -> None:
-        data = worker.LENGTH.pack(len(body)) + body
+        data = LENGTH.pack(len(body)) + body
         try:
             sent = self.sock.send(data)
         except BlockingIOError:
@@ -253,18 +218,11 @@ class WorkerProcess:
         with contextlib.suppress(OSError):  # as above
             await asyncio.get_running_loop().sock_sendall(self.sock, data)
 
-    def skip(self, number: int) -> None:
-        self._words[worker.SKIP] = number
-
-    def stop(self, reason: str) -> None:
-        """Tell the running task why it must stop. The caller must send SIGTERM afterwards."""
-        self._words[worker.STOP] = 1 + STOP_REASONS.index(stop_reason_for_task(reason))
-
     async def dump_stack(self) -> str:
         """Make the process write its stacks to stderr, and return a copy of them. Raises FailedPrecondition."""
         key, stack = object(), b""
         output = self._stack_readers[key] = bytearray()
-        self._context.supervisor.signal(self.token, worker.STACK_SIGNAL)
+        self._context.supervisor.signal(self.token, STACK_SIGNAL)
         try:
             for _ in range(round(STACK_S_MAX / STACK_QUIET_S)):
                 await asyncio.sleep(STACK_QUIET_S)
@@ -282,21 +240,19 @@ class WorkerProcess:
 
     def note_exit(self) -> None:
         """Record that the process and its descendants are gone, so that `ends` returns a last End."""
-        if self._words[worker.FILLED_AT_EXIT]:
-            self._words[worker.FILLED] = self._words[worker.FILLED_AT_EXIT]
+        if self.memory.note_exit():
             self.stopping = True
 
     @property
     def done(self) -> bool:
         """Whether the process has ended the batch and all followers that it will run."""
-        return self.run is not None and self._words[worker.DONE] == self._first_number and not self.is_damaged
+        return self.run is not None and self.memory.is_done and not self.is_damaged
 
     def ends_written(self, number: int) -> int:
         """Return how many tasks of a batch have Ends in the shared memory, whether or not they were read."""
         if self.run is None or not 0 <= number - self.run.number <= len(self._followers):
             return 0
-        count = max(self._words[worker.FILLED], self._words[worker.FILLED_AT_EXIT]) >> 32
-        return max(0, count - (number - self._first_number))
+        return self.memory.count_ended(number)
 
     @property
     def holds_back_ends(self) -> bool:
@@ -306,58 +262,36 @@ class WorkerProcess:
     @property
     def lacks_room(self) -> bool:
         """Whether the task has returned, and its durable result has had to wait for room."""
-        return self._next_try is not None or (self.run is not None and self._words[worker.NO_ROOM] == self.run.number)
+        if self._next_try is not None:
+            return True
+        return self.run is not None and self.memory.has_waited_for_room(self.run.number)
 
     @property
     def must_recycle(self) -> bool:
         """Whether the process must be replaced after its batch."""
-        return self.has_old_secret or self.stopping or bool(self._words[worker.RECYCLE])
-
-    @property
-    def resident_bytes(self) -> int:
-        """The memory of the process after its last batch."""
-        return int(self._words[worker.RESIDENT])
-
-    def allow_memory(self, room_bytes: int) -> None:
-        """Tell the process how large it may grow; see `tiflow.exec.worker.lifetime`."""
-        self._words[worker.ROOM] = max(0, room_bytes)
-
-    @property
-    def has_left_threads(self) -> bool:
-        """Whether threads of earlier tasks were running when the current task started.
-
-        For an idle process: whether any were still running after the last task."""
-        return bool(self._words[worker.THREADS])
-
-    @property
-    def has_started(self) -> bool:
-        """Whether the process has come far enough to run tasks."""
-        return bool(self._words[worker.SERVING])
+        return self.has_old_secret or self.stopping or self.memory.must_recycle
 
     @property
     def has_failed_to_fork(self) -> bool:
         """For an exited process: whether it ended by itself on the way from its fork server. No task is to blame."""
-        return bool(self.server) and not (self.has_started or self.stopping)
-
-    @property
-    def stage(self) -> Stage:
-        """The stage of the current task. In a shared process, it is the stage of the first call."""
-        word = self._words[worker.STAGE]
-        return Stage(word) if word <= Stage.TRANSFERRING else Stage.RUNNING  # a task may have overwritten the word
+        return bool(self.server) and not (self.memory.has_started or self.stopping)
 
     def position(self) -> tuple[Run, int, float] | None:
         """Return the batch that the process has reached, its current or last task, and the start time of that task
         (s, CLOCK_BOOTTIME); None: no task has started. If a task has overwritten the memory, the index may be outside
         of the batch, and the time may be wrong, but not in the future."""
-        for _ in range(100):  # not forever: a task may overwrite the memory all the time
-            position, started_ns = self._words[worker.POSITION], self._words[worker.STARTED_NS]
-            if position == self._words[worker.POSITION]:
-                break
+        position = self.memory.position()
+        run = self._batch_at(position)
+        if run is None:
+            return None
+        return run, position.task_index, position.since_ns / 1e9
+
+    def _batch_at(self, position: TaskPosition) -> Run | None:
         if self.run is None or self.is_damaged:
             return None
         for run in (self.run, *self._followers):
-            if run.number == position >> 32:
-                return run, position & 0xFFFFFFFF, min(started_ns, procs.boot_ns()) / 1e9
+            if run.number == position.batch_number:
+                return run
         return None
 
     @property
@@ -375,26 +309,24 @@ class WorkerProcess:
         await asyncio.wait([asyncio.wrap_future(one) for one in self._persisting])
 
     def read(self, *, is_final: bool) -> None:
-        """Fetch the new Ends for `ends`. Raises worker.DamagedMemory once, if the shared memory is invalid.
+        """Fetch the new Ends for `ends`. Raises DamagedMemory once, if the shared memory is invalid.
 
         The last End waits for the final read, when the process is done or gone. Otherwise its retry, or the next call
         of its client, could arrive before this process is idle, and would have to start in a new process."""
         assert self.run is not None
         if self.is_damaged:
             return
-        filled = self._words[worker.FILLED]
-        if self._words[worker.TOLD]:  # after FILLED, so that a step is never sent later than the end of its task
-            self.pass_on_told()
+        count = self.memory.look_for_ends()
+        self.pass_on_told()  # only now, so that a step is never sent later than the end of its task
         self._pipes.drain()  # the logs must be complete before the end of a task is reported
         most = self.run.stop - self.run.start + len(self._followers) - self._ends - len(self._unreported)
-        if not is_final and (filled >> 32) - (self._read >> 32) == most:
+        if not is_final and count == most:
             return
         try:
-            self._unreported += worker.ends(self._memory, self._read, filled, most, is_durable=self._is_durable)
-        except worker.DamagedMemory:
+            self._unreported += self.memory.take_ends(most, is_durable=self._is_durable)
+        except DamagedMemory:
             self.is_damaged = True
             raise
-        self._read = filled
 
     def ends(self, *, blocks: bool = False) -> list[End]:
         """Return the next Ends of the current batch whose results and files have been moved out of the sandbox.
@@ -444,18 +376,15 @@ class WorkerProcess:
 
     def pass_on_told(self) -> None:
         """Queue the request that a workflow has left in the shared memory; see `running.WorkflowHost.tell`."""
-        told, run = self._words[worker.TOLD], self.run
-        if told in (0, self._told) or run is None or not run.assignment.spec.is_workflow_or_step:
-            return
-        request = self._memory[worker.TOLD_AT : worker.TOLD_AT + (told & 0xFFFFFFFF)]
-        if self._words[worker.TOLD] == told:  # otherwise the process has sent the step itself in the meantime
-            self._told = told
+        request, run = self.memory.take_request(), self.run
+        if request and run is not None and run.assignment.spec.is_workflow_or_step:
             self._step_calls.tell(run.assignment.placement, run.start, request, self._log_steps(run, request))
 
     def announce_step(self) -> None:
         """Tell the leader about a step that has been running in this process for a while."""
-        request, run = self.step_clock.announcement(), self.run
-        if request and run is not None and run.assignment.spec.is_workflow:
+        step, run = self.memory.take_lasting_step(), self.run
+        if step is not None and run is not None and run.assignment.spec.is_workflow:
+            request = _encode(StepRequest(is_told=True, running=step))
             self._step_calls.tell(run.assignment.placement, run.start, request)
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
@@ -478,16 +407,14 @@ class WorkerProcess:
 
     def _copy(self, number: int) -> int:
         """Copy available output to the log of the running task. Return the number of bytes."""
-        self._words[streams.READING] = 1  # prevents the start of the next task until the data is in the right log
+        self.memory.begin_copying()
         data = self._pipes.read(number)
         if data:
             if self._stack_readers and streams.NAMES[number] == "stderr":
                 for output in self._stack_readers.values():
                     output.extend(data[: STACK_BYTES_MAX - len(output)])
             self.write(streams.NAMES[number], data)
-            self._taken[number] += len(data)
-            self._words[streams.TAKEN + number] = self._taken[number]
-        self._words[streams.READING] = 0
+        self.memory.end_copying(number, len(data))
         return len(data)
 
     def write(self, stream: str, data: bytes) -> None:
@@ -561,14 +488,14 @@ class WorkerProcess:
         assert self.assignment is not None
         spec = self.assignment.spec
         assert isinstance(spec.work, Python)
-        if self._words[worker.LEFTOVERS] or not spec.work.program.id:
+        if self.memory.is_bound_to_job or not spec.work.program.id:
             self.bound_job = self.job_uid
-        self.parked_job = self.job_uid if self.may_park and self._words[worker.PARKED] == worker.IS_PARKED else 0
+        self.parked_job = self.job_uid if self.may_park and self.memory.is_parked else 0
         self.idle_until_s = procs.now() + self._keep_warm_s
         if self._logged is not None:
             self._close_logs()
         self._logs.clear()
-        self._words[worker.TOLD] = self._told = 0
+        self.memory.withdraw_request()
         if self._call_id:
             self._step_calls.forget(self._call_id)
         self._received.clear()
@@ -589,8 +516,7 @@ class WorkerProcess:
         if self._batch_fd >= 0:
             os.close(self._batch_fd)
         self._context.sandboxes.release(self.sandbox, may_run=may_run)
-        self._words.release()
-        self._memory.close()
+        self.memory.close()
 
     def _on_notification(self) -> None:
         try:
@@ -601,19 +527,19 @@ class WorkerProcess:
             data = b""
         if not data:  # the supervisor reports the reason
             asyncio.get_running_loop().remove_reader(self.sock)
-        elif not (self._received or worker.ASK in data) or self._take_request(data):
+        elif not (self._received or ASK in data) or self._take_request(data):
             self._on_ends(self)
 
     def _take_request(self, data: bytes) -> bool:
         """Pass on a request if it is complete. Return whether there was a notification before it."""
-        is_notified = not self._received and data[:1] != worker.ASK
+        is_notified = not self._received and data[:1] != ASK
         if is_notified:
-            data = data[data.index(worker.ASK) :]
+            data = data[data.index(ASK) :]
         self._received += data
-        start = len(worker.ASK) + worker.LENGTH.size
+        start = len(ASK) + LENGTH.size
         if len(self._received) < start:
             return is_notified
-        (size,) = worker.LENGTH.unpack_from(self._received, len(worker.ASK))
+        (size,) = LENGTH.unpack_from(self._received, len(ASK))
         run, position = self.run, self.position()
         if run and position and size <= REQUEST_BYTES_MAX and run.assignment.spec.is_workflow_or_step:
             if len(self._received) < start + size:
@@ -626,7 +552,7 @@ class WorkerProcess:
         return is_notified or has_more
 
     def _ask(self, run: Run, index: int, request: bytes) -> None:
-        placement, may_yield = run.assignment.placement, self._words[worker.YIELDS]
+        placement, may_yield = run.assignment.placement, self.memory.may_yield
         if not may_yield:  # the request may suspend the workflow, whose last report is shown while it waits
             self._context.progress.read(self.sandbox, {placement: run.assignment})
         log_ends = self._log_steps(run, request)

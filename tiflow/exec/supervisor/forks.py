@@ -22,8 +22,8 @@ from msgspec import msgpack
 
 from tiflow.exec.linux import recipes
 from tiflow.exec.linux.recipes import Recipe, instruction
-from tiflow.exec.worker.main import Settings
 from tiflow.exec.worker.protocol.forks import Handover
+from tiflow.exec.worker.protocol.settings import Settings
 
 WAIT_S_MAX = 300.0  #: for a server that may hang; half of the time that a call has for loading
 _PID_BYTES_MAX = 9

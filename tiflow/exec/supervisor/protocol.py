@@ -19,7 +19,7 @@ from msgspec import Struct, convert, to_builtins
 from tiflow.base.values import show_bytes
 from tiflow.exec.agent.actions import Container
 from tiflow.exec.supervisor.isolation.entry import SandboxSpec
-from tiflow.exec.worker.main import Settings
+from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.spec.model import Ulimits
 
 HELPER_PREFIX = "h"  #: of the tokens of the children that prepare tasks or collect their files

@@ -43,6 +43,7 @@ from tiflow.exec.supervisor.prefork import PreforkPool
 from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.protocol.forks import ADOPTED
+from tiflow.exec.worker.protocol.settings import Settings
 
 BUSY_S = 0.25  #: how often to tell the agent that a long series of requests is making progress
 CHECK_S = 0.01  #: how often to check whether killed processes are gone
@@ -64,7 +65,7 @@ class Supervisor:
         self._usual_files, _ = procs.raise_open_files()  # it keeps one file open per worker process
         self._reader = protocol.FrameReader[protocol.Request](agent)
         self._unsent = bytearray()
-        self._settings: worker.Settings | None = None  #: shared by all worker processes
+        self._settings: Settings | None = None  #: shared by all worker processes
         self._final_report = ""  #: report to send when the agent has died; "": none
         self._until_ns = 0  #: end of the lease, CLOCK_BOOTTIME
         self._long_leases = protocol.SetLongLeases({}, 0)
@@ -397,7 +398,7 @@ class Supervisor:
         self._isolator.close()
         helpers.run(request.call, fds[0])
 
-    def _prepare_python(self, request: protocol.Start, name: str, outputs: list[int]) -> worker.Settings:
+    def _prepare_python(self, request: protocol.Start, name: str, outputs: list[int]) -> Settings:
         """Prepare a child for the Python code of users. `name` is its working directory."""
         assert self._settings is not None
         procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
@@ -405,7 +406,7 @@ class Supervisor:
         gc.enable()
         return replace(self._settings, sandbox=request.sandbox.path, work_dir=f"{request.sandbox.path}/{name}")
 
-    def _with_cgroup(self, settings: worker.Settings, token: str) -> worker.Settings:
+    def _with_cgroup(self, settings: Settings, token: str) -> Settings:
         """Let a child limit its memory later, when it knows the limit."""
         if self._cgroups is None or not self._cgroups.memory:
             return settings
@@ -426,7 +427,7 @@ class Supervisor:
         settings = self._with_cgroup(settings, request.token)
         self._enter_sandbox(request.sandbox)
         fork = ForkServer(fds, settings).serve()
-        _serve(*fork)
+        worker.serve(*fork)
 
     def _run_stand_in(self, request: protocol.StartFork, fds: list[int], server: int, pipe: tuple[int, int]) -> None:
         os.close(pipe[0])
@@ -435,7 +436,7 @@ class Supervisor:
         fork = forks.order(fds[4], pipe[1])
         if fork is None:
             self._enter_sandbox(request.sandbox)
-            _serve(fds[0], fds[1], settings)
+            worker.serve(fds[0], fds[1], settings)
         recipe = []
         if self._cgroups is not None and settings.lent:  # the fork must leave the cgroup of its server
             members = os.open(f"{self._cgroups.path}/{request.token}/cgroup.procs", os.O_WRONLY)
@@ -461,7 +462,7 @@ class Supervisor:
                 if isinstance(error, OSError) and error.errno in program.TRANSIENT:
                     os._exit(1)
                 os._exit(image_entry.UNUSABLE_EXIT_CODE)
-        _serve(fds[0], fds[1], settings)
+        worker.serve(fds[0], fds[1], settings)
 
     # ---- end of processes
 
@@ -655,13 +656,6 @@ class Supervisor:
             pass
         except ConnectionError:
             self._unsent.clear()  # the next read detects that the agent is gone
-
-
-def _serve(fd: int, memory_fd: int, settings: worker.Settings, loaded: worker.Loaded | None = None) -> Never:
-    to_share = worker.serve(fd, memory_fd, settings, loaded)
-    from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
-
-    SharedWorker(to_share).serve()
 
 
 def salvage_file(ended: list[protocol.EndedCommand]) -> int:

@@ -1,26 +1,22 @@
-"""The code of the processes that run the Python code of users. Both kinds are children of the supervisor.
+"""The processes that run the Python code of users: workers, and the fork servers that import a program for them.
 
-A worker process is a fork of the supervisor, and runs batches of Python tasks of one program. It receives batches
-over a socket, and writes their outcomes to memory that it shares with the agent (see
-`tiflow.exec.run.worker_process`).
+A worker serves one program. It is forked from the supervisor or from a `fork_server`, or starts with the Python of an
+image (`image_entry`). The agent's end is `tiflow.exec.run.worker_process`, and `protocol/` defines what the two
+exchange. A call takes this path:
 
-    main                       the loop of a worker process, its settings, and the layout of the shared memory
-    shared, shared_protocol    the loop and the messages of a process whose async calls run side by side
-    functions, calls, pages    find or unpickle the function of a task, and its arguments
-    modules                    the import path, and whether the imported modules are still current
-    lifetime                   decides when a process is replaced
-    fork_server, fork_protocol imports a program once, and forks its worker processes
-    fork_safety                whether the imports allow a fork, and what a fork must not share with its siblings
-    libraries             the libraries that are known to recover after a fork
-    streams                    keeps the output of consecutive tasks apart
-    step_clock                 shows the agent which step a workflow is running, and its time limit
-    environment                sets the environment variables of each task
-    resources, task_paths      limits, usage, the working directory, and search paths
-    sent_directory             restores the copy of the job's files between tasks
-    unfinished                 waits for the threads of a task, and flushes its files
-    env_entry, env_imports     switch to the environment of a job; `stub/` makes tiflow importable there
-    breakpoints                opens a debugger under `tiflow dev`, and skips `breakpoint()` elsewhere
-    webhook                    the built-in task that delivers a notification
+1. `main.serve` receives a message with batches of tasks from its `connection` to the agent.
+2. `batches.BatchRunner` claims each task in the shared memory, unless the agent has taken the task back.
+3. `process.Worker`, which holds the parts of the process, prepares the `surroundings/` of the task, and finds its
+   function (`loading/`). The first task switches to the packages of the job (`env_entry`, `env_imports`, `stub/`).
+4. `tasks.TaskRunner` calls the function, which `stops` may interrupt. A workflow reaches the leader through
+   `workflow_host`, and may continue as a later attempt (`current`).
+5. `outcomes` turns the result or the exception into an End. `BatchRunner` cleans up, and publishes the End in the
+   shared memory, where it survives a crash. `lifetime` decides whether the process is replaced.
 
-The agent imports some of these modules for their types. Only worker processes load pickles.
+If async calls run side by side (`calls_per_worker`), `shared.SharedWorker` takes the place of both runners.
+
+`forking/` decides whether a program can use a fork server, `breakpoints` opens the debugger of `tiflow dev`, and
+`webhook` is the built-in task that delivers notifications.
+
+The agent imports some of these modules, but never loads a pickle.
 """

@@ -10,8 +10,11 @@ from contextlib import suppress
 from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
 
 import tiflow
+from tiflow.base.task_variables import DEV_VENV
 from tiflow.errors import InvalidArgument
 from tiflow.exec.worker import env_imports
+from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.surroundings import task_paths
 from tiflow.python import running
 from tiflow.python.pickling.versions import PYTHON
 from tiflow.spec.deployed.apps import APP_VARIABLE
@@ -44,6 +47,20 @@ def check(directory: str, for_python: bool) -> list[str]:
             "which this executor runs"
         )
     return []
+
+
+def enter_for_batch(batch: Batch, work_dir: str, *, has_packages: bool = False) -> dict[str, str]:
+    """Set the variables of a batch, and switch to its packages unless the process has them already.
+
+    Return the search paths among the variables; see `task_paths`."""
+    os.environ.update(batch.variables)
+    paths = task_paths.completed(batch.spec, work_dir, os.environ, batch.variables)
+    os.environ.update(paths)  # .pth files need them
+    if batch.spec.packages is not None and not has_packages:
+        enter(batch.variables["VIRTUAL_ENV"], batch.spec)
+    elif DEV_VENV in os.environ and not has_packages:
+        enter_for_app(os.environ[DEV_VENV], batch.spec)
+    return paths
 
 
 def enter(directory: str, spec: TaskSpec) -> None:

@@ -29,13 +29,17 @@ from msgspec.structs import replace
 
 from tiflow.exec.data import layout, unpacking
 from tiflow.exec.linux import procs, recipes
-from tiflow.exec.worker import breakpoints, main, shared
-from tiflow.exec.worker.forking.safety import ForkCheck
-from tiflow.exec.worker.loading.functions import Batch, Functions
+from tiflow.exec.worker import breakpoints, env_entry, shared
+from tiflow.exec.worker.forking.safety import ForkCheck, shared_path
+from tiflow.exec.worker.loading.functions import Functions
+from tiflow.exec.worker.process import Loaded
 from tiflow.exec.worker.protocol.forks import ADOPTED, FDS_MAX, Handover, LoadReport
+from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings import integrations, unfinished
 from tiflow.exec.worker.surroundings.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
+from tiflow.exec.worker.surroundings.streams import log_at_info
 from tiflow.python import event_loop, exiting, loop_state, running, texts
 from tiflow.spec.failures import cut, describe
 
@@ -47,14 +51,14 @@ class Fork(NamedTuple):
 
     fd: int
     memory_fd: int
-    settings: main.Settings
-    loaded: main.Loaded
+    settings: Settings
+    loaded: Loaded
 
 
 class ForkServer:
     """`fds` are the first three descriptors of `StartForkServer`."""
 
-    def __init__(self, fds: list[int], settings: main.Settings) -> None:
+    def __init__(self, fds: list[int], settings: Settings) -> None:
         self._agent, self._orders = socket.socket(fileno=fds[0]), socket.socket(fileno=fds[1])
         with open(fds[2], "rb") as file:
             file.seek(0)
@@ -110,14 +114,14 @@ class ForkServer:
         """Give the imports the surroundings that they have in a worker, whether or not its calls share it."""
         batch, settings = self._batch, self._settings
         faulthandler.enable(file=2)
-        main.log_at_info()
+        log_at_info()
         breakpoints.install()
         shared.route_output()
         running.task_spec = batch.spec
         if batch.spec.secrets:
             texts.mask_secrets = batch.mask
         apply_ulimits(replace(batch.spec.ulimits, nice=0), settings.cgroup, settings.lent)  # niceness would add up
-        main.enter_environment(batch, settings.work_dir)
+        env_entry.enter_for_batch(batch, settings.work_dir)
         time.tzset()
         if batch.spec.files is None:
             WorkDirectory(settings.work_dir, batch.spec.directory).close()
@@ -141,8 +145,7 @@ class ForkServer:
             return "a closed event loop"
         if self._sent is not None and self._sent.is_spent:
             return "a file that is mapped for writing"
-        settings = self._settings
-        return settings.forks.shared_path(settings.sandbox, settings.work_dir, self._sent) or self._check.obstacle()
+        return shared_path(self._settings, self._sent) or self._check.obstacle()
 
     def _take_order(self) -> None:
         """If no process can be started, the stand-in finds its socket closed, and imports the program itself."""
@@ -189,9 +192,9 @@ class ForkServer:
         _leave_cleanup_to_server()
         for name in self._batch.own_variables:  # they identify the call that has started the server
             os.environ.pop(name, None)
-        return Fork(fd, memory_fd, settings, main.Loaded(self._functions, self._sent, self._files.of_tasks()))
+        return Fork(fd, memory_fd, settings, Loaded(self._functions, self._sent, self._files.of_tasks()))
 
-    def _copy_files(self, origin: str, settings: main.Settings) -> None:
+    def _copy_files(self, origin: str, settings: Settings) -> None:
         """Copy the files of the server's sandbox, including those that the imports have created."""
         directories = [settings.work_dir]
         if self._has_mounts:

@@ -16,6 +16,7 @@ from msgspec import msgpack
 from tiflow.base.files import memory_file
 from tiflow.exec.worker import env_imports
 from tiflow.exec.worker import main as worker
+from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.python.pickling.versions import PYTHON
 
 OWN_CODE = "/.tiflow/python"  #: the directory in a container that has the executor's tiflow
@@ -49,7 +50,7 @@ main(path, own, present)
 """
 
 
-def command(fd: int, memory_fd: int, settings: worker.Settings) -> list[str]:
+def command(fd: int, memory_fd: int, settings: Settings) -> list[str]:
     """Return the command of a worker process, and let it inherit its descriptors. See `worker.serve`."""
     settings_fd = memory_file("tiflow-settings")  # not an argument, which other tasks could read
     os.write(settings_fd, msgpack.encode(settings))
@@ -68,9 +69,6 @@ def main(path: Sequence[str], own_path: Sequence[str], present: Mapping[str, obj
     del sys.argv[1:]
     with open(settings_fd, "rb") as file:
         file.seek(0)
-        settings = msgpack.decode(file.read(), type=worker.Settings)
+        settings = msgpack.decode(file.read(), type=Settings)
     os.set_inheritable(fd, False)
-    to_share = worker.serve(fd, memory_fd, settings)
-    from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
-
-    SharedWorker(to_share).serve()
+    worker.serve(fd, memory_fd, settings)

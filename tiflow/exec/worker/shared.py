@@ -27,8 +27,9 @@ from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
 from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker import main
 from tiflow.exec.worker.loading import functions
+from tiflow.exec.worker.outcomes import end_of_leaving
+from tiflow.exec.worker.process import Worker
 from tiflow.exec.worker.protocol import shared_calls as protocol
 from tiflow.exec.worker.surroundings import streams
 from tiflow.python import event_loop, loop_state, middleware, progress, running
@@ -55,9 +56,9 @@ _thread_work: ContextVar[set[Future[Any]] | None] = ContextVar("thread_work", de
 
 
 class SharedWorker:
-    """Serves the agent after `main.SHARE`. `worker` has the state that all kinds of worker processes have."""
+    """Serves the agent after `messages.SHARE`. `worker` has the state that all kinds of worker processes have."""
 
-    def __init__(self, worker: main.Worker) -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self.loop = loop_state.loop = loop_state.loop or Loop()  # a fork server has one for `setup`
         event_loop.stop_tracking_tasks(self.loop)
@@ -68,7 +69,7 @@ class SharedWorker:
         self.threads = _Threads(pool)
         self.calls: dict[int, _WorkerCall] = {}  #: by id
         self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by placement and index
-        self._received = bytearray(worker.take_unread())
+        self._received = bytearray(worker.connection.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
         self._measure_ns = 0  #: when the usage is measured next
@@ -87,15 +88,15 @@ class SharedWorker:
 
     def _run_until_message(self) -> None:
         """Only this method watches the socket. A message must not stop the event loop while `setup` is running it."""
-        self.loop.add_reader(self.worker.fd, self._receive)
+        self.loop.add_reader(self.worker.connection.fd, self._receive)
         # asyncio lets these two escape from a task that a call has created; the call gets them from that task
         with suppress(SystemExit, KeyboardInterrupt):
             self.loop.run_forever()
-        self.loop.remove_reader(self.worker.fd)
+        self.loop.remove_reader(self.worker.connection.fd)
 
     def _receive(self) -> None:
         try:
-            data = os.read(self.worker.fd, RECEIVE_BYTES)
+            data = os.read(self.worker.connection.fd, RECEIVE_BYTES)
         except ConnectionError:
             data = b""
         self._received += data
@@ -118,13 +119,17 @@ class SharedWorker:
         with self.sending:
             try:
                 while data:
-                    data = data[os.write(self.worker.fd, data) :]
+                    data = data[os.write(self.worker.connection.fd, data) :]
             except OSError:  # the agent has died, or a call has closed the socket
                 os._exit(1)
 
     def _begin(self, begin: protocol.Begin) -> None:
         batch, worker = begin.batch, self.worker
-        worker.begin_shared(batch)
+        worker.memory.begin_shared_batch(batch.number)
+        if not (worker.has_program and worker.variables.match(batch)):  # calls of other batches may be running
+            worker.start_batch(batch, is_new_template=True)
+            worker.meter.begin()
+        worker.functions.check_code(batch)
         calls = []
         for index in range(batch.start, batch.stop):
             if worker.takes_calls():
@@ -133,7 +138,7 @@ class SharedWorker:
                 self.calls[call.id] = call
                 calls.append((call, call.load()))
             else:
-                worker.words[main.RECYCLE] = True
+                worker.memory.retire()
                 self.send(protocol.Refused(call_id(batch.number, index)))
         for call, context in calls:
             call.task = self.loop.create_task(call.run(), context=context)
@@ -141,15 +146,16 @@ class SharedWorker:
     def end(self, call: "_WorkerCall", end: End) -> None:
         is_last, is_due = len(self.calls) == 1, boot_ns() >= self._measure_ns
         if is_last or is_due:
-            notice = self.worker.measure(call.function, call.task_spec, is_idle=is_last)
+            notice = self.worker.measure(call.task_spec, is_idle=is_last)
             if notice:
                 self.send(protocol.Output(call.id, True, notice.encode()))
         if is_last:
-            self.worker.end_shared(call.function)
+            self.worker.workspace.after_shared_calls()
+            self.worker.become_idle(call.batch)
         del self.calls[call.id]
         if is_last or is_due:
             self._measure_ns = boot_ns() + MEASURE_NS
-            end = self.worker.with_usage(end)
+            end = self.worker.meter.add_usage(end)
         self.send(protocol.Ended(call.id, end))  # type: ignore[arg-type]
 
 
@@ -158,9 +164,7 @@ class _WorkerCall:
 
     def __init__(self, shared: SharedWorker, begin: protocol.Begin, index: int) -> None:
         batch = begin.batch
-        assert isinstance(batch.spec.work, Python)
         self.id = call_id(batch.number, index)
-        self.function = batch.spec.work.function
         self.thread_work: set[Future[Any]] = set()  #: see `_thread_work`
         self.task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
         #: replies from the leader; None means that the call is being stopped
@@ -171,7 +175,7 @@ class _WorkerCall:
         self.stopped = False
         self.is_leaving = False
         self.unwinds = True
-        self._shared, self._worker, self._batch, self._index = shared, shared.worker, batch, index
+        self._shared, self._worker, self.batch, self._index = shared, shared.worker, batch, index
         self._variables = begin.variables | {"TIFLOW_INDEX": str(index)}
         if batch.spec.keys_by_item and batch.items:
             self._variables["TIFLOW_ITEM_KEY"] = item_key(batch.items[index - batch.start])
@@ -190,7 +194,7 @@ class _WorkerCall:
             stack.callback(call_variables.reset, call_variables.set(self._variables))
             stack.enter_context(script.own_copy())
             try:
-                self._loaded = self._worker.load(self._batch, self._index, self)
+                self._loaded = self._worker.load(self.batch, self._index, self)
             except BaseException as error:  # noqa: BLE001  the outcome of the call
                 self._loaded = error
             return copy_context()
@@ -202,8 +206,8 @@ class _WorkerCall:
         unfinished = [future for future in self.thread_work.copy() if not future.done()]
         if unfinished:
             await self._wait_for_threads(unfinished, end)
-        progress.writer.free((self._batch.placement, self._index))
-        self._shared.stop_reasons.pop((self._batch.placement, self._index), None)
+        progress.writer.free((self.batch.placement, self._index))
+        self._shared.stop_reasons.pop((self.batch.placement, self._index), None)
         self.flush()
         self._has_ended = True
         self._variables.pop(CALL_TOKEN, None)
@@ -233,18 +237,20 @@ class _WorkerCall:
             if self.stopped:  # the function has ignored the cancellation; its return value does not count
                 raise TaskStopped
             if len(data) > COLLECTED_INLINE_BYTES_MAX:  # it may have to wait for room
-                result = await self._in_thread(self._worker.result_of, self._batch, self._index, data)
+                result = await self._in_thread(self._worker.outcomes.result_of, self.batch, self._index, data)
             else:
-                result = self._worker.result_of(self._batch, self._index, data)
+                result = self._worker.outcomes.result_of(self.batch, self._index, data)
             return End(result, self._run_us())
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
-            if self._worker.fd < 0:  # a child that the call has forked
+            if self._worker.connection.is_in_child:  # a child that the call has forked
                 exit_process(error)
             if self.is_leaving:
                 return self._left
-            reason = self._shared.stop_reasons.get((self._batch.placement, self._index))
-            task = self._batch, self._index, self._arguments
-            return self._worker.failure(*task, error, self._run_us(), is_calling=is_calling, stop_reason=reason)
+            reason = self._shared.stop_reasons.get((self.batch.placement, self._index))
+            task = self.batch, self._index, self._arguments
+            return self._worker.outcomes.failure(
+                *task, error, self._run_us(), is_calling=is_calling, stop_reason=reason
+            )
 
     async def _call(self) -> bytes:
         """Return the encoded result."""
@@ -252,7 +258,7 @@ class _WorkerCall:
             raise self._loaded
         entry, arguments = self._loaded
         del self._loaded
-        work = self._batch.spec.work
+        work = self.batch.spec.work
         assert isinstance(work, Python)
         # a step waits for the leader and for blobs, so only its coroutine runs in the event loop
         if work.runs_as != "task":
@@ -294,7 +300,7 @@ class _WorkerCall:
         return (boot_ns() - self._sent_ns) // 1_000
 
     def stop(self, reason: str) -> None:
-        self._shared.stop_reasons[self._batch.placement, self._index] = reason
+        self._shared.stop_reasons[self.batch.placement, self._index] = reason
         self.stopped = True
         self.replies.put(None)
         if self._cancelable is not None:
@@ -304,7 +310,7 @@ class _WorkerCall:
 
     def write(self, number: int, data: bytes) -> bool:
         """Write to stdout (0) or stderr (1). Return False if the call's log is already closed."""
-        if self._has_ended or self._worker.fd < 0:
+        if self._has_ended or self._worker.connection.is_in_child:
             return False
         self._unsent[number] += data
         if b"\n" in data or len(self._unsent[number]) > protocol.OUTPUT_BYTES_MAX:
@@ -313,7 +319,7 @@ class _WorkerCall:
 
     def flush(self) -> None:
         for number, unsent in enumerate(self._unsent):
-            while unsent and self._worker.fd >= 0:
+            while unsent and not self._worker.connection.is_in_child:
                 with self._shared.sending:
                     data = bytes(unsent[: protocol.OUTPUT_BYTES_MAX])
                     del unsent[: len(data)]
@@ -331,7 +337,7 @@ class _WorkerCall:
                 return None, error
 
         value, error = asyncio.run_coroutine_threadsafe(outcome(), self._shared.loop).result()
-        reason = self._shared.stop_reasons.get((self._batch.placement, self._index))
+        reason = self._shared.stop_reasons.get((self.batch.placement, self._index))
         if self.stopped and not is_failed_cleanup(error, reason):
             raise TaskStopped from error
         if error is not None:
@@ -376,9 +382,8 @@ class _WorkerCall:
 
     def leave(self, error: str = "") -> Never:
         """See `running.WorkflowHost`."""
-        is_failed = bool(error)
-        error = cut(self._batch.mask(error))
-        self._left = End(None, self._run_us(), error, final=is_failed, stopped=not is_failed, leaves=not is_failed)
+        error = cut(self.batch.mask(error))
+        self._left = end_of_leaving(self._run_us(), error)
         self.is_leaving = True
         raise running.Leaving
 

@@ -15,51 +15,42 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from msgspec import Struct
-
 from tiflow.exec.data import layout
 from tiflow.exec.linux import procs
 from tiflow.exec.worker.forking import libraries
+from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings import unfinished
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
 from tiflow.python import loop_state
-from tiflow.spec.model import Python, TaskSpec
+from tiflow.spec.model import TaskSpec
 
 _STATELESS = (os.devnull, "/dev/urandom", "/dev/random")
 _THREAD_EXIT_S = 0.2  #: the kernel still lists a thread for a moment after it was joined
 
 
-class ForkSupport(Struct, frozen=True):
-    """What an executor's sandbox allows forks to do."""
+def obstacle_for_app(settings: Settings, spec: TaskSpec, sent: SentDirectory | None, check: "ForkCheck") -> str:
+    """Return why this executor would not fork the app that this process has imported, or ""."""
+    in_sandbox = settings.forks.obstacle_for(spec)
+    if in_sandbox:
+        return in_sandbox
+    left = shared_path(settings, sent) or check.obstacle()
+    if left:
+        return f"the imports or `setup` have left {left}; create it on first use instead"
+    return ""
 
-    obstacle: str = ""  #: why no worker can be forked
-    has_mounts: bool = False  #: whether each fork sees its own sandbox at the path of its server's sandbox
 
-    def obstacle_for(self, spec: TaskSpec) -> str:
-        """Return why a fork could not have the sandbox that an ordinary worker has, or ""."""
-        assert type(spec.work) is Python
-        if spec.image:
-            return "the tasks run in an image"
-        if spec.resources.get("gpu"):
-            return "the tasks use GPUs"
-        if self.obstacle or self.has_mounts or spec.files is None or spec.work.fork == "shared":
-            return self.obstacle
-        return (
-            "without mount namespaces, forks would share a read-only copy of the code's directory; if the tasks of "
-            "an app never write there, set fork = true in [tool.tiflow]"
-        )
-
-    def shared_path(self, sandbox: str, work_dir: str, sent: SentDirectory | None) -> str:
-        """Return what the imports have left in a sandbox that forks would have to share, or ""."""
-        if self.has_mounts:
-            return ""
-        written = _names_in(work_dir) if sent is None else sent.written_names()
-        for name in _names_in(layout.tmp_dir(sandbox)) + written:  # calls are likely to write there, too
-            return f"the file {name}, of which this sandbox cannot give each worker its own copy"
-        tempfile = sys.modules.get("tempfile")
-        if tempfile is not None and tempfile.tempdir == layout.tmp_dir(sandbox):  # a module may have kept that path
-            return "the path of the temporary directory, which all workers would share in this sandbox"
+def shared_path(settings: Settings, sent: SentDirectory | None) -> str:
+    """Return what the imports have left in a sandbox that forks would have to share, or ""."""
+    if settings.forks.has_mounts:
         return ""
+    tmp_dir = layout.tmp_dir(settings.sandbox)
+    written = _names_in(settings.work_dir) if sent is None else sent.written_names()
+    for name in _names_in(tmp_dir) + written:  # calls are likely to write there, too
+        return f"the file {name}, of which this sandbox cannot give each worker its own copy"
+    tempfile = sys.modules.get("tempfile")
+    if tempfile is not None and tempfile.tempdir == tmp_dir:  # a module may have kept that path
+        return "the path of the temporary directory, which all workers would share in this sandbox"
+    return ""
 
 
 class ForkCheck:

@@ -7,22 +7,21 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from operator import is_
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
-from msgspec import Raw, Struct, msgpack
-from msgspec.structs import astuple, replace
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.loading.modules import Modules, shadowed
 from tiflow.exec.worker.loading.pages import MemoryPages
+from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.python import code, hints, middleware, texts
 from tiflow.python.encoding import ARGUMENTS, CALL, EVENT, JSON, SCALARS, call_parts, encode_plain, json_text_of
 from tiflow.python.pickling import packing
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
-from tiflow.spec.data.packs import Pack
 from tiflow.spec.deployed.apps import DESCRIBE_APP, MIDDLEWARE_VARIABLE, MODULES_VARIABLE
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import WEBHOOK, Blob, Python, TaskSpec
@@ -40,57 +39,6 @@ PAUSED = (
 )
 
 _decode = msgpack.Decoder().decode
-
-
-#: the fields that `Batch` adds to `BatchTasks`, up to `reserve_bytes`
-Template: TypeAlias = tuple[TaskSpec, str, dict[str, str], tuple[Pack, ...], str, int]
-
-
-class BatchTasks(Struct, array_like=True, frozen=True):
-    """The part of a batch that is not its template: tasks [start, stop) of a placement. See `Assignment`."""
-
-    number: int
-    placement: int
-    job_uid: int
-    job_key: str
-    start: int
-    stop: int
-    attempt: int
-    failures: int
-    items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
-    own_variables: dict[str, str]  #: the environment variables that identify the tasks
-    token: str  #: of a follower, for which the process writes the token file itself; otherwise ""
-
-    def batch(self, template: Template, *, is_shared: bool = False) -> "Batch":
-        fields: tuple[Any, ...] = (*astuple(self), *template, is_shared)
-        return Batch(*fields)
-
-
-class Batch(BatchTasks, frozen=True):
-    """Tasks with their template, for a worker process."""
-
-    spec: TaskSpec  #: `spec.work` is a Python
-    project: str = ""
-    variables: dict[str, str] = {}  #: environment variables
-    packs: tuple[Pack, ...] = ()
-    blob_dir: str = ""
-    reserve_bytes: int = 0
-    is_shared: bool = False  #: whether its calls run concurrently with each other and with other batches
-
-    @property
-    def result_owner(self) -> int:
-        """See `layout.new_result`."""
-        return self.placement if self.is_shared else 0
-
-    @property
-    def has_texts(self) -> bool:
-        """Whether results come with a text for display. Without it, a master could show a secret in a result."""
-        spec = self.spec
-        return spec.show_values and (spec.count <= texts.TEXTS_TASKS_MAX or bool(spec.secrets))
-
-    def mask(self, text: str) -> str:
-        """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
-        return Mask(self.spec.secrets, {name: self.variables[name] for name in self.spec.secrets}).text(text)
 
 
 class _Script(Struct):

@@ -1,6 +1,6 @@
 """The messages between the agent and a worker process whose async calls run side by side.
 
-After the message `main.SHARE`, both sides send only these messages, each prefixed with its length. A call is
+After the message `messages.SHARE`, both sides send only these messages, each prefixed with its length. A call is
 identified by its `call_id`.
 """
 
@@ -10,8 +10,7 @@ from typing import TypeAlias
 from msgspec import Struct, msgpack
 
 from tiflow.exec.data.results import DurableEnd
-from tiflow.exec.worker.loading.functions import Batch
-from tiflow.exec.worker.main import LENGTH
+from tiflow.exec.worker.protocol.messages import LENGTH, Batch
 
 OUTPUT_BYTES_MAX = 1 << 16  #: maximum size of one `Output`
 

@@ -7,12 +7,46 @@ Instead, each of these variables has one buffer, which `putenv` makes a part of 
 
 import ctypes
 import os
+import time
+
+from tiflow.exec.worker.protocol.messages import Batch
 
 #: what `os.environ` shows. Setting a variable through `os.environ` takes as long as the rest of a short task.
 current: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
 _buffers: dict[bytes, ctypes.Array[ctypes.c_char]] = {}  #: by the name of a variable
 _libc = ctypes.PyDLL(None)
 _libc.calloc.restype = ctypes.c_void_p
+
+
+class TemplateVariables:
+    """The variables of the current template, which each batch finds unchanged by earlier tasks."""
+
+    def __init__(self) -> None:
+        self.paths: dict[str, str] = {}  #: the search paths, which override every template; see `task_paths`
+        self._variables: dict[str, str] = {}
+        self._encoded: dict[bytes, bytes] = {}  #: the same, as `os.environ` stores them
+
+    def match(self, batch: Batch) -> bool:
+        return batch.variables | self.paths == self._variables
+
+    def apply(self, batch: Batch, *, is_new_template: bool) -> None:
+        """Set all variables for the first task of a batch."""
+        if is_new_template:
+            self._adopt(batch)
+        elif not self._encoded.items() <= current.items():  # an earlier task has changed some
+            set_lasting(self._variables)
+        set_for_task(batch.own_variables)
+
+    def _adopt(self, batch: Batch) -> None:
+        """Set the environment variables of a new template."""
+        before, variables = self._variables, batch.variables | self.paths
+        for name in before.keys() - variables.keys():  # variables of another job, such as TIFLOW_EVENT
+            os.environ.pop(name, None)
+        self._variables = {name: value for name, value in variables.items() if name not in batch.own_variables}
+        self._encoded = {name.encode(): value.encode() for name, value in self._variables.items()}
+        set_lasting(self._variables)
+        if not before:
+            time.tzset()  # the C library has read TZ when the supervisor started
 
 
 def set_lasting(variables: dict[str, str]) -> None:

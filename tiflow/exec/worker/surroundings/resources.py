@@ -5,6 +5,9 @@ import os
 import resource
 import time
 
+from msgspec.structs import replace
+
+from tiflow.exec.data.results import End
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups, limit_lent
 from tiflow.exec.linux.trees import make_work_dir, make_writable, remove_tree
@@ -133,6 +136,11 @@ class Meter:
             self._largest_child = child
             peak = max(peak, child)
         return used_us, peak
+
+    def add_usage(self, end: End) -> End:
+        """Return an End with the values of `read`."""
+        cpu_us, memory_bytes = self.read()
+        return replace(end, cpu_us=cpu_us, memory_bytes=memory_bytes)
 
     def resident_bytes(self) -> int:
         """Return the resident memory that this process has allocated since the meter was created."""

@@ -24,7 +24,7 @@ from tiflow.exec.data import unpacking
 from tiflow.exec.data.unpacking import Packed
 from tiflow.exec.linux.syscalls import libc
 from tiflow.exec.linux.trees import make_work_dir
-from tiflow.exec.worker.loading.functions import Batch
+from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.exec.worker.surroundings.resources import remove
 from tiflow.python import running
 from tiflow.spec.data import packs

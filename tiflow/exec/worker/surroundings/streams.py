@@ -8,6 +8,7 @@ before the agent has read all output of the previous task.
 import contextlib
 import fcntl
 import io
+import logging
 import os
 import select
 import sys
@@ -16,22 +17,20 @@ import time
 from array import array
 from typing import TextIO
 
+from tiflow.exec.worker.protocol.memory import SharedMemory
+
 NAMES = ("stdout", "stderr")
 READ_BYTES_MAX = 1 << 16  #: maximum size of one read by the agent
 
-#: words of the shared memory that the agent writes
-READING = 9  #: 1 while the agent reads from a pipe and writes the data to a log
-TAKEN = 10  #: and 11: total bytes that the agent has read from stdout and stderr
-
 
 class Streams:
-    """Manages sys.stdout and sys.stderr, which are text streams over descriptors 1 and 2. `words`: the shared memory.
+    """Manages sys.stdout and sys.stderr, which are text streams over descriptors 1 and 2.
 
     These methods run after each task, so they make few system calls: short tasks must not become slow.
     """
 
-    def __init__(self, words: memoryview) -> None:
-        self._words = words
+    def __init__(self, memory: SharedMemory) -> None:
+        self._memory = memory
         #: tasks may close or replace descriptors 1 and 2
         self._out, self._err = (fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3) for fd in (1, 2))
         self._files = _new_stream(0), _new_stream(1)
@@ -69,9 +68,9 @@ class Streams:
         """Restore the standard streams for the next task. Before that, wait until the agent has read all output so
         far, but not for child processes that continue to write."""
         # the order matters: data that has left the pipe is still being read
-        if self._unread.poll(0) or self._words[READING]:
-            self._wait(self._out, TAKEN)
-            self._wait(self._err, TAKEN + 1)
+        if self._unread.poll(0) or self._memory.is_copying:
+            self._wait(self._out, 0)
+            self._wait(self._err, 1)
         self._reopen()
         out, err = self._files
         # a replaced stream may be closed later, together with another one that shares its buffer
@@ -92,15 +91,24 @@ class Streams:
         while data:
             data = data[os.write(self._err, data) :]
 
-    def _wait(self, pipe: int, taken: int) -> None:
-        words, size, pause_s = self._words, array("i", [0]), 0.00002
-        enough = words[taken] + READ_BYTES_MAX + fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
-        while words[taken] < enough:
+    def _wait(self, pipe: int, stream: int) -> None:
+        memory, size, pause_s = self._memory, array("i", [0]), 0.00002
+        enough = memory.copied_bytes(stream) + READ_BYTES_MAX + fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
+        while memory.copied_bytes(stream) < enough:
             fcntl.ioctl(pipe, termios.FIONREAD, size)
-            if not (size[0] or words[READING]):  # the order matters here, too
+            if not (size[0] or memory.is_copying):  # the order matters here, too
                 return
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 0.002)
+
+
+def log_at_info() -> None:
+    """Send log records of level INFO and above to stderr. The root logger gets no handler, so `logging.basicConfig`
+    still works, and any handler or level that the user configures takes precedence."""
+    logging.root.setLevel(logging.INFO)
+    assert logging.lastResort is not None
+    logging.lastResort.setLevel(logging.INFO)
+    logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
 
 
 def _new_stream(number: int) -> TextIO:

@@ -1,0 +1,72 @@
+"""The files of a worker's tasks: the directory in which they start, their inputs, and what they leave behind."""
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+
+from tiflow.exec.data import layout, outputs
+from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.settings import Settings
+from tiflow.exec.worker.surroundings.resources import WorkDirectory
+from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
+from tiflow.exec.worker.surroundings.unfinished import OpenFiles
+from tiflow.spec.model import TaskSpec
+
+
+class CannotCopyFiles(Exception):
+    """The files of a task cannot be copied, for example because the disk is full."""
+
+
+class Workspace:
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self.directory: WorkDirectory | SentDirectory  #: set by `enter`
+        self.sent: SentDirectory | None = None  #: the same object as `directory`, if the job has sent files
+        self.open_files = OpenFiles()
+        self._is_in_use = False  #: whether calls that run side by side are using `sent`, which must stay as it is
+
+    def inherit(self, sent: SentDirectory | None, written_files: set[int]) -> None:
+        """Take over the files of a fork server."""
+        self.sent = sent
+        self.open_files.inherit(written_files)
+
+    def enter(self, spec: TaskSpec) -> None:
+        """Choose the directory, before the first task of the process."""
+        if spec.files is not None and self.sent is None:
+            self.sent = SentDirectory(self._settings.work_dir, spec.files.start)
+        self.directory = self.sent or WorkDirectory(self._settings.work_dir, spec.directory)
+
+    def before_loading(self, batch: Batch, index: int) -> None:
+        """Provide the files of a task. Raises CannotCopyFiles."""
+        if self.sent is None or self._is_in_use:
+            return
+        try:
+            self.sent.begin(batch, index)
+        except OSError as error:
+            raise CannotCopyFiles(str(error)) from None
+
+    def after_loading(self, batch: Batch) -> None:
+        """Keep the files that the imports have created, because later tasks do not repeat the imports."""
+        if self.sent is not None and not self._is_in_use:
+            self.sent.keep_imports()
+        self._is_in_use = batch.is_shared
+
+    def was_changed(self) -> bool:
+        """Go back to the directory, and return whether the task has written files there, or has left it."""
+        before = os.stat(".")
+        return self.directory.go_back() or not os.path.samestat(before, os.stat("."))
+
+    def collect_outputs(self, batch: Batch, index: int) -> Iterable[str]:
+        """Store the output files of a task, and return lines for its log. Raises OSError."""
+        spec = batch.spec
+        kept = layout.new_files(self._settings.sandbox, index, batch.attempt)
+        start, spared = (self.sent.start, self.sent.spared) if self.sent else (None, set())
+        return outputs.collect(self._settings.work_dir, spec.outputs, kept, start, spared, spec.is_attached)
+
+    def after_shared_calls(self) -> None:
+        """Clean up after the last of the calls that have run side by side."""
+        with suppress(OSError):  # no single call is to blame
+            self.open_files.flush(search=False, may_have_raised=False)
+            if self.directory.go_back():
+                self.directory.clear()
+        self._is_in_use = False
