@@ -63,5 +63,18 @@ def _toctree(pages: list[str], option: str = "") -> str:
     return "\n".join(["", "```{toctree}", ":hidden:", option, "", *pages, "```", ""])
 
 
+def _fold_sidebar(app: object, name: str, template: str, context: dict[str, str], doctree: object) -> None:
+    """Fold each group of the sidebar except the group of the current page. The theme can only fold nested pages."""
+    _, *groups = re.split(r'<p class="caption"[^>]*><span[^>]*>', context["furo_navigation_tree"])
+    folded = []
+    for group in groups:
+        title, _, links = group.partition("</span></p>")
+        state = "open" if "current-page" in links else ""
+        folded.append(f"<details {state}><summary>{title}</summary>{links}</details>")
+    context["furo_navigation_tree"] = "\n".join(folded)
+
+
 def setup(app: object) -> None:
     app.connect("source-read", _prepare_page)  # type: ignore[attr-defined]
+    # The theme builds the sidebar at the default priority of 500.
+    app.connect("html-page-context", _fold_sidebar, priority=600)  # type: ignore[attr-defined]

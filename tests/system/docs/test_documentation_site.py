@@ -35,3 +35,5 @@ def test_the_site_builds_without_broken_links_and_loads_nothing_from_other_hosts
     assert len(files) > 20
     assert [path.name for path in files if loaded.search(path.read_text())] == []
     assert "start_map" in (tmp_path / "searchindex.js").read_text()
+    open_groups = re.findall(r"<details open><summary>([^<]+)", (tmp_path / "start/install.html").read_text())
+    assert open_groups == ["Get started"]
