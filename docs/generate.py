@@ -44,26 +44,60 @@ def pages() -> dict[str, str]:
 
 # ---- options
 
+#: the options that most users need, each with an example value and the effect of that value
+COMMON_OPTIONS = {
+    "retries": ("3", "Retries a failed call up to three times."),
+    "retry_on": ("ConnectionError", "Retries only after this exception."),
+    "timeout": ('"30s"', "Stops an attempt that runs for longer."),
+    "on_failure": ("alert", "Starts the task `alert` if the job fails."),
+    "delay": ('"10m"', "Runs the job ten minutes from now."),
+    "cron": ('"0 6 * * *"', "Runs a deployed function daily at 06:00 UTC."),
+    "id": ('"invoice-42"', "Names the job, so that it is created only once."),
+    "unique": ('"sync-{user}"', "In a decorator, allows one job at a time per user."),
+    "concurrency": ("5", "Runs at most five calls at the same time."),
+    "priority": ("80", "Goes before jobs with the default priority of 50."),
+}
+OPTION_GROUPS = {
+    "Retries and outcomes": "retries retry_on backoff backoff_max max_failures at_most_once on_failure on_success",
+    "Time limits": "timeout heartbeat deadline expires grace lease",
+    "Delays and schedules": "delay cron timezone overlap missed",
+    "Ids and duplicates": "id unique if_exists signal",
+    "Limits and priorities": "concurrency limit priority preemptible",
+    "Machines and resources": "cpu memory gpu resources ulimits selectors placement gang",
+    "Environment and files": "packages image env secrets working_dir inputs outputs",
+    "Worker processes": "setup calls_per_worker keep_warm recycle_after",
+    "Names and records": "name project labels headers keep show_values output",
+}
+OPTIONS_EXAMPLE = """
+@tiflow.task(retries=3, timeout="30s")  # for every call
+def send_invoice(order): ...
+
+
+send_invoice.options(delay="10m").start(42)  # for this call
+"""
+
 
 def options_page() -> Iterator[str]:
     yield "# Options"
+    yield "Options control how a task or a workflow runs. Most programs need only ten of them."
+    yield "## Common options"
+    rows = [(f"[`{name}`](#{name})", f"`{value}`", effect) for name, (value, effect) in COMMON_OPTIONS.items()]
+    yield table(("Option", "Example", "Effect"), rows)
+    yield "## How to set options"
+    yield "Pass options to `@tiflow.task(...)` or `@tiflow.workflow(...)`, or to `.options(...)` for a single call:"
+    yield fenced("python fragment", OPTIONS_EXAMPLE)
     yield (
-        "Options control how a task runs. You can pass them to `@tiflow.task(...)`, to `@tiflow.workflow(...)`, and "
-        "to `.options(...)` for individual calls. [Job files](job-files.md), `tiflow job run --set` and the REST API "
-        "use the same names, with hyphens instead of underscores."
+        "[Job files](job-files.md), `tiflow job run --set` and the REST API use the same names, with hyphens instead "
+        "of underscores."
     )
     yield markdown(inspect.getdoc(options.Options) or "").partition("\n\n")[2]
     descriptions = attribute_docs(options.Options)
-    sections = {
-        "Options of each call": options.CALL_KINDS,
-        "Options of the whole job": options.JOB_KINDS,
-        "Options of schedules": options.SCHEDULE_KINDS,
-        "Options of deployed functions": options.DEPLOY_KINDS,
-    }
-    for title, names in sections.items():
-        rows = [(f"`{name}`", one_line(text), places(name)) for name, text in descriptions.items() if name in names]
+    for title, names in OPTION_GROUPS.items():
         yield f"## {title}"
-        yield table(("Option", "Description", "Applies to"), rows)
+        for name in names.split():
+            yield f"### {name}"
+            yield markdown(descriptions[name])
+            yield f"*Applies to:* {places(name)}."
 
 
 def places(option: str) -> str:
@@ -78,7 +112,7 @@ def places(option: str) -> str:
     }
     names = [name for name, place in candidates.items() if option in place.options]
     if len(names) == len(candidates):
-        return "all"
+        return "all calls"
     return ", ".join(names)
 
 
@@ -213,7 +247,8 @@ def exported_names(module_name: str) -> list[str]:
 
 
 def is_public(cls: type) -> bool:
-    return any(vars(import_module(module)).get(cls.__name__) is cls for module in MODULES) or cls is tiflow.Client
+    exported = [getattr(import_module(module), name) for module in MODULES for name in exported_names(module)]
+    return cls in exported or cls is tiflow.Client
 
 
 def is_documented_error(value: object) -> bool:

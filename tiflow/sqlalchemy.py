@@ -56,11 +56,11 @@ class Outbox(BaseOutbox):
         old_keys: Further keys whose signatures are accepted.
         name: The name of the table, with which the names of its tasks begin. Each outbox of an app needs its own.
 
-    Attributes:
-        table: The ``sqlalchemy.Table``.
-
     Raises:
         InvalidArgument: A key is empty, or is neither a string nor bytes.
+
+    Attributes:
+        table: The ``sqlalchemy.Table``.
     """
 
     def __init__(

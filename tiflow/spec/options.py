@@ -76,12 +76,14 @@ class Options(TypedDict, total=False):
     """
 
     #: The number of times a call is retried after an exception, a non-zero exit code, a crash or a timeout. The
-    #: default is 0, and -1 retries forever. A call whose executor is lost always runs again, and this does not count
-    #: as a retry.
+    #: default is 0, and -1 retries forever. A call whose executor is lost runs again without using up a retry, unless
+    #: the call has `at_most_once`.
     retries: int | None
     #: The exception types to retry, including their subclasses, or the exit codes to retry for a command. A function
     #: in place of a type receives the exception, and returns whether to retry it. By default, all failures are
-    #: retried. With this option, nothing else is retried except for `Retry`: timeouts and crashes are retried only if
+    #: retried.
+    #:
+    #: With this option, nothing else is retried except for `Retry`: timeouts and crashes are retried only if
     #: `tiflow.TaskFailed` itself is listed. This option requires `retries`.
     retry_on: Failure | Sequence[Failure] | None
     #: The delay before the first retry, as a duration. The delay doubles with each retry, up to `backoff_max`. The
@@ -180,12 +182,13 @@ class Options(TypedDict, total=False):
     #: How long an idle worker process waits for the next call before it exits, as a duration. The default is 10
     #: minutes.
     keep_warm: Duration | None
-    #: The number of calls after which a worker process is replaced. With 1, each call runs in a new process. The new
-    #: process is forked from one that has already imported your code and called `setup`, so values that were created
-    #: on import, such as a random id or your own random generator, are the same in each replacement. If the imports
-    #: leave a thread or a connection open, each replacement imports your code again, and one call's log says so.
-    #: Calls with different values of this option never share a process. By default, a process is replaced after
-    #: 100,000 calls.
+    #: The number of calls after which a worker process is replaced. With 1, each call runs in a new process.
+    #:
+    #: The new process is forked from one that has already imported your code and called `setup`, so values that were
+    #: created on import, such as a random id or your own random generator, are the same in each replacement. If the
+    #: imports leave a thread or a connection open, or if the sandbox prevents forks, each replacement imports your
+    #: code again. Calls with different values of this option never share a process. By default, a process is replaced
+    #: after 100,000 calls.
     recycle_after: int | None
     #: If True, all tasks of a `start_map` job or of a job file start together and restart together. Each task
     #: receives ``RANK`` and the other environment variables that ``torch.distributed`` reads. The default is False.
@@ -206,26 +209,34 @@ class Options(TypedDict, total=False):
     id: str | None
     #: A key that prevents duplicate jobs in a project. Jobs with the same key never run at the same time, even if
     #: their functions differ. While a job of the same function is unfinished, `if_exists` decides what `start` does.
-    #: A call always waits behind the jobs of other functions. In a decorator, placeholders such as ``"sync-{user}"``
-    #: are filled in from the arguments of each call. Anywhere else, the key is literal. By default, a job has no key.
+    #: A call always waits behind the jobs of other functions.
+    #:
+    #: In a decorator, placeholders such as ``"sync-{user}"`` are filled in from the arguments of each call. Anywhere
+    #: else, the key is literal. By default, a job has no key.
     unique: str | None
-    #: What `start` does if an unfinished job of the same function has the same `unique` key. ``"join"`` (the default)
-    #: returns that job, and discards the new arguments and options. ``"queue"`` joins only a job that is not on an
-    #: executor yet, and otherwise starts a job that waits behind it, so one job runs and one waits. The waiting
-    #: job takes the newest arguments, and keeps its own options and time; with `delay`, this debounces calls without
-    #: postponing them forever. Other arguments get another job only for maps, scheduled runs, jobs among the
-    #: arguments, another key of an ordered limit, and a script's copy of a deployed function.
-    #: ``"replace"`` cancels that job, and starts a job that runs once it has stopped; with `delay`, this debounces
-    #: calls or moves a reminder. `Job.is_new` is False if the call has joined a job. A job that is being canceled is
-    #: never joined. A job that starts a job with its own key neither joins nor cancels itself, so the new job waits
-    #: behind it. This option requires `unique`.
+    #: What `start` does if an unfinished job of the same function has the same `unique` key.
+    #:
+    #: - ``"join"`` (the default) returns that job, and discards the new arguments and options.
+    #: - ``"queue"`` joins only a job that is not on an executor yet, and otherwise starts a job that waits behind it,
+    #:   so one job runs and one waits. The waiting job takes the newest arguments, and keeps its own options and
+    #:   time; with `delay`, this debounces calls without postponing them forever. Other arguments get another job
+    #:   only for maps, scheduled runs, jobs among the arguments, another key of an ordered limit, and a script's copy
+    #:   of a deployed function.
+    #: - ``"replace"`` cancels that job, and starts a job that runs once it has stopped; with `delay`, this debounces
+    #:   calls or moves a reminder.
+    #:
+    #: `Job.is_new` is False if the call has joined a job. A job that is being canceled is never joined. A job that
+    #: starts a job with its own key neither joins nor cancels itself, so the new job waits behind it. This option
+    #: requires `unique`.
     if_exists: Literal["join", "queue", "replace"] | None
     #: A name and a value, such as ``("message", text)``, which `start` sends as a signal to the workflow that it
-    #: starts or joins, in one atomic action. If that run succeeds or fails without receiving the signal, the signal
-    #: passes to the next run with the same `unique` key, which the cluster starts with the same arguments if
-    #: necessary. No run is started after a cancellation, or after a run that has only ignored the signals of its
-    #: predecessor; `JobInfo.warnings` then reports the signal. A start that repeats the `id` and the signal of an
-    #: earlier start sends nothing. This option requires `unique`.
+    #: starts or joins, in one atomic action.
+    #:
+    #: If that run succeeds or fails without receiving the signal, the signal passes to the next run with the same
+    #: `unique` key, which the cluster starts with the same arguments if necessary. No run is started after a
+    #: cancellation, or after a run that has only ignored the signals of its predecessor; `JobInfo.warnings` then
+    #: reports the signal. A start that repeats the `id` and the signal of an earlier start sends nothing. This option
+    #: requires `unique`.
     signal: tuple[Any, Any] | None
     #: Postpones the start of the job, either by a duration or until a given time. A time is a datetime or an ISO 8601
     #: string, and must include a time zone. By default, or if the duration is negative or the time has passed, the
