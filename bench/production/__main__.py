@@ -20,6 +20,7 @@ from bench.trials import Figures
 from tests.support import packages
 
 PAGE = install.REPOSITORY / "docs/reference/benchmarks.md"
+README = install.REPOSITORY / "README.md"
 
 
 def plan(names: Sequence[str], selected: Sequence[str], rounds: int) -> Iterator[tuple[int, str, list[str]]]:
@@ -88,7 +89,7 @@ def measure(
     help="Write the figures here after each trial, and the tables to a .md file beside it.",
 )
 @click.option("--load", type=click.Path(exists=True, path_type=Path), help="Report a --json file; do not measure.")
-@click.option("--docs", is_flag=True, help="Update docs/reference/benchmarks.md.")
+@click.option("--docs", is_flag=True, help="Update docs/reference/benchmarks.md and README.md.")
 def main(
     names: tuple[str, ...],
     selected: tuple[str, ...],
@@ -120,6 +121,7 @@ def main(
     print(text)
     if docs:
         PAGE.write_text(between_markers(PAGE.read_text(), "production", text))
+        README.write_text(between_markers(README.read_text(), "production", report.readme_markdown(**run)))
     sys.exit(report.exit_code(run["results"]))
 
 

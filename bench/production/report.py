@@ -2,7 +2,7 @@
 
 import operator
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from bench import MISSED_GOAL
@@ -37,6 +37,23 @@ ROWS = {
     "workflow_ms": f"One workflow of {STEPS} timed steps, p50 (ms)",
     "fsync_ms": "Measured fsync (ms)",
     "round_trip_ms": "Measured round trip (ms)",
+}
+README_SYSTEMS = ("tiflow", "celery-tiflow", "celery", "celery-fsync", "restate")
+#: The title of each row in the README, and the function that picks its best figure. Rows stay whoever wins them.
+README_ROWS: dict[str, tuple[str, Callable[[list[float]], float]]] = {
+    "burst_per_s": ("Tasks per second, in a burst", max),
+    "ids_per_s": ("Tasks per second, with ids that the caller chooses", max),
+    "results_per_s": ("Tasks per second, with results of 10 KB", max),
+    "loop_per_s": ("Starts per second from one thread, in a loop", max),
+    "many_per_s": ("Starts per second from one thread, with `start_many`", max),
+    "steady_p50_ms": (f"Time for one start, at {ARRIVALS_PER_S} per second (median, ms)", min),
+    "steady_p99_ms": (f"Time for one start, at {ARRIVALS_PER_S} per second (p99, ms)", min),
+    "steady_begin_p50_ms": (f"Time until the task begins, at {ARRIVALS_PER_S} per second (median, ms)", min),
+    "flood_p50_ms": ("Time for a short task behind a flood of long tasks (median, ms)", min),
+    "busy_percent": ("Use of the workers while a queue drains (%)", max),
+    "slot_mib": ("Memory per worker of a large app (MiB)", min),
+    "workflows_per_s": (f"Workflows of {STEPS} steps per second", max),
+    "workflow_ms": (f"Time for one workflow of {STEPS} steps (median, ms)", min),
 }
 RELATIONS = {"at most": operator.le, "below": operator.lt, "at least": operator.ge, "above": operator.gt}
 
@@ -106,6 +123,20 @@ def exit_code(results: Results, targets: Sequence[Target] = TARGETS) -> int:
 def markdown(caption: str, results: Results, rows: dict[str, str] = ROWS, targets: Sequence[Target] = TARGETS) -> str:
     tables = _medians(results, rows), _verdicts(results, rows, targets)
     return "\n\n".join([caption, *map(markdown_table, tables), _notes(results)])
+
+
+def readme_markdown(caption: str, results: Results) -> str:
+    """Return the shorter table of the README. The best figure of a row is bold, unless it is the only figure."""
+    table = [["", *(CATALOG[name].title for name in README_SYSTEMS)]]
+    for row, (title, pick_best) in README_ROWS.items():
+        values = [median(results, name, row) for name in README_SYSTEMS]
+        measured = [value for value in values if value is not None]
+        cells = [_cell(value) for value in values]
+        if len(measured) > 1:
+            best = _cell(pick_best(measured))
+            cells = [f"**{cell}**" if cell == best else cell for cell in cells]
+        table.append([title, *cells])
+    return f"{markdown_table(table)}\n\nMeasured on {caption}"
 
 
 def _cell(value: float | None) -> str:

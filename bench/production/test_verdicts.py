@@ -7,6 +7,20 @@ from bench.production.system import SLOTS
 from bench.production.work import Mark
 
 
+def test_the_readme_marks_the_winner_of_each_contested_row():
+    results = {
+        "tiflow": [{"burst_per_s": 400, "steady_p50_ms": 30, "many_per_s": 700}],
+        "celery": [{"burst_per_s": 300, "steady_p50_ms": 3}],
+        "previous": [{"burst_per_s": 500}],
+    }
+
+    text = report.readme_markdown("", results)
+
+    assert "| **400** | — | 300 |" in text
+    assert "| 30 | — | **3** |" in text
+    assert "| 700 | — | — |" in text
+
+
 def test_a_verdict_compares_medians_and_a_missing_figure_is_never_met():
     results = {
         "tiflow": [{"many_per_s": rate, "slot_mib": 1} for rate in (1, 200, 9_000)],

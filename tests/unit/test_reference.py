@@ -6,9 +6,11 @@ import sys
 from pathlib import Path
 
 import tiflow
+from tiflow.spec.options import Options
 
 DOCS = Path(__file__).parents[2] / "docs"
 REFERENCE = DOCS / "reference"
+README = (DOCS.parent / "README.md").read_text()
 PAGES = {path: path.read_text() for path in DOCS.rglob("*.md")}
 
 
@@ -31,17 +33,26 @@ def test_the_api_reference_shows_overloads_with_their_defaults():
     assert "= Ellipsis" not in PAGES[REFERENCE / "api/jobs.md"]
 
 
-def test_the_readme_and_the_front_page_quote_the_benchmarks():
-    readme = (DOCS.parent / "README.md").read_text()
-    header, *measured = table_after("begin bench-peers", PAGES[REFERENCE / "benchmarks.md"])
-    systems, _storage, *quoted = table_after("## Speed", readme)
+def test_the_reference_describes_every_option_once():
+    described = re.findall(r"^### (\w+)$", PAGES[REFERENCE / "options.md"], re.MULTILINE)
+
+    assert sorted(described) == sorted(Options.__annotations__)
+
+
+def test_the_readme_quotes_the_production_benchmark():
+    header, *measured = table_after("begin bench-production", PAGES[REFERENCE / "benchmarks.md"])
+    systems, *quoted = table_after("begin bench-production", README)
     columns = [header.index(system) for system in systems[1:]]
     figures = [[row[column] for column in columns] for row in measured]
 
+    assert quoted
     assert [row for row in quoted if row[1:] not in figures] == []
-    for page in (readme, PAGES[DOCS / "index.md"]):
+
+
+def test_the_reasons_for_tiflow_contain_no_figures_that_a_benchmark_could_outdate():
+    for page in (README, PAGES[DOCS / "index.md"]):
         reasons = page.partition("## Why tiflow")[2].partition("\n## ")[0]
-        assert set(re.findall(r"\d[\d.,]*\d", reasons)) <= {row[0] for row in figures}
+        assert re.findall(r"\d+", reasons) == []
 
 
 def table_after(marker: str, page: str) -> list[list[str]]:
