@@ -1,7 +1,7 @@
 """The state and the progress of a job, as clients see them."""
 
 from msgspec import msgpack
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, astuple, replace
 
 from tiflow.base import bitsets
 from tiflow.errors import NotFound
@@ -469,7 +469,7 @@ class _PackedCounts(TaskCounts, frozen=True, omit_defaults=True):
 
 def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
     """Return `JobRow.info`, given the result of `job_info`. Empty fields are left out, which halves its size."""
-    packed = _PackedInfo(*astuple(listed_info(state, job, info)))
+    packed = _PackedInfo(**asdict(listed_info(state, job, info)))
     return msgpack.encode(replace(packed, tasks=_PackedCounts(*astuple(info.tasks))))
 
 
