@@ -14,6 +14,7 @@ from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.clocks import check_clock_for_restore
 from tiflow.master.replica.timekeeper import Timekeeper
 from tiflow.sched.actions.admin.cluster import name_history
+from tiflow.sched.actions.recovery import backups
 from tiflow.sched.actions.recovery.outages import Gap
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import FENCES_PER_MS
@@ -78,12 +79,20 @@ class Leadership:
         try:
             archive = await stack.enter_async_context(self._services.storage.leading(term))
             if _has_unnamed_history(context.state):
-                await context.proposer.propose_internal(name_history)
+                await self._finish_restore()
             await self._services.open_join.decide()
             await context.secrets.fetch_keys()
         finally:
             context.restoring = False
         return archive
+
+    async def _finish_restore(self) -> None:
+        state, proposer = self._context.state, self._context.proposer
+        uids = backups.calls_in_doubt(state)
+        size = state.bounds.slice_rows
+        for start in range(0, len(uids), size):
+            await proposer.propose_internal(backups.fail_unrepeatable, uids[start : start + size])
+        await proposer.propose_internal(name_history)
 
     async def _run_leader(self, term: int, archive: Archive) -> None:
         """Lead until the leadership is lost."""

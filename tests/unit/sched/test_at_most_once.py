@@ -12,6 +12,7 @@ from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.views.jobs import full_error
 from tiflow.master.work.outcomes import cause_text
 from tiflow.sched.actions import executors, retries
+from tiflow.sched.actions.recovery import backups
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import History, Template
 from tiflow.sched.state.options import CallOptions, FollowUp
@@ -109,14 +110,31 @@ def test_a_map_loses_only_its_running_item_and_recomputes_no_result(cluster: Clu
     assert [call.position for call in cluster.drain_work()] == [1]
 
 
+def restore_backup(cluster: Cluster) -> Cluster:
+    histories = (History("", after=cluster.state.next_uid - 1, lacks_writes=True),)
+    cluster.run(lambda state: state.cluster.put(replace(state.cluster_row, histories=histories)))
+    for _ in range(2):  # the first leader fails just before the end
+        cluster.run(backups.fail_unrepeatable, backups.calls_in_doubt(cluster.state))
+    cluster.lose()
+    cluster.join(slots=8)
+    return cluster
+
+
 @pytest.mark.parametrize("items", [None, 2])
-def test_a_rebuild_fails_the_jobs_that_had_started(cluster: Cluster, items: int | None) -> None:
-    started, waiting = cluster.start(items=items), cluster.start()
+@pytest.mark.parametrize("recover", [take_over, restore_backup])
+def test_a_recovery_fails_the_jobs_that_may_have_run(cluster: Cluster, recover, items: int | None) -> None:
+    started, waiting = cluster.start(items=items), cluster.start(items=items)
+    plain, delayed = cluster.start("plain"), cluster.start(items=items, delay_ms=3_600_000)
 
-    rebuilt = take_over(cluster)
+    recovered = recover(cluster)
 
-    assert [call.uid for call in rebuilt.running()] == [waiting]
-    assert full_error(rebuilt.state, rebuilt[started]) == f"the cluster was rebuilt{NOT_AGAIN}"
+    assert [call.uid for call in recovered.running()] == [plain]
+    assert recovered[delayed].phase is Phase.DELAYED
+    assert full_error(recovered.state, recovered[started]).endswith(NOT_AGAIN)
+    assert full_error(recovered.state, recovered[waiting]) == f"the cluster was restored or rebuilt{NOT_AGAIN}"
+    recovered.run(retries.retry, recovered.id_of(waiting), waiting, "token")
+    recovered.drain_work()
+    assert recovered[waiting].phase is Phase.SUCCEEDED
 
 
 def test_a_lease_from_a_backup_is_not_granted_again(cluster: Cluster) -> None:

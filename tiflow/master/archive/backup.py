@@ -317,7 +317,8 @@ def restore(
             _check_no_loss(newest.path, backups, findings)
         key_files = _key_files(keys, data_dir) if keys else {}
         state = newest.machine.state
-        _begin_history(state, chosen.cluster_id, lacks_jobs=newest.missing_changes > 0)
+        lacks_writes = chosen.online or not _covers_majority(backups)
+        _begin_history(state, chosen.cluster_id, lacks_jobs=newest.missing_changes > 0, lacks_writes=lacks_writes)
         chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
         def add_files() -> None:
@@ -328,6 +329,14 @@ def restore(
 
         identity = backup.restore(chosen, backups, directory, name=name, members=members, add_files=add_files)
     return Restored(identity, chosen, state, findings)
+
+
+def _covers_majority(backups: Sequence[Backup]) -> bool:
+    try:
+        backup.newest(backups)
+    except FailedPrecondition:
+        return False
+    return True
 
 
 def _check_no_loss(path: Path, backups: Sequence[Backup], findings: BackupFindings) -> None:
@@ -384,13 +393,14 @@ def _write_blobs(readers: Sequence[BackupReader], data_dir: Path) -> None:
         sync_directory(files.directory(project))
 
 
-def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool) -> None:
+def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool, lacks_writes: bool) -> None:
     """Start a new history. Every restore does, because the cluster may have kept running after the backup."""
     *earlier, last = state.lineage(cluster_id)
-    if last.id:
-        histories = (*earlier, last, History("", state.next_uid - 1, state.revision, lacks_jobs))
-    else:  # the cluster of the backup was restored, and never had a leader
-        histories = (*earlier, replace(last, lacks_jobs=last.lacks_jobs or lacks_jobs))
+    if last.id:  # otherwise the cluster of the backup was restored, and never had a leader
+        earlier.append(last)
+        last = History("", state.next_uid - 1, state.revision)
+    last = replace(last, lacks_jobs=last.lacks_jobs or lacks_jobs, lacks_writes=last.lacks_writes or lacks_writes)
+    histories = (*earlier, last)
     state.cluster.load([(0, None, replace(state.cluster_row, histories=histories))])
 
 

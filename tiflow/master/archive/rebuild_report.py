@@ -39,6 +39,7 @@ LOST = (
     "the steps of ended jobs: failed jobs cannot be retried, so start them again unless a later run did their work",
     "uploaded code and data that no executor has: start their jobs again",
     "jobs that the database could not read: they have failed, and the leader has logged job_cannot_continue",
+    "whether waiting jobs with at_most_once have run: they have failed, so check their effects and retry them",
     "whatever happened after the last write to the database: new jobs are missing, and ended jobs may run again",
 )
 

@@ -2,11 +2,12 @@
 
 The masters cannot know how far an attempt has come, so a call counts as begun from its grant. There are three ways in
 which the cluster repeats a call without being asked, and each has a rule here: after an attempt, after the loss of a
-result, and after a rebuild. A user's retry is always allowed.
+result, and after a restore or a rebuild. A user's retry is always allowed.
 """
 
 from tiflow.sched.state.calls import Call, Code, Outcome
 from tiflow.sched.state.options import CallOptions, overridden
+from tiflow.spec.model import Millis
 
 #: The codes after which another attempt may follow. Any other code, including a future one, ends the call.
 _REPEATABLE = frozenset(
@@ -28,11 +29,14 @@ def after_attempt(outcome: Outcome) -> Outcome | None:
     return Outcome(Code.NOT_REPEATED, message=outcome.message, caused_by=outcome.code)
 
 
-def after_rebuild(lost: Call, declared: CallOptions) -> Outcome | None:
-    """Return the failure of a job that a rebuild has found in the database; None if the job may start again."""
+def after_lost_writes(call: Call, declared: CallOptions, wall_ms: Millis) -> Outcome | None:
+    """Return the failure of an unfinished call from a backup or from the database; None if the call may start.
+
+    The lost cluster may have granted any call after the copy was written, unless the call is not due yet.
+    """
     options = declared
-    if lost.request.overrides is not None:
-        options = overridden(declared, lost.request.overrides)
-    if options.at_most_once and lost.started_at_ms:
+    if call.request.overrides is not None:
+        options = overridden(declared, call.request.overrides)
+    if options.at_most_once and call.start_at_ms <= wall_ms:
         return Outcome(Code.NOT_REPEATED)
     return None

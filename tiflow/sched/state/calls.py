@@ -90,7 +90,7 @@ class Code(IntEnum):
     TOO_MANY_STEPS = 48
     DEADLOCK = 49  #: the message is the id of the limit that the workflow has waited for
     #: The call has `at_most_once`, and would have had to run again. `Outcome.caused_by` is the code of its attempt,
-    #: which is SUCCEEDED if the result was lost, and None after a rebuild.
+    #: which is SUCCEEDED if the result was lost, and None after a restore or a rebuild.
     NOT_REPEATED = 60
 
     # A schedule has not started a run. CANNOT_RUN is the code for any other refusal.

@@ -44,6 +44,8 @@ class History(Record, frozen=True):
     first_fence: int = 0  #: leases with lower fencing tokens were granted before the restore
     named_at_ms: Millis = 0  #: unused; it remains because the rows of format 1 have it
     named_at_measured_ms: Annotated[Millis, Since(2)] = 0  #: see `Clock.measured_ms`
+    #: Whether the previous history may have continued after the backup. It has not if the cluster was only moved.
+    lacks_writes: Annotated[bool, Since(2)] = False
 
 
 class DisputedOutage(Record, frozen=True):

@@ -7,5 +7,7 @@ Both receive the rows of a job by table, as `machine.rows_of_job` returns them. 
 cluster issues twice, and so it also keeps its idempotency key. What the rows refer to may have been deleted in the
 meantime: `code` restores templates, releases and limits, and `sources` deals with the sources of inputs.
 
+`backups` fails the calls that must not run again after a backup was restored.
+
 `outages` counts the time in which the cluster has had no leader, and `leases` lets attempts outlast that time.
 """

@@ -95,7 +95,7 @@ def restore_job(state: State, rows: Rows) -> Call:
     job = restore_code(state, _at_beginning(state, lost), rows.get("templates", ()), ())
     saved = next((template for template in rows.get("templates", ()) if template.name == job.request.function), None)
     if job.stop is None and saved is not None:
-        job = replace(job, stop=at_most_once.after_rebuild(lost, saved.options))
+        job = replace(job, stop=at_most_once.after_lost_writes(lost, saved.options, state.clock.wall_ms))
     if job.kind is Kind.WORKFLOW:
         job = replace(job, is_paused=True)
     if jobs.end_of_delay(job) > state.clock.wall_ms:
