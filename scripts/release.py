@@ -33,6 +33,7 @@ GLIBC_MINOR: Final = 28  #: the wheels need at most glibc 2.28
 SOURCE_ONLY: Final = ("pysyncobj",)  #: pure Python dependencies that publish no wheel
 SIGNATURE_NAMESPACE: Final = "tiflow-release"
 PIP: Final = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet")
+RELEASES_PAGE: Final = "docs/contributing/releasing.md"
 ENGINE: Final = "deployments/engine"
 #: path in the bundle: path in the repository
 BUNDLED: Final = {
@@ -109,6 +110,12 @@ def replace(path: Path, pattern: str, replacement: str) -> None:
 # ---- checks before the build
 
 
+def released_commits(checkout: Path) -> dict[str, str]:
+    """Return the commit of each released version, oldest first. Git tags would be missing from many clones."""
+    page = (checkout / RELEASES_PAGE).read_text()
+    return dict(re.findall(r"^\| (\d+\.\d+\.\d+) \| `(\w+)` \|$", page, re.MULTILINE))
+
+
 def check_checkout() -> str:
     """Return the version of the checkout. Raises Refused if it cannot be released."""
     if changes := run("git", "status", "--short"):
@@ -116,9 +123,11 @@ def check_checkout() -> str:
     (version,) = re.findall(r'^__version__ = "(.*)"', Path("tiflow/__init__.py").read_text(), re.MULTILINE)
     if not re.fullmatch(r"\d+\.\d+\.\d+", version):  # the only form that Python and helm write in the same way
         raise Refused(f'__version__ = "{version}" in tiflow/__init__.py: must be three numbers, as 1.2.3')
-    if run("git", "tag", "--list", f"v{version}") and not run("git", "tag", "--points-at", "HEAD", f"v{version}"):
+    released = released_commits(Path()).get(version)
+    if released:  # a commit cannot list itself
         raise Refused(
-            f"{version} was released from another commit (tag v{version}): raise __version__ in tiflow/__init__.py"
+            f"{version} was released from another commit: check out {released}, or raise __version__ in "
+            "tiflow/__init__.py"
         )
     changelog = Path("CHANGELOG.md").read_text()
     if not re.search(rf"^## {re.escape(version)} - \d{{4}}-\d\d-\d\d$", changelog, re.MULTILINE):

@@ -48,7 +48,7 @@ def install_large_app() -> dict[str, str]:
 
 
 def _install_previous_release() -> dict[str, str]:
-    commit = (install.REPOSITORY / "tests/system/upgrade/previous").read_text().strip()
+    commit = "fa82b960ff26b528de50e9242cf71f624e89c76b"  # the targets in the reports are relative to 0.1.0
     directory = install.TOOLS / f"tiflow-{commit}"
     archive, stamp = directory / "source.tar", directory / "installed"
     if not stamp.exists():

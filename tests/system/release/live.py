@@ -76,6 +76,7 @@ def commit_copy(checkout: Path) -> None:
         if (REPOSITORY / name).exists():
             (checkout / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(REPOSITORY / name, checkout / name, follow_symlinks=False)
+    (checkout / release.RELEASES_PAGE).write_text("")  # the page may list this version as released
     (checkout / "CHANGELOG.md").write_text(f"## {VERSION} - 2030-01-31\n")
     release.replace(checkout / "tiflow/__init__.py", r"^__version__ = .*", f'__version__ = "{VERSION}"')
     run("git", "init", cwd=checkout)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.release import Refused, check_checkout, check_options, run
+from scripts.release import RELEASES_PAGE, Refused, check_checkout, check_options, run
 
 RELEASED = "## 1.2.3 - 2030-01-31\n\n- A change.\n"
 COMMIT = ("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--no-gpg-sign", "-m", "test")
@@ -19,6 +19,8 @@ def commit(version: str, changelog: str) -> None:
     Path("tiflow").mkdir()
     Path("tiflow/__init__.py").write_text(f'__version__ = "{version}"\n')
     Path("CHANGELOG.md").write_text(f"# Changelog\n\n{changelog}")
+    Path(RELEASES_PAGE).parent.mkdir(parents=True)
+    Path(RELEASES_PAGE).write_text("| 1.2.2 | `0123abcd` |\n")
     run("git", "init")
     run("git", "add", "--all")
     run(*COMMIT)
@@ -50,10 +52,11 @@ def test_the_changelog_must_describe_the_version(version: str, changelog: str, m
 
 def test_a_version_is_released_from_only_one_commit():
     commit("1.2.3", RELEASED)
-    run("git", "tag", "v1.2.3")
+    released = run("git", "rev-parse", "HEAD")
     assert check_checkout() == "1.2.3"
-    run(*COMMIT, "--allow-empty")
-    with pytest.raises(Refused, match="was released from another commit"):
+    Path(RELEASES_PAGE).write_text(f"| 1.2.3 | `{released}` |\n")
+    run(*COMMIT, "--all")
+    with pytest.raises(Refused, match=f"was released from another commit: check out {released}"):
         check_checkout()
 
 

@@ -13,8 +13,11 @@ from threading import Event
 import pytest
 
 import tiflow
+from scripts.release import released_commits
 from tests.support.calls import start_command
 from tests.support.cluster import EARLY, REPOSITORY, Cluster, eventually
+
+RELEASES = released_commits(REPOSITORY)
 
 
 def lead(cluster: Cluster, name: str) -> None:
@@ -54,17 +57,18 @@ def changed(directory: Path, *edits: tuple[str, str, str]) -> Path:
     return directory
 
 
-def previous(directory: Path) -> Path:
-    """Extract the previous release to a directory. The file `previous` contains its commit.
+def extract(version: str, directory: Path) -> Path:
+    """Extract a release to a directory.
 
     A missing commit is a failure on GitHub, whose workflow fetches the history. Elsewhere, `.ci/run` must also work
     in a copy without history."""
-    commit = Path(__file__).with_name("previous").read_text().strip()
+    commit = RELEASES[version]
     argv = ["git", "-C", str(REPOSITORY), "archive", commit, "tiflow", "tests"]
     archive = subprocess.run(argv, capture_output=True, check=False)
     if archive.returncode:
         report = pytest.fail if os.environ.get("GITHUB_ACTIONS") == "true" else pytest.skip
-        report(f"this checkout lacks the commit {commit} of the previous release; run `git fetch --unshallow`")
+        report(f"this checkout lacks the commit {commit} of release {version}; run `git fetch --unshallow`")
+    directory.mkdir(exist_ok=True)
     subprocess.run(["tar", "x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory
 
