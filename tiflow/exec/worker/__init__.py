@@ -16,7 +16,8 @@ exchange. A call takes this path:
 If async calls run side by side (`calls_per_worker`), `shared.SharedWorker` takes the place of both runners.
 
 `forking/` decides whether a program can use a fork server, `breakpoints` opens the debugger of `tiflow dev`, and
-`webhook` is the built-in task that delivers notifications.
+`webhook` is the built-in task that delivers notifications. `discovery` is the built-in task that checks a new version
+of an app, and finds its functions.
 
 The agent imports some of these modules, but never loads a pickle.
 """
