@@ -377,7 +377,7 @@ class Access(_message.Message):
     def __init__(self, revoked_revision: _Optional[int] = ..., authorities: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("template", "is_whole_job", "placement", "job_id", "job_uid", "spec", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "seat", "devices", "headers", "is_spare", "expires_in_ms", "priority", "is_medium")
+    __slots__ = ("template", "is_whole_job", "placement", "job_id", "job_uid", "spec", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "allocation", "devices", "headers", "is_spare", "expires_in_ms", "priority", "is_medium")
     class SecretsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -403,7 +403,7 @@ class Assignment(_message.Message):
     JOB_KEY_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
-    SEAT_FIELD_NUMBER: _ClassVar[int]
+    ALLOCATION_FIELD_NUMBER: _ClassVar[int]
     DEVICES_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     IS_SPARE_FIELD_NUMBER: _ClassVar[int]
@@ -428,14 +428,14 @@ class Assignment(_message.Message):
     job_key: str
     losses: int
     worker: str
-    seat: int
+    allocation: int
     devices: _containers.RepeatedScalarFieldContainer[int]
     headers: str
     is_spare: bool
     expires_in_ms: int
     priority: int
     is_medium: bool
-    def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., spec: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., seat: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ..., headers: _Optional[str] = ..., is_spare: bool = ..., expires_in_ms: _Optional[int] = ..., priority: _Optional[int] = ..., is_medium: bool = ...) -> None: ...
+    def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., spec: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., allocation: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ..., headers: _Optional[str] = ..., is_spare: bool = ..., expires_in_ms: _Optional[int] = ..., priority: _Optional[int] = ..., is_medium: bool = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")

@@ -135,9 +135,9 @@ def test_a_workflow_whose_slot_was_taken_by_a_long_task_leaves_between_its_steps
     assert agent.tick(positions, RESUME_S_MAX) == [Resume(workflow.slot, must_exit=True)]
 
 
-def test_a_workflow_with_a_seat_of_its_own_keeps_its_slot():
+def test_a_workflow_with_an_allocation_of_its_own_keeps_its_slot():
     agent = leased()
-    (run,) = agent.assign([assignment(1, 1, seat=7), assignment(2, 1)], 0.0)
+    (run,) = agent.assign([assignment(1, 1, allocation=7), assignment(2, 1)], 0.0)
 
     assert agent.yield_slot(run.slot, run.number, 0.0) == []
     assert agent.answered(run.slot, 0.0)
@@ -261,19 +261,19 @@ def test_calls_that_share_a_process_begin_after_its_import():
     assert len(agent.tick({}, 6.2)) == 2
 
 
-@pytest.mark.parametrize("seat", [0, 7])
-def test_the_tasks_behind_a_slow_task_move_to_an_idle_slot_or_to_the_leader(seat):
+@pytest.mark.parametrize("allocation", [0, 7])
+def test_the_tasks_behind_a_slow_task_move_to_an_idle_slot_or_to_the_leader(allocation):
     agent = leased(slots=2)
     (first,) = agent.assign([assignment(1, 1)], 0.0)
     agent.succeeded(first.slot, first.number, [b""], 1, 0.0)
     agent.batch_ended(first.slot, first.number, 0.0)
-    (run,) = agent.assign([assignment(2, 9, start=1, seat=seat)], 0.0)
+    (run,) = agent.assign([assignment(2, 9, start=1, allocation=allocation)], 0.0)
     positions = {run.slot: (run.number, 1, 0.0)}
 
     assert agent.tick(positions, 0.06) == [Skip(run.slot, run.number)]
     moved = [(one.slot, one.start, one.stop) for one in agent.tick(positions, 0.07)]
 
-    if seat:
+    if allocation:
         assert (moved, reports(agent)[-1]) == ([], ("released", 2, 2, 9))
     else:
         assert moved == [(1, 2, 9)]
@@ -309,9 +309,9 @@ def test_a_small_backlog_is_released_if_it_would_delay_other_jobs_for_seconds(ta
     assert ("released" in [kind for kind, *_ in reports(agent)]) == is_released
 
 
-def test_the_tasks_of_a_seat_run_one_after_another_and_do_not_wait_behind_a_long_one():
+def test_the_tasks_of_an_allocation_run_one_after_another_and_do_not_wait_behind_a_long_one():
     agent = leased(slots=4)
-    (first,) = agent.assign([assignment(number, 1, seat=7) for number in (1, 2, 3)], now=0.0)
+    (first,) = agent.assign([assignment(number, 1, allocation=7) for number in (1, 2, 3)], now=0.0)
     agent.succeeded(first.slot, first.number, [b"\xc0"], 100, now=0.0)
     (second,) = agent.batch_ended(first.slot, first.number, now=0.0)
 
@@ -332,9 +332,11 @@ def test_a_tentative_task_does_not_wait_behind_a_long_one():
 
 
 @pytest.mark.parametrize("slots", [1, 2])
-def test_a_medium_task_waits_for_its_own_seat_but_not_behind_a_long_task(slots):
+def test_a_medium_task_waits_for_its_own_allocation_but_not_behind_a_long_task(slots):
     agent = leased(slots)
-    (run,) = agent.assign([assignment(number, 1, seat=7, tentative=True, is_medium=True) for number in (1, 2)], 0.0)
+    (run,) = agent.assign(
+        [assignment(number, 1, allocation=7, tentative=True, is_medium=True) for number in (1, 2)], 0.0
+    )
     positions = {run.slot: (run.number, 0, 0.0)}
     assert agent.tick(positions, 0.2) == []
     assert reports(agent) == [("started", 1, 0, 1)]
@@ -347,7 +349,7 @@ def test_a_medium_task_waits_for_its_own_seat_but_not_behind_a_long_task(slots):
 
 def test_a_medium_task_does_not_wait_behind_a_blocked_task():
     agent = leased()
-    agent.assign([assignment(number, 1, seat=7, is_medium=True) for number in (1, 2)], 0.0)
+    agent.assign([assignment(number, 1, allocation=7, is_medium=True) for number in (1, 2)], 0.0)
 
     agent.block([(1, 0)], 0.01)
 

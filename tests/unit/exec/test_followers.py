@@ -68,9 +68,9 @@ def test_a_waiting_call_is_given_back_when_it_expires_but_a_running_call_continu
     assert reports(agent) == [("released", 2, 0, 1)]
 
 
-@pytest.mark.parametrize(("seat", "expected"), [(0, [[1, 2, 3], [4, 5, 6]]), (7, [[1, 2, 3, 4, 5, 6]])])
-def test_calls_are_divided_among_the_free_slots_unless_they_share_a_seat(seat, expected):
-    runs = leased(slots=2).assign([replace(call, seat=seat) for call in calls(6)], 0.0)
+@pytest.mark.parametrize(("allocation", "expected"), [(0, [[1, 2, 3], [4, 5, 6]]), (7, [[1, 2, 3, 4, 5, 6]])])
+def test_calls_are_divided_among_the_free_slots_unless_they_share_an_allocation(allocation, expected):
+    runs = leased(slots=2).assign([replace(call, allocation=allocation) for call in calls(6)], 0.0)
 
     assert list(map(placements, runs)) == expected
 

@@ -125,14 +125,14 @@ def members(placement: int, start: int, stop: int) -> Assignment:
     return Assignment(placement, "gang", 99, spec, start, stop, 1, is_ready=False)
 
 
-def test_members_claim_all_their_devices_or_none_and_then_nothing_delays_them():
+def test_members_reserve_all_their_devices_or_none_and_then_nothing_delays_them():
     agent, gang = Agent(4, ("a", "b", "c")), members(3, 0, 2)
     agent.grant(10.0, now=0.0)
     first, _ = agent.assign([task(1, 600), task(2, 600, device=1), gang], 0.0)
-    assert agent.claims.devices_of(3) is None
+    assert agent.reservations.devices_of(3) is None
 
     agent.command_ended(first.slot, first.number, 0, "", False, 1, 0.0)
-    assert agent.claims.devices_of(3) == ("a", "c")
+    assert agent.reservations.devices_of(3) == ("a", "c")
     assert not agent.assign([task(4)], 0.0)
     # a blocked task lends its slot, and continues before the peers are ready
     agent.block([(2, 0)], 0.0)

@@ -67,7 +67,7 @@ class Assignment(Struct, frozen=True):
     losses: int = 0  #: earlier attempts that were lost, or that failed without a known cause
     worker: str = ""  #: name of the process that the tasks share with other calls; "": each task needs a slot
     container: Container | None = None  #: set by the preparation if `spec` has an image
-    seat: int = 0  #: unless this is 0, the tasks of all assignments with this seat run one after another
+    allocation: int = 0  #: unless this is 0, the tasks of all assignments with this allocation run one after another
     devices: tuple[int, ...] = ()  #: the leader's numbers for the GPUs of the tasks; see `devices`
     template: DecodedTemplate | None = None
     is_whole_job: bool = False  #: whether no other task of its job follows, except for another attempt
@@ -75,7 +75,7 @@ class Assignment(Struct, frozen=True):
     is_spare: bool = False  #: whether it runs in the spare process for woken workflows, and takes no slot
     expires_in_s: float = 0.0  #: how long it may wait for a slot; 0: no limit. See `expiries`
     priority: int = 0  #: it goes before `tentative` assignments with a lower priority
-    is_medium: bool = False  #: whether the tasks of its seat are expected to last; see `backlog`
+    is_medium: bool = False  #: whether the tasks of its allocation are expected to last; see `backlog`
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

@@ -25,7 +25,7 @@ from tiflow.exec.agent.decisions.shared_outcomes import SharedOutcomes
 from tiflow.exec.agent.decisions.termination import Termination
 from tiflow.exec.agent.decisions.timeouts import Positions, Timeouts
 from tiflow.exec.agent.decisions.yielding import Yielding
-from tiflow.exec.agent.gangs import GangClaims
+from tiflow.exec.agent.gangs import GangReservations
 from tiflow.exec.agent.lease_expiry import ExecutorLease
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.probes import Probes
@@ -44,19 +44,19 @@ class Agent:
         self.probes = probes = Probes()
         self.report_queue = queue = ReportQueue()
         self.leases = leases = Leases(queue)
-        self.claims = claims = GangClaims(leases)
-        self.slots = slots = Slots(slot_count, leases, claims)
+        self.reservations = reservations = GangReservations(leases)
+        self.slots = slots = Slots(slot_count, leases, reservations)
         self.intake = Intake(leases, slots)
         self.reporting = reporting = Reporting(queue, leases, probes)
 
         paces = Paces()
-        requeue = Requeue(leases, claims, self.intake, reporting)
+        requeue = Requeue(leases, reservations, self.intake, reporting)
         self._yielding = yielding = Yielding(slots)
         self._prefetch = prefetch = Prefetch(leases, slots, requeue, probes)
         self._backlog = backlog = Backlog(leases, slots, prefetch, paces)
         self._priorities = Priorities(leases, slots, prefetch)
         self._blocking = Blocking(leases, slots, prefetch, backlog)
-        self._dispatch = Dispatch(devices, leases, slots, claims, yielding, prefetch, backlog, paces, probes)
+        self._dispatch = Dispatch(devices, leases, slots, reservations, yielding, prefetch, backlog, paces, probes)
         self._termination = Termination(leases, slots, prefetch, probes)
         self._timeouts = Timeouts(slots, queue, requeue, prefetch, self._termination, probes)
         self._outcomes = Outcomes(leases, slots, reporting, requeue, prefetch, yielding, paces)
@@ -89,7 +89,7 @@ class Agent:
     def expire(self) -> list[Action]:
         """End the incarnation: kill and forget all tasks."""
         self.leases.clear()
-        self.claims.clear()
+        self.reservations.clear()
         self.slots.clear()
         self._yielding.clear()
         self.report_queue.clear()
@@ -121,7 +121,7 @@ class Agent:
             if lease is None:
                 continue
             accepted.append(assignment)
-            has_allocations |= bool(assignment.seat)
+            has_allocations |= bool(assignment.allocation)
             if self.intake.is_closed:  # the leader did not know this yet when it placed the tasks
                 self.leases.end_waiting(lease, "released")
         if has_allocations:

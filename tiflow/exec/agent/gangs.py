@@ -1,6 +1,6 @@
-"""The slots and devices that the members of a gang claim before they tell their peers that they are ready.
+"""The slots and devices that the members of a gang reserve before they tell their peers that they are ready.
 
-A claim counts like a running batch, so nothing can keep a member from starting with its peers.
+A reservation counts like a running batch, so nothing can keep a member from starting with its peers.
 """
 
 from collections.abc import Iterator
@@ -10,11 +10,12 @@ from tiflow.exec.agent.devices import DeviceHolder, Share
 from tiflow.exec.agent.leases import Lease, Leases
 
 
-class GangClaims:
+class GangReservations:
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
-        #: The devices of each waiting member. A lease claims for all its waiting members or for none. The claim of
-        #: a lease that has ended stays until `take_ready`, which runs before any slot or device is given out.
+        #: The devices of each waiting member. A lease reserves for all its waiting members or for none. The
+        #: reservation of a lease that has ended stays until `take_ready`, which runs before any slot or device is
+        #: given out.
         self.by_fence: dict[int, list[tuple[str, ...]]] = {}
 
     def add(self, fence: int, members: int, devices: tuple[str, ...]) -> None:
@@ -26,27 +27,27 @@ class GangClaims:
         self.by_fence.setdefault(fence, []).insert(0, devices)
 
     def take_ready(self) -> Iterator[tuple[Lease, list[tuple[str, ...]]]]:
-        """Remove and yield the claims of the members whose peers are ready. Remove obsolete claims, too."""
-        for fence, claim in list(self.by_fence.items()):
+        """Remove and yield the reservations of the members whose peers are ready. Drop obsolete reservations."""
+        for fence, reservation in list(self.by_fence.items()):
             lease = self._leases.by_fence.get(fence)
             if lease is None or not lease.waiting:
                 del self.by_fence[fence]
             elif lease.assignment.is_ready:
                 del self.by_fence[fence]
-                yield lease, claim
+                yield lease, reservation
 
     def clear(self) -> None:
         self.by_fence.clear()
 
     def devices_of(self, fence: int) -> tuple[str, ...] | None:
-        """Return the GPUs that the waiting members of a lease have claimed, or None if there is no claim yet."""
+        """Return the GPUs that the waiting members of a lease have reserved; None if they have no reservation."""
         if fence not in self.by_fence:
             return None
         return tuple(chain.from_iterable(self.by_fence[fence]))
 
     def holders(self) -> Iterator[DeviceHolder]:
-        """Yield the members that have claimed GPUs."""
-        for fence, claim in self.by_fence.items():
+        """Yield the members that have reserved GPUs."""
+        for fence, reservation in self.by_fence.items():
             assignment = self._leases.by_fence[fence].assignment
-            for devices in filter(None, claim):
+            for devices in filter(None, reservation):
                 yield DeviceHolder(Share.of(assignment, devices), assignment.devices)

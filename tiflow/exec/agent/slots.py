@@ -1,8 +1,8 @@
 """What runs in each slot, and how many slots are free.
 
-A batch, a shared process and the claim of a gang member each take one slot. Three kinds of batches take none: a batch
-whose task is blocked, a workflow that has yielded, and the one *spare* batch. The leader uses the spare batch for
-woken workflows, and limits their time there.
+A batch, a shared process and the reservation of a gang member each take one slot. Three kinds of batches take none: a
+batch whose task is blocked, a workflow that has yielded, and the one *spare* batch. The leader uses the spare batch
+for woken workflows, and limits their time there.
 """
 
 from collections.abc import Container, Iterable
@@ -10,15 +10,15 @@ from collections.abc import Container, Iterable
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.batches import Batch
 from tiflow.exec.agent.devices import DeviceHolder, Share
-from tiflow.exec.agent.gangs import GangClaims
+from tiflow.exec.agent.gangs import GangReservations
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.shared import SharedProcess
 
 
 class Slots:
-    def __init__(self, count: int, leases: Leases, claims: GangClaims) -> None:
+    def __init__(self, count: int, leases: Leases, reservations: GangReservations) -> None:
         self._leases = leases
-        self._claims = claims
+        self._reservations = reservations
         self.count = count
         self.batches: list[Batch | None] = [None] * count  #: by slot; it grows for the batches that take no slot
         self.shared: dict[int, SharedProcess] = {}  #: by slot, which is negative; each process has a call
@@ -74,9 +74,9 @@ class Slots:
         spares = self._leases.spares
         if spares and not self._blocked.get(spares[0].fence):
             batches -= spares[0].batches
-        claims = sum(map(len, self._claims.by_fence.values()))
+        reservations = sum(map(len, self._reservations.by_fence.values()))
         processes = sum(map(self.takes_slot, self.shared.values()))
-        return self.count - batches - claims - processes
+        return self.count - batches - reservations - processes
 
     def is_blocked(self, batch: Batch) -> bool:
         """Whether the running task waits for other jobs. Blocked tasks that have ended meanwhile do not count."""
@@ -108,8 +108,8 @@ class Slots:
     def by_allocation(self) -> dict[int, Batch]:
         batches = {}
         for batch in filter(None, self.batches):
-            if batch.lease.assignment.seat:
-                batches[batch.lease.assignment.seat] = batch
+            if batch.lease.assignment.allocation:
+                batches[batch.lease.assignment.allocation] = batch
         return batches
 
     def assignments(self) -> list[Assignment]:

@@ -59,7 +59,7 @@ def assignment(
         losses=message.losses,
         job_key=message.job_key,
         worker=message.worker,
-        seat=message.seat,
+        allocation=message.allocation,
         devices=tuple(message.devices),
         items=items,
         left=message.left,

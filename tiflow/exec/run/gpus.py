@@ -49,7 +49,7 @@ class DeviceGate:
 
     def secure(self, placement: int) -> bool:
         """Return whether the members of a gang could start on this executor without further delay."""
-        devices = self._agent.claims.devices_of(placement)
+        devices = self._agent.reservations.devices_of(placement)
         return devices is not None and self._evict_for(Share(devices, DEVICE), [])
 
     def activities(self) -> dict[int, str]:

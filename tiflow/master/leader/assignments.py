@@ -86,7 +86,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         # Short calls may spread over the executor's idle slots, unless they would then exceed a bound.
         project = state.projects.get(job.request.project)
         if allocation.resources or (project is not None and project.slots_max) or message.is_medium:
-            message.seat = allocation.id
+            message.allocation = allocation.id
     for overrides in (job.request.overrides, call.request.overrides):
         if overrides is not None and overrides.values.headers:
             message.headers = json.encode(dict(overrides.values.headers)).decode()

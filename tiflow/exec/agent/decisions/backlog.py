@@ -45,7 +45,7 @@ class Backlog:
         if not batches:
             return
         for lease in list(self._leases.by_fence.values()):
-            ahead = batches.get(lease.assignment.seat)
+            ahead = batches.get(lease.assignment.allocation)
             if ahead is None or not lease.waiting:
                 continue
             due_at = ahead.since + ALLOCATION_WAIT_S
@@ -65,7 +65,7 @@ class Backlog:
         elif all(map(_frees_no_slot_soon, self._slots.batches)):
             busy_allocations = self._slots.by_allocation()
             for lease in list(leases.by_fence.values()):
-                if lease.assignment.tentative and lease.assignment.seat not in busy_allocations:
+                if lease.assignment.tentative and lease.assignment.allocation not in busy_allocations:
                     leases.end_waiting(lease, "released")
 
     def _is_large(self, oldest: Lease) -> bool:

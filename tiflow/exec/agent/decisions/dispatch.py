@@ -1,6 +1,6 @@
 """Decides which waiting tasks get the free slots, in the order of `Leases.by_fence`.
 
-Most tasks start in batches. The members of a gang first claim their slots; see `gangs`. Async calls that share a
+Most tasks start in batches. The members of a gang first reserve their slots; see `gangs`. Async calls that share a
 process all start at once in the process that the leader has named, and that process takes one slot; see `shared`.
 """
 
@@ -12,7 +12,7 @@ from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.decisions.yielding import Yielding
 from tiflow.exec.agent.devices import choose
-from tiflow.exec.agent.gangs import GangClaims
+from tiflow.exec.agent.gangs import GangReservations
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.slots import Slots
@@ -32,7 +32,7 @@ class Dispatch:
         devices: tuple[str, ...],
         leases: Leases,
         slots: Slots,
-        claims: GangClaims,
+        reservations: GangReservations,
         yielding: Yielding,
         prefetch: Prefetch,
         backlog: Backlog,
@@ -42,7 +42,7 @@ class Dispatch:
         self._devices = devices
         self._leases = leases
         self._slots = slots
-        self._claims = claims
+        self._reservations = reservations
         self._yielding = yielding
         self._prefetch = prefetch
         self._backlog = backlog
@@ -56,7 +56,7 @@ class Dispatch:
             actions += self._yielding.resume(now)
         if not may_start:
             return actions
-        if self._claims.by_fence:
+        if self._reservations.by_fence:
             actions += self._start_members(now)
         if self._leases.spares:
             actions += self._start_spare(now)
@@ -78,7 +78,7 @@ class Dispatch:
             if room is None:
                 room = _Room(self._slots.free() - self._yielding.excess)
             if assignment.spec.gang:
-                runs += self._claim(lease, room, now)
+                runs += self._reserve(lease, room, now)
             elif assignment.worker:
                 runs += self._start_calls(lease, room, now)
             else:
@@ -93,7 +93,7 @@ class Dispatch:
 
     def _start_batches(self, lease: Lease, room: _Room, now: float) -> list[Run]:
         runs = []
-        allocation = lease.assignment.seat
+        allocation = lease.assignment.allocation
         while lease.waiting and room.free > 0:
             if allocation and not self._take_allocation(allocation, room):
                 break
@@ -136,22 +136,22 @@ class Dispatch:
 
     # ---- gangs
 
-    def _claim(self, lease: Lease, room: _Room, now: float) -> list[Run]:
-        """Claim slots and devices for all waiting members of a lease, or for none of them."""
-        if lease.fence in self._claims.by_fence:
+    def _reserve(self, lease: Lease, room: _Room, now: float) -> list[Run]:
+        """Reserve slots and devices for all waiting members of a lease, or for none of them."""
+        if lease.fence in self._reservations.by_fence:
             return []
         members = len(lease.waiting_indexes)
         devices = self._devices_for(lease.assignment, members)
         if devices is not None and members <= room.free:
-            self._claims.add(lease.fence, members, devices)
-        room.free -= members  # even without a claim, or later tasks would starve the gang
+            self._reservations.add(lease.fence, members, devices)
+        room.free -= members  # even without a reservation, or later tasks would starve the gang
         return self._start_members(now)
 
     def _start_members(self, now: float) -> list[Run]:
         runs = []
-        for lease, claim in self._claims.take_ready():
+        for lease, reservation in self._reservations.take_ready():
             while lease.waiting:
-                runs.append(self._start_batch(lease, claim.pop(0), now))
+                runs.append(self._start_batch(lease, reservation.pop(0), now))
         return runs
 
     # ---- shared processes
@@ -191,6 +191,6 @@ class Dispatch:
         need = assignment.spec.resources.get("gpu")
         if not need:
             return ()
-        holders = [*self._slots.holders().values(), *self._claims.holders()]
+        holders = [*self._slots.holders().values(), *self._reservations.holders()]
         warm = self._probes.warm_for(assignment)
         return choose(self._devices, need * processes, assignment.devices, holders, warm) or None

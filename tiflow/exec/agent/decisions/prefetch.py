@@ -36,7 +36,7 @@ class Prefetch:
         batch = self._slots.batches[run.slot]
         assert batch is not None
         most = template.followers_max
-        if not first.seat:
+        if not first.allocation:
             most = min(most, (len(leases) - 1) // self._slots.count)
         runs: list[Run] = []
         for lease in leases.values():
@@ -99,7 +99,7 @@ def _may_lead(run: Run) -> bool:
 
 def _may_follow(call: Assignment, first: Assignment) -> bool:
     """Whether a call may run after another one in its process. The leader sends only short calls as `tentative`."""
-    if not (call.tentative and call.is_ready and call.stop - call.start == 1 and call.seat == first.seat):
+    if call.allocation != first.allocation or not (call.tentative and call.is_ready and call.stop - call.start == 1):
         return False
     if call.priority != first.priority:
         return False

@@ -3,16 +3,16 @@
 from tiflow.exec.agent.batches import Batch
 from tiflow.exec.agent.decisions.draining import Intake
 from tiflow.exec.agent.decisions.reporting import Reporting
-from tiflow.exec.agent.gangs import GangClaims
+from tiflow.exec.agent.gangs import GangReservations
 from tiflow.exec.agent.leases import Leases
 
 
 class Requeue:
     """The caller must know that the process can no longer begin the tasks. Otherwise they would run twice."""
 
-    def __init__(self, leases: Leases, claims: GangClaims, intake: Intake, reporting: Reporting) -> None:
+    def __init__(self, leases: Leases, reservations: GangReservations, intake: Intake, reporting: Reporting) -> None:
         self._leases = leases
-        self._claims = claims
+        self._reservations = reservations
         self._intake = intake
         self._reporting = reporting
 
@@ -34,5 +34,5 @@ class Requeue:
         else:
             lease.waiting.appendleft((start, stop))
             if lease.assignment.spec.gang:
-                self._claims.restore(lease.fence, batch.devices)
+                self._reservations.restore(lease.fence, batch.devices)
             self._leases.cancel_revoked(lease)

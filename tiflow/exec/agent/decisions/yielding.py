@@ -25,7 +25,7 @@ class Yielding:
         A workflow keeps its slot if it holds resources. So does a workflow that has run for a while, because it would
         have to replay much if it did not get a slot back."""
         assignment = batch.lease.assignment
-        if batch.reason or batch.is_slow or assignment.seat or assignment.spec.resources or assignment.is_spare:
+        if batch.reason or batch.is_slow or assignment.allocation or assignment.spec.resources or assignment.is_spare:
             return False
         self._slots.yielded[batch.slot] = now
         return True
