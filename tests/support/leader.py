@@ -139,7 +139,7 @@ class Stage:
     def event(self, index: int, kind: str = "succeeded", job_id: str = "j", **fields: Any) -> pb.TaskEvent:
         """Return an event of the newest assignment of a task."""
         *_, newest = (one for one in self.assignments(job_id) if one.start <= index < one.stop)
-        return pb.TaskEvent(placement=newest.placement, start=index, stop=index + 1, kind=kind, **fields)
+        return pb.TaskEvent(fence=newest.fence, start=index, stop=index + 1, kind=kind, **fields)
 
     def send(self, seq: int, *events: pb.TaskEvent) -> None:
         self.sent.put_nowait(pb.ExecutorMessage(events=pb.Events(seq=seq, events=events)))

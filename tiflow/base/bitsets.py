@@ -1,4 +1,4 @@
-"""Sets of tasks as integers. Bit i is the i-th task of a range, such as a placement or a part of a map."""
+"""Sets of tasks as integers. Bit i is the i-th task of a range, such as a lease or a part of a map."""
 
 from collections.abc import Iterable, Iterator
 

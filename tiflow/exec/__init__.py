@@ -10,7 +10,7 @@ An assignment goes through these steps:
 1. `net/session.py` receives it from the leader, and calls `AgentRunner.assign` in `run/runner.py`.
 2. `prepare/` fetches its files and builds its environment, if it needs any.
 3. The state machine in `agent/` splits it into batches, and returns a `Run` action when a slot is free. Short
-   calls of the same template follow in that action, even if they belong to other jobs.
+   calls of the same template are prefetched in that action, even if they belong to other jobs.
 4. `AgentRunner.perform` gives the batch to the driver for its kind of work, also in `run/`.
 5. The driver takes a sandbox, and asks the supervisor for a process (`sandboxes/`). The child enters the sandbox
    (`supervisor/isolation/`).

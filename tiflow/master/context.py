@@ -108,7 +108,7 @@ class Context:
         if call is None or call.lease is None:
             return None
         if principal.kind == EXECUTOR and state.index.executors.get(principal.name) != call.lease.seat.executor:
-            raise PermissionDenied(f"placement {fence} is not on {principal}")
+            raise PermissionDenied(f"lease {fence} is not on {principal}")
         return call
 
     def record_wait(self, task: CallingTask | None, job_uid: int) -> None:

@@ -33,7 +33,7 @@ Written: TypeAlias = tuple[tuple[int, int], float, float | None, str]  #: the fi
 
 
 class ProgressReport(NamedTuple):
-    placement: int
+    fence: int
     task_index: int
     at_ns: int  #: monotonic time; it is in the future while the call waits for the masters
     done: float
@@ -62,10 +62,10 @@ class Writer:
     """Writes the records of this process. Thread-safe."""
 
     def __init__(self) -> None:
-        #: the placement of all reports while a parked workflow runs, which may still use an older `AttemptRecord`
+        #: the fence of all reports while a parked workflow runs, which may still use an older `AttemptRecord`
         self.resumed_as = 0
         self._fd = -1
-        self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by placement and index
+        self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by fence and index
         self._free: list[int] = []
         self._written: dict[tuple[int, int], Written] = {}  #: the newest report of each call
         self.newest: Written | None = None
@@ -138,10 +138,10 @@ def parse(data: bytes) -> Iterator[ProgressReport]:
         fields = data[start : start + _FIELDS.size]
         if _checksum(fields) != data[start + _FIELDS.size : start + _RECORD_BYTES]:
             continue
-        placement, index, at_ns, done, total, size, text = _FIELDS.unpack(fields)
+        fence, index, at_ns, done, total, size, text = _FIELDS.unpack(fields)
         if total == _NO_TOTAL:
             total = None
-        yield ProgressReport(placement, index, at_ns, done, total, text[:size])
+        yield ProgressReport(fence, index, at_ns, done, total, text[:size])
 
 
 def _checksum(fields: bytes) -> bytes:

@@ -171,26 +171,26 @@ class GpuUsage(_message.Message):
     def __init__(self, device: _Optional[str] = ..., requested: _Optional[int] = ..., model: _Optional[str] = ..., busy_percent: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., memory_total_bytes: _Optional[int] = ...) -> None: ...
 
 class AttemptUsage(_message.Message):
-    __slots__ = ("placement", "start", "stop", "cpu_cores", "memory_bytes", "calls", "gpus")
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("fence", "start", "stop", "cpu_cores", "memory_bytes", "calls", "gpus")
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     CPU_CORES_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     CALLS_FIELD_NUMBER: _ClassVar[int]
     GPUS_FIELD_NUMBER: _ClassVar[int]
-    placement: int
+    fence: int
     start: int
     stop: int
     cpu_cores: float
     memory_bytes: int
     calls: int
     gpus: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., cpu_cores: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., calls: _Optional[int] = ..., gpus: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, fence: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., cpu_cores: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., calls: _Optional[int] = ..., gpus: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
-    __slots__ = ("placement", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes", "exception", "step", "retry_after_ms", "log_ends")
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("fence", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes", "exception", "step", "retry_after_ms", "log_ends")
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -205,7 +205,7 @@ class TaskEvent(_message.Message):
     STEP_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     LOG_ENDS_FIELD_NUMBER: _ClassVar[int]
-    placement: int
+    fence: int
     start: int
     stop: int
     kind: str
@@ -220,7 +220,7 @@ class TaskEvent(_message.Message):
     step: int
     retry_after_ms: int
     log_ends: bytes
-    def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: bool = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., exception: _Optional[bytes] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, fence: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: bool = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., exception: _Optional[bytes] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
 
 class Events(_message.Message):
     __slots__ = ("seq", "events")
@@ -239,10 +239,10 @@ class Draining(_message.Message):
     def __init__(self) -> None: ...
 
 class Held(_message.Message):
-    __slots__ = ("placements",)
-    PLACEMENTS_FIELD_NUMBER: _ClassVar[int]
-    placements: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, placements: _Optional[_Iterable[int]] = ...) -> None: ...
+    __slots__ = ("fences",)
+    FENCES_FIELD_NUMBER: _ClassVar[int]
+    fences: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, fences: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Kept(_message.Message):
     __slots__ = ("job_uids", "has_store")
@@ -259,32 +259,32 @@ class Progress(_message.Message):
     def __init__(self, tasks: _Optional[_Iterable[_Union[TaskProgress, _Mapping]]] = ...) -> None: ...
 
 class TaskProgress(_message.Message):
-    __slots__ = ("placement", "index", "done", "total", "message")
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("fence", "index", "done", "total", "message")
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    placement: int
+    fence: int
     index: int
     done: float
     total: float
     message: str
-    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., message: _Optional[str] = ...) -> None: ...
+    def __init__(self, fence: _Optional[int] = ..., index: _Optional[int] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., message: _Optional[str] = ...) -> None: ...
 
 class StepCall(_message.Message):
-    __slots__ = ("id", "placement", "index", "request", "log_ends")
+    __slots__ = ("id", "fence", "index", "request", "log_ends")
     ID_FIELD_NUMBER: _ClassVar[int]
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     LOG_ENDS_FIELD_NUMBER: _ClassVar[int]
     id: int
-    placement: int
+    fence: int
     index: int
     request: bytes
     log_ends: bytes
-    def __init__(self, id: _Optional[int] = ..., placement: _Optional[int] = ..., index: _Optional[int] = ..., request: _Optional[bytes] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., fence: _Optional[int] = ..., index: _Optional[int] = ..., request: _Optional[bytes] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
 
 class StepAnswer(_message.Message):
     __slots__ = ("id", "reply")
@@ -377,7 +377,7 @@ class Access(_message.Message):
     def __init__(self, revoked_revision: _Optional[int] = ..., authorities: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("template", "is_whole_job", "placement", "job_id", "job_uid", "spec", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "allocation", "devices", "headers", "is_spare", "expires_in_ms", "priority", "is_medium")
+    __slots__ = ("template", "is_whole_job", "fence", "job_id", "job_uid", "spec", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "allocation", "devices", "headers", "is_spare", "expires_in_ms", "priority", "is_medium")
     class SecretsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -387,7 +387,7 @@ class Assignment(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     TEMPLATE_FIELD_NUMBER: _ClassVar[int]
     IS_WHOLE_JOB_FIELD_NUMBER: _ClassVar[int]
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
     SPEC_FIELD_NUMBER: _ClassVar[int]
@@ -412,7 +412,7 @@ class Assignment(_message.Message):
     IS_MEDIUM_FIELD_NUMBER: _ClassVar[int]
     template: int
     is_whole_job: bool
-    placement: int
+    fence: int
     job_id: str
     job_uid: int
     spec: bytes
@@ -435,7 +435,7 @@ class Assignment(_message.Message):
     expires_in_ms: int
     priority: int
     is_medium: bool
-    def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., spec: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., allocation: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ..., headers: _Optional[str] = ..., is_spare: bool = ..., expires_in_ms: _Optional[int] = ..., priority: _Optional[int] = ..., is_medium: bool = ...) -> None: ...
+    def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., fence: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., spec: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., allocation: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ..., headers: _Optional[str] = ..., is_spare: bool = ..., expires_in_ms: _Optional[int] = ..., priority: _Optional[int] = ..., is_medium: bool = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")
@@ -446,16 +446,16 @@ class Assignments(_message.Message):
     def __init__(self, term: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ...) -> None: ...
 
 class Revoke(_message.Message):
-    __slots__ = ("term", "placements", "tasks", "reason")
+    __slots__ = ("term", "fences", "tasks", "reason")
     TERM_FIELD_NUMBER: _ClassVar[int]
-    PLACEMENTS_FIELD_NUMBER: _ClassVar[int]
+    FENCES_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     term: int
-    placements: _containers.RepeatedScalarFieldContainer[int]
+    fences: _containers.RepeatedScalarFieldContainer[int]
     tasks: _containers.RepeatedCompositeFieldContainer[RevokedTasks]
     reason: str
-    def __init__(self, term: _Optional[int] = ..., placements: _Optional[_Iterable[int]] = ..., tasks: _Optional[_Iterable[_Union[RevokedTasks, _Mapping]]] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., fences: _Optional[_Iterable[int]] = ..., tasks: _Optional[_Iterable[_Union[RevokedTasks, _Mapping]]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Blocked(_message.Message):
     __slots__ = ("term", "tasks")
@@ -466,22 +466,22 @@ class Blocked(_message.Message):
     def __init__(self, term: _Optional[int] = ..., tasks: _Optional[_Iterable[_Union[BlockedTask, _Mapping]]] = ...) -> None: ...
 
 class BlockedTask(_message.Message):
-    __slots__ = ("placement", "index", "stalled")
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("fence", "index", "stalled")
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     STALLED_FIELD_NUMBER: _ClassVar[int]
-    placement: int
+    fence: int
     index: int
     stalled: bool
-    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ..., stalled: bool = ...) -> None: ...
+    def __init__(self, fence: _Optional[int] = ..., index: _Optional[int] = ..., stalled: bool = ...) -> None: ...
 
 class RevokedTasks(_message.Message):
-    __slots__ = ("placement", "ranges")
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("fence", "ranges")
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     RANGES_FIELD_NUMBER: _ClassVar[int]
-    placement: int
+    fence: int
     ranges: _containers.RepeatedCompositeFieldContainer[TaskRange]
-    def __init__(self, placement: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[TaskRange, _Mapping]]] = ...) -> None: ...
+    def __init__(self, fence: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[TaskRange, _Mapping]]] = ...) -> None: ...
 
 class EventsAck(_message.Message):
     __slots__ = ("seq",)
@@ -607,12 +607,12 @@ class AttemptsRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., executor: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[TaskRange, _Mapping]]] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class StackRequest(_message.Message):
-    __slots__ = ("placement", "index")
-    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("fence", "index")
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
-    placement: int
+    fence: int
     index: int
-    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+    def __init__(self, fence: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class StoredRequest(_message.Message):
     __slots__ = ("task", "url", "size_bytes", "sha256")

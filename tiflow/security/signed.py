@@ -39,10 +39,10 @@ def read_ticket(key: bytes, signed: bytes) -> Ticket | None:
     return msgpack.decode(data, type=Ticket)
 
 
-def task_token(key: bytes, placement: int, start: int, stop: int) -> str:
-    """Return the token of tasks [start, stop) of a placement, which determines their job and attempt. All
+def task_token(key: bytes, fence: int, start: int, stop: int) -> str:
+    """Return the token of tasks [start, stop) of a lease, which determines their job and attempt. All
     such tokens have the same length."""
-    claim = f"tt_{placement:016x}{start:08x}{stop:08x}"
+    claim = f"tt_{fence:016x}{start:08x}{stop:08x}"
     return f"{claim}_{_mac(key, claim.encode()).hex()}"
 
 

@@ -11,7 +11,7 @@ contains no uid, revision or submission time, because these values would differ.
                            ├─ "task", `item_key`               the same, with `TaskSpec.keys_by_item`
                            └─ outcome, count                   a follow-up
 
-The fencing token of an attempt is the id of its placement. These ids increase in the replicated state. Because the
+The fencing token of an attempt is the fence of its lease. Fences increase in the replicated state. Because the
 state may have lost its newest changes, each new leader first raises the counter to its wall clock in microseconds.
 """
 
@@ -22,7 +22,7 @@ from msgspec import Raw, msgpack
 from tiflow.errors import AlreadyExists, FailedPrecondition
 
 KEY_CHARS = 32
-#: Reached in the year 2246. It leaves room for 2^48 placements below 2^53, up to which JavaScript counts exactly.
+#: Reached in the year 2246. It leaves room for 2^48 leases below 2^53, up to which JavaScript counts exactly.
 FIRST_FENCE_MAX = (1 << 53) - (1 << 48)
 FENCES_PER_MS = 1_000
 

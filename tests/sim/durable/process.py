@@ -57,7 +57,7 @@ class Process:
     def __init__(self, model: "Model", calls: StepCalls, allocation: Allocation, assignment: pb.Assignment) -> None:
         spec = msgpack.decode(assignment.spec, type=TaskSpec)
         self.model, self.allocation, self.assignment = model, allocation, assignment
-        self.uid, self.fence, self.is_function = assignment.job_uid, assignment.placement, spec.is_workflow
+        self.uid, self.fence, self.is_function = assignment.job_uid, assignment.fence, spec.is_workflow
         self.stopped, self.unwinds, self.is_leaving = False, True, False
         self.stop_reason: str | None = None
         self.at = "start"  #: the boundary at which it is paused
@@ -115,7 +115,7 @@ class Process:
 
     def unpark(self, calls: StepCalls, allocation: Allocation, assignment: pb.Assignment) -> None:
         self._calls, self.allocation = calls, allocation
-        self.assignment, self.fence = assignment, assignment.placement
+        self.assignment, self.fence = assignment, assignment.fence
         self.end, self.told, self._call_id = None, b"", 0
         job = self.model.jobs[self.uid]  # a restore replaces the model of the job, and parked processes outlast it
         self.strays, self.observations = job.strays, job.observations
@@ -224,7 +224,7 @@ class Process:
         if self._timed_out:
             kind, fields = "failed", {"error": "timed out", "exit_code": TIMED_OUT, "step": self._timed_out}
         start = self.assignment.start
-        event = pb.TaskEvent(placement=self.fence, start=start, stop=start + 1, kind=kind, run_us=1, **fields)
+        event = pb.TaskEvent(fence=self.fence, start=start, stop=start + 1, kind=kind, run_us=1, **fields)
         self.end = self.end or event
 
     def _run(self) -> None:

@@ -174,7 +174,7 @@ def test_a_request_whose_job_is_deleted_before_it_is_served_ends_its_process():
         (process,) = world.processes
         session = Session(process.allocation.executor)
 
-        world.requests.take(session, [pb.StepCall(placement=process.fence, request=b"\x80")])
+        world.requests.take(session, [pb.StepCall(fence=process.fence, request=b"\x80")])
         world.apply(jobs.cancel, "gone", force=True)
         process.stop()
         world.report(process)

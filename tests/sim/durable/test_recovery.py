@@ -177,7 +177,7 @@ def ask_after_a_restore(world: World, request: StepRequest) -> Call:
     Disasters(world, Random(0)).move()
     session = Session(process.allocation.executor)
 
-    world.requests.take(session, [pb.StepCall(placement=process.fence, request=msgpack.encode(request))])
+    world.requests.take(session, [pb.StepCall(fence=process.fence, request=msgpack.encode(request))])
     while not session.replies:
         world.commit() if world.proposed else world.loop.run_once()
 

@@ -331,7 +331,7 @@ class World:
     def report_start(self, process: Process) -> None:
         """Executors report this only for a task that lasts."""
         allocation, start = process.allocation, process.assignment.start
-        event = pb.TaskEvent(placement=process.fence, start=start, stop=start + 1, kind="started")
+        event = pb.TaskEvent(fence=process.fence, start=start, stop=start + 1, kind="started")
         self.apply(record_event, executor=allocation.executor, incarnation=allocation.incarnation, event=event)
 
     def _send_report(self, action: Action) -> None:

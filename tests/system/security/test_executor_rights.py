@@ -154,8 +154,8 @@ def test_an_executor_cannot_be_another_one(callers: Callers):
     job.cancel()
 
 
-def placements(callers: Callers) -> list[int]:
-    """Return the numbers of all placements that run now."""
+def fences(callers: Callers) -> list[int]:
+    """Return the fences of all running tasks."""
     numbers = [task.placement for task in callers.admin.admin.executor_tasks("e1")]
     assert numbers
     return numbers
@@ -170,7 +170,7 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
         for one, name in ((script, "red"), ("sleep 600", "blue"))
     )
     token = eventually((tmp_path / "token").read_text, retry=(OSError,))
-    task, (placement, start, stop) = callers.client(token), claim_of(token)
+    task, (fence, start, stop) = callers.client(token), claim_of(token)
 
     me = task.admin.whoami()
     assert (me.kind, me.name, me.role, me.projects) == ("task", f"job/{job.id}", "submitter", ("red",))
@@ -181,7 +181,7 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
     )
     with pytest.raises(tiflow.errors.PermissionDenied):
         task.job(theirs.id, uid=theirs.uid).cancel()
-    for forged in (task_token(b"x" * 32, placement, start, stop), f"tt_{placement + 1:016x}{token[19:]}"):
+    for forged in (task_token(b"x" * 32, fence, start, stop), f"tt_{fence + 1:016x}{token[19:]}"):
         assert is_refused(callers.client(forged))
     theirs.cancel()
     child = start_command(task, ["sleep", "600"])
@@ -238,7 +238,7 @@ def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: C
     job = start_command(callers.admin, ["sleep", "600"], count=2)
     eventually(lambda: job.info().running == 2)
     hello = pb.Hello(uid="e8", boot_id="b", name="e8", address="127.0.0.1:1", slots=1, draining=True)
-    events = [pb.TaskEvent(placement=number, stop=1, kind="failed", error="forged") for number in placements(callers)]
+    events = [pb.TaskEvent(fence=number, stop=1, kind="failed", error="forged") for number in fences(callers)]
     messages = {"hello": hello}, {"events": pb.Events(seq=1, events=events)}, {"goodbye": {}}
 
     with open_channel(callers.leader, callers.certificate(named("e8")), []) as channel:

@@ -200,7 +200,7 @@ class Rogue:
     def __init__(self, cluster: Cluster) -> None:
         self._outgoing: queue.SimpleQueue[pb.ExecutorMessage | None] = queue.SimpleQueue()
         self._events = 0
-        self.placement = 0  #: of the latest assignment
+        self.fence = 0  #: of the latest assignment
         address = cluster.addresses[cluster.wait_leader()]
         self.channel = channel_of("master", address)
         labels = {"odd": "1"}
@@ -220,17 +220,17 @@ class Rogue:
     def send(self, **body: Any) -> None:
         self._outgoing.put(pb.ExecutorMessage(**body))
 
-    def end(self, placement: int, kind: str, **fields: Any) -> None:
-        """Report that the only task of a placement has ended."""
+    def end(self, fence: int, kind: str, **fields: Any) -> None:
+        """Report that the only task of a lease has ended."""
         self._events += 1
-        event = pb.TaskEvent(placement=placement, stop=1, kind=kind, **fields)
+        event = pb.TaskEvent(fence=fence, stop=1, kind=kind, **fields)
         self.send(events=pb.Events(seq=self._events, events=[event]))
 
     def _receive(self) -> None:
         writes = rpc.SessionsStub(self.channel).Session(iter(self._outgoing.get, None))
         for message in (one for first in writes for one in (first, *first.more)):
             for assignment in message.assignments.assignments:
-                self.placement = assignment.placement
+                self.fence = assignment.fence
             if message.WhichOneof("body") == "lease_grant":
                 self.send(heartbeat=pb.Heartbeat(seq=message.lease_grant.seq + 1))
 
@@ -238,14 +238,14 @@ class Rogue:
 def answer_with_garbage(rogue: Rogue, client: Client) -> Job[Any]:
     """Run a task on the fake executor, and report an invalid result."""
     job = client.start({"function": "builtins:abs", "items": [1]}, selectors=["odd"], retries=0)
-    eventually(lambda: rogue.placement)
+    eventually(lambda: rogue.fence)
     answered = set()
 
     def has_ended() -> bool:  # the first faults of executors do not count, so the task is placed again
-        placement = rogue.placement
-        if placement not in answered:
-            answered.add(placement)
-            rogue.end(placement, "succeeded", results=b"\x91\xc1")
+        fence = rogue.fence
+        if fence not in answered:
+            answered.add(fence)
+            rogue.end(fence, "succeeded", results=b"\x91\xc1")
         return job.info().ended
 
     eventually(has_ended)

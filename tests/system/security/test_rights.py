@@ -67,7 +67,7 @@ ALLOWED = {
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|(Backup|Resume)Cluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|IssueCertificate"
-    "|(Find|Read|Report)Blobs|RefusePlacement|JoinGang|KeepResult|IsHolderDown",
+    "|(Find|Read|Report)Blobs|RefuseLease|JoinGang|KeepResult|IsHolderDown",
     "metrics": "GetCaller",
     "join": "GetCaller|IssueCertificate",
     "master": ".*",

@@ -117,8 +117,8 @@ class Site:
 
     async def run(self, *assignments: pb.Assignment) -> list[pb.TaskEvent]:
         self.leader.assign(*assignments)
-        await self.leader.until(lambda: all(self.leader.ends(one.placement) for one in assignments), WAIT_S)
-        return [self.leader.ends()[one.placement, 0] for one in assignments]
+        await self.leader.until(lambda: all(self.leader.ends(one.fence) for one in assignments), WAIT_S)
+        return [self.leader.ends()[one.fence, 0] for one in assignments]
 
     def sleeper(self, seconds: int) -> int:
         """Return the pid of `sleep SECONDS`, as seen from outside; 0 if it does not run."""
@@ -232,12 +232,12 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     ):
         (end,) = await site.run(attack)
         assert end.kind == "succeeded", end.error
-        check(json.loads((data / f"logs/{attack.placement}/0.1.out").read_text()), promised, row)
+        check(json.loads((data / f"logs/{attack.fence}/0.1.out").read_text()), promised, row)
     if can_prefork(victim) and "uid" not in promised:  # tasks with their own uids never reuse a sandbox
         attack = command(9, "sh", "-c", 'exec "$@"', "sh", *argv, env=env)
-        placement = await start_in_preforked_child(executor, leader, attack)
-        await leader.until(lambda: leader.ends(placement), WAIT_S)
-        outcomes = json.loads((data / f"logs/{placement}/0.1.out").read_text())
+        fence = await start_in_preforked_child(executor, leader, attack)
+        await leader.until(lambda: leader.ends(fence), WAIT_S)
+        outcomes = json.loads((data / f"logs/{fence}/0.1.out").read_text())
         assert failed(outcomes) == failed(json.loads((data / "logs/6/0.1.out").read_text()))
 
     pending = int(Path(f"/proc/{victim}/status").read_text().partition("ShdPnd:")[2].split()[0], 16)
@@ -440,8 +440,8 @@ async def test_a_preforked_child_does_not_see_a_path_that_was_listed_or_replaced
     token.write_text("secret")
     await site.run(command(1, "sh", "-c", f"test $PPID = 0 || touch {site.submit}/can_prefork"))
     if (site.submit / "can_prefork").exists():
-        placement = await start_in_preforked_child(site.executor, site.leader, command(1, "sh", "-c", f"cat {token}"))
-        await site.leader.until(lambda: site.leader.ends(placement), WAIT_S)
+        fence = await start_in_preforked_child(site.executor, site.leader, command(1, "sh", "-c", f"cat {token}"))
+        await site.leader.until(lambda: site.leader.ends(fence), WAIT_S)
 
     await asyncio.to_thread(announce, site, ROWS[row][0], token)
     (listed,) = await site.run(command(2, "sh", "-c", f"! cat {token}"))

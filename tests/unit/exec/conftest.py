@@ -276,7 +276,7 @@ class Executor:
 
 
 _NOT_PREFORKED = 99
-_PLACEMENTS = itertools.count(1_000)
+_FENCES = itertools.count(1_000)
 
 
 async def start_in_preforked_child(executor: Executor, leader: FakeLeader, model: pb.Assignment) -> int:
@@ -292,12 +292,12 @@ async def start_in_preforked_child(executor: Executor, leader: FakeLeader, model
         copy = pb.Assignment()
         copy.CopyFrom(model)
         copy.spec = msgspec.msgpack.encode(spec)
-        copy.placement = copy.job_uid = placement = next(_PLACEMENTS)
+        copy.fence = copy.job_uid = fence = next(_FENCES)
         leader.assign(copy)
-        log = executor.data_dir / f"logs/{placement}/0.1.err"
-        await eventually(lambda: log.exists() or leader.ends(placement), 30 * SLOWDOWN)  # noqa: B023
+        log = executor.data_dir / f"logs/{fence}/0.1.err"
+        await eventually(lambda: log.exists() or leader.ends(fence), 30 * SLOWDOWN)  # noqa: B023
         if log.exists():
-            return placement
+            return fence
     raise AssertionError("no command has run in a preforked child")
 
 

@@ -151,8 +151,8 @@ class FakeLeader(SessionsServicer):
     def assign(self, *assignments: pb.Assignment) -> None:
         self.send(assignments=pb.Assignments(term=self.term, assignments=assignments))
 
-    def revoke(self, *placements: int) -> None:
-        self.send(revoke=pb.Revoke(term=self.term, placements=placements))
+    def revoke(self, *fences: int) -> None:
+        self.send(revoke=pb.Revoke(term=self.term, fences=fences))
 
     async def until(self, condition: Callable[[], Any], timeout_s: float = 30.0) -> None:
         """Wait until the condition is true. It is checked after each message from an executor."""
@@ -163,48 +163,46 @@ class FakeLeader(SessionsServicer):
         except TimeoutError:
             raise AssertionError(f"not within {timeout_s} s; events: {[str(e) for e in self.events[-5:]]}") from None
 
-    def ends(self, placement: int | None = None) -> dict[tuple[int, int], pb.TaskEvent]:
-        """Return (placement, index) → the event that ended the task. Assert that each task ended once."""
+    def ends(self, fence: int | None = None) -> dict[tuple[int, int], pb.TaskEvent]:
+        """Return (fence, index) → the event that ended the task. Assert that each task ended once."""
         ends: dict[tuple[int, int], pb.TaskEvent] = {}
         for event in self.events:
-            if event.kind in ENDS and placement in (None, event.placement):
+            if event.kind in ENDS and fence in (None, event.fence):
                 for index in range(event.start, event.stop):
-                    assert (event.placement, index) not in ends, f"{event.placement}/{index} ended twice"
-                    ends[event.placement, index] = event
+                    assert (event.fence, index) not in ends, f"{event.fence}/{index} ended twice"
+                    ends[event.fence, index] = event
         return ends
 
-    def started(self, placement: int, index: int = 0) -> bool:
-        return any(
-            e.kind == "started" and e.placement == placement and e.start <= index < e.stop for e in self.events
-        )
+    def started(self, fence: int, index: int = 0) -> bool:
+        return any(e.kind == "started" and e.fence == fence and e.start <= index < e.stop for e in self.events)
 
-    def results(self, placement: int) -> dict[int, Any]:
+    def results(self, fence: int) -> dict[int, Any]:
         """Return index → value of the result, or [size, sha256] of a large one."""
         results = {}
         for event in self.events:
-            if event.placement == placement and event.kind == "succeeded":
+            if event.fence == fence and event.kind == "succeeded":
                 for offset, element in enumerate(msgpack.decode(event.results)):
                     value = calls.decode(element) if isinstance(element, bytes) else element
                     results[event.start + offset] = value
         return results
 
 
-def assignment(placement: int, work: Work, start: int, stop: int, **fields: Any) -> pb.Assignment:
+def assignment(fence: int, work: Work, start: int, stop: int, **fields: Any) -> pb.Assignment:
     """Return an assignment from a batch. `fields`: fields of its task spec, or of the assignment itself."""
     task_fields = {
         name: fields.pop(name) for name in list(fields) if name in TaskSpec.__struct_fields__ and name != "items"
     }
     spec = TaskSpec(**{"work": work, "count": max(2, stop), "grace_ms": 0, **task_fields})
-    defaults = {"job_id": "j", "job_uid": placement, "attempt": 1}
-    return pb.Assignment(placement=placement, start=start, stop=stop, spec=msgpack.encode(spec), **defaults | fields)
+    defaults = {"job_id": "j", "job_uid": fence, "attempt": 1}
+    return pb.Assignment(fence=fence, start=start, stop=stop, spec=msgpack.encode(spec), **defaults | fields)
 
 
-def python(placement: int, function: str, stop: int = 1, *, start: int = 0, path: Any = (), **fields: Any) -> Any:
-    return assignment(placement, Python(function, tuple(map(str, path))), start, stop, **fields)
+def python(fence: int, function: str, stop: int = 1, *, start: int = 0, path: Any = (), **fields: Any) -> Any:
+    return assignment(fence, Python(function, tuple(map(str, path))), start, stop, **fields)
 
 
-def command(placement: int, *argv: str, stop: int = 1, env: Any = None, **fields: Any) -> Any:
-    return assignment(placement, Command(argv), 0, stop, env=env or {}, **fields)
+def command(fence: int, *argv: str, stop: int = 1, env: Any = None, **fields: Any) -> Any:
+    return assignment(fence, Command(argv), 0, stop, env=env or {}, **fields)
 
 
 async def eventually(condition: Callable[[], Any], timeout_s: float = 30.0) -> float:
@@ -217,5 +215,5 @@ async def eventually(condition: Callable[[], Any], timeout_s: float = 30.0) -> f
 
 
 def reported_tasks(batches: Iterable[pb.Events]) -> set[tuple[int, int]]:
-    """Return (placement, index) of all tasks that have events in the batches."""
-    return {(e.placement, i) for batch in batches for e in batch.events for i in range(e.start, e.stop)}
+    """Return (fence, index) of all tasks that have events in the batches."""
+    return {(e.fence, i) for batch in batches for e in batch.events for i in range(e.start, e.stop)}

@@ -34,9 +34,9 @@ PYTHON = Python("m:f")
 COMMAND = Command(("true",))
 
 
-def assignment(placement, stop, *, start=0, work=PYTHON, timeout_ms=0, grace_ms=0, heartbeat_ms=0, **fields):
+def assignment(fence, stop, *, start=0, work=PYTHON, timeout_ms=0, grace_ms=0, heartbeat_ms=0, **fields):
     spec = TaskSpec(work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms, heartbeat_ms=heartbeat_ms)
-    return Assignment(placement, "j", 1, spec, start, stop, 1, **fields)
+    return Assignment(fence, "j", 1, spec, start, stop, 1, **fields)
 
 
 def leased(slots=1, until=10.0):
@@ -48,7 +48,7 @@ def leased(slots=1, until=10.0):
 def reports(agent):
     found = []
     while agent.report_queue.sendable:
-        found += [(r.kind, r.placement, r.start, r.stop) for r in agent.report_queue.take().reports]
+        found += [(r.kind, r.fence, r.start, r.stop) for r in agent.report_queue.take().reports]
     return found
 
 
@@ -57,13 +57,13 @@ def test_one_spare_batch_runs_beside_the_slots_and_takes_none_of_them():
     (busy,) = agent.assign([assignment(1, 1), assignment(2, 1)], 0.0)
 
     (spare,) = agent.assign([assignment(number, 1, is_spare=True) for number in (3, 4, 5)], 0.0)
-    assert spare.assignment.placement == 3
+    assert spare.assignment.fence == 3
     assert not agent.revoke([4], 0.0)
 
     for ending, following in ((busy, 2), (spare, 5)):
         agent.stopped(ending.slot, ending.number, 1, 0.0, leaves=True)
         (run,) = agent.batch_ended(ending.slot, ending.number, 0.0)
-        assert run.assignment.placement == following
+        assert run.assignment.fence == following
 
 
 @pytest.mark.parametrize("work", [PYTHON, COMMAND])
@@ -366,7 +366,7 @@ def test_a_higher_priority_passes_the_prefetched_items_of_a_running_batch():
     agent.succeeded(run.slot, run.number, [b""], 1, 0.0)
     (urgent,) = agent.batch_ended(run.slot, run.number, 0.0)
 
-    assert urgent.assignment.placement == 2
+    assert urgent.assignment.fence == 2
 
 
 def test_a_command_has_a_slot_of_its_own_and_may_have_a_result():
@@ -631,7 +631,7 @@ def test_a_command_is_terminated_before_it_is_killed():
     assert reports(agent) == [("canceled", 1, 0, 1)]
 
 
-def test_a_revoked_placement_does_not_continue_after_a_timeout():
+def test_a_revoked_lease_does_not_continue_after_a_timeout():
     agent = leased()
     (run,) = agent.assign([assignment(1, 200, timeout_ms=500)], now=0.0)
     assert agent.tick({0: (run.number, 0, 0.0)}, now=0.5) == [Skip(0, run.number), Kill(0)]
@@ -679,7 +679,7 @@ def test_a_running_task_that_is_revoked_is_stopped_and_the_others_continue():
 
     assert agent.revoke_tasks(1, [0], now=0.2) == [Skip(0, first.number), Terminate(0, "canceled")]
     assert agent.revoke_tasks(1, [0], now=0.2) == [], "the task is being stopped already"
-    assert agent.revoke_tasks(7, [0], now=0.2) == [], "the placement is unknown"
+    assert agent.revoke_tasks(7, [0], now=0.2) == [], "the lease is unknown"
     agent.stopped(0, first.number, 10, now=0.25)
     agent.worker_died(0, first.number, 1, "", now=0.25)
     agent.succeeded(1, second.number, [b"x"], 1, now=0.3)
@@ -732,13 +732,13 @@ def test_an_unhealthy_agent_releases_waiting_tasks_and_starts_none_until_it_is_h
     agent.succeeded(run_slot, number, [b"x"], 10, now=0.2)
     assert agent.batch_ended(run_slot, number, now=0.2) == []
     assert agent.assign([assignment(2, 1)], now=0.3) == []
-    assert {(r.placement, r.start, r.stop, r.kind) for r in agent.report_queue.take().reports} == {
+    assert {(r.fence, r.start, r.stop, r.kind) for r in agent.report_queue.take().reports} == {
         (1, 0, 1, "succeeded"), (1, 1, 3, "released"), (2, 0, 1, "released"),
     }  # fmt: skip
 
     agent.set_health("", now=0.4)
     (run,) = agent.assign([assignment(3, 1)], now=0.4)
-    assert run.assignment.placement == 3
+    assert run.assignment.fence == 3
 
 
 def test_a_task_that_waits_for_room_has_no_time_limit_and_the_backlog_of_its_project_is_released():
@@ -775,7 +775,7 @@ def test_a_blocked_task_lets_another_batch_run_and_gives_up_the_rest_of_its_own(
     assert agent.batch_ended(0, run.number, now=0.5) == [], "the agent has only one slot"
     agent.succeeded(1, other.number, [b"x"] * 7, 1, now=0.6)
     (last,) = agent.batch_ended(1, other.number, now=0.6)
-    assert (last.slot, last.assignment.placement) == (0, 2)
+    assert (last.slot, last.assignment.fence) == (0, 2)
 
 
 # ---- random order
@@ -793,16 +793,16 @@ class World:
     skipped: set[int] = field(default_factory=set)
     killed: set[int] = field(default_factory=set)
     terminated: set[int] = field(default_factory=set)  #: numbers of batches whose running task was terminated
-    #: (placement, task) of the tasks that have returned in a batch that had been sent a signal
+    #: (fence, task) of the tasks that have returned in a batch that had been sent a signal
     stopped: set[tuple[int, int]] = field(default_factory=set)
     signaled: set[int] = field(default_factory=set)  #: numbers of batches that were terminated or killed
     all_dying: bool = False
     reported: dict[tuple[int, int, int], str] = field(default_factory=dict)
     incarnation: int = 0
-    next_placement: int = 1
+    next_fence: int = 1
     assigned: dict[int, Assignment] = field(default_factory=dict)
 
-    blocked: set[tuple[int, int]] = field(default_factory=set)  #: (placement, task) of tasks that wait for other jobs
+    blocked: set[tuple[int, int]] = field(default_factory=set)  #: (fence, task) of tasks that wait for other jobs
     last: dict[int, int] = field(default_factory=dict)  #: number of a skipped batch → index after its last task
 
     def stop(self, run):
@@ -813,14 +813,14 @@ class World:
         start = self.progress[run.slot]
         self.progress[run.slot] += count
         if run.number in self.signaled:
-            self.stopped |= {(run.assignment.placement, index) for index in range(start, start + count)}
+            self.stopped |= {(run.assignment.fence, index) for index in range(start, start + count)}
 
     def active(self):
         """Return the slots whose batches are not blocked."""
         return [
             slot
             for slot, run in self.running.items()
-            if (run.assignment.placement, self.progress[slot]) not in self.blocked
+            if (run.assignment.fence, self.progress[slot]) not in self.blocked
         ]
 
     def positions(self):
@@ -868,10 +868,10 @@ class World:
         if r.kind == "started":
             return
         for index in range(r.start, r.stop):
-            key = (self.incarnation, r.placement, index)
+            key = (self.incarnation, r.fence, index)
             assert key not in self.reported, f"{key} ended twice"
             self.reported[key] = r.kind
-            assert r.kind != "succeeded" or (r.placement, index) not in self.stopped, f"{key} succeeded after a stop"
+            assert r.kind != "succeeded" or (r.fence, index) not in self.stopped, f"{key} succeeded after a stop"
         if r.results is not None:
             assert r.kind == "succeeded"
             assert len(r.results) == r.stop - r.start
@@ -911,10 +911,10 @@ def check_events(events, slots):
                 work = COMMAND if amount % 5 == 0 else PYTHON
                 grace_ms = (amount % 2) * 100
                 new = assignment(
-                    world.next_placement, 1 + amount, work=work, timeout_ms=(amount % 3) * 200, grace_ms=grace_ms
+                    world.next_fence, 1 + amount, work=work, timeout_ms=(amount % 3) * 200, grace_ms=grace_ms
                 )
-                world.assigned[world.next_placement] = new
-                world.next_placement += 1
+                world.assigned[world.next_fence] = new
+                world.next_fence += 1
                 world.do(agent.assign([new], now))
             case "repeat" if world.assigned:
                 known = [p for p in agent.leases.held() if p in world.assigned]
@@ -964,14 +964,14 @@ def check_events(events, slots):
                 world.now += amount / 50
                 world.do(agent.tick(world.positions(), world.now))
             case "block":
-                known = [(r.assignment.placement, world.progress[s]) for s, r in world.running.items()]
+                known = [(r.assignment.fence, world.progress[s]) for s, r in world.running.items()]
                 world.blocked = set(known[: amount % 4])
                 world.do(agent.block(world.blocked, now))
             case "revoke":
                 world.do(agent.revoke(list(world.assigned)[-1 - amount % 3 :], now))
             case "revoke-tasks" if world.assigned:
-                placement = list(world.assigned)[-1 - amount % min(3, len(world.assigned))]
-                world.do(agent.revoke_tasks(placement, range(amount % 7, amount), now))
+                fence = list(world.assigned)[-1 - amount % min(3, len(world.assigned))]
+                world.do(agent.revoke_tasks(fence, range(amount % 7, amount), now))
             case "forget":
                 known = agent.leases.held()[:1]
                 world.do(agent.forget(known, now))
@@ -1047,4 +1047,4 @@ def test_a_long_lease_lets_tasks_continue_but_not_begin():
 
     assert agent.batch_ended(run.slot, run.number, 6.0) == []
     assert reports(agent) == [("succeeded", 1, 0, 1)]
-    assert [run.assignment.placement for run in agent.grant(12.0, now=7.0)] == [2]
+    assert [run.assignment.fence for run in agent.grant(12.0, now=7.0)] == [2]

@@ -12,9 +12,9 @@ from tiflow.exec.agent.shared import Death
 from tiflow.spec.model import HUNG, RUN_ALONE, TIMED_OUT, Python, TaskSpec
 
 
-def calls(placement, count, worker="a", timeout_ms=0, attempt=1):
+def calls(fence, count, worker="a", timeout_ms=0, attempt=1):
     spec = TaskSpec(Python("m:f"), count, timeout_ms=timeout_ms, grace_ms=1_000, calls_per_worker=9)
-    return Assignment(placement, "job", placement, spec, 0, count, attempt, worker=worker)
+    return Assignment(fence, "job", fence, spec, 0, count, attempt, worker=worker)
 
 
 def leased(slots):
@@ -24,7 +24,7 @@ def leased(slots):
 
 
 def ends(agent):
-    return {one.placement: (one.kind, one.exit_code) for one in agent.report_queue.unacknowledged()}
+    return {one.fence: (one.kind, one.exit_code) for one in agent.report_queue.unacknowledged()}
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
@@ -134,8 +134,8 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
         end(0)
 
     reports = agent.report_queue.unacknowledged()
-    reported = Counter((one.placement, index) for one in reports for index in range(one.start, one.stop))
-    assert reported == {(placement, index): 1 for placement, size in sizes.items() for index in range(size)}
+    reported = Counter((one.fence, index) for one in reports for index in range(one.start, one.stop))
+    assert reported == {(fence, index): 1 for fence, size in sizes.items() for index in range(size)}
     assert not agent.leases.assignments()
     assert not any(b"partial" in (one.results or ()) for one in reports), "a call has succeeded after its stop"
 

@@ -246,7 +246,7 @@ async def test_background_processes_get_the_grace_period_while_other_commands_en
     await leader.until(lambda: len(leader.ends()) == 3)
 
     assert leader.results(1) == {0: "all\n"}
-    assert [leader.ends()[placement, 0].kind for placement in (2, 3)] == ["succeeded", "canceled"]
+    assert [leader.ends()[fence, 0].kind for fence in (2, 3)] == ["succeeded", "canceled"]
     assert "background processes of this command were killed" in (executor.data_dir / "logs/2/0.1.err").read_text()
 
 
@@ -447,9 +447,9 @@ async def test_cpu_time_and_memory_of_an_attempt_are_reported(start, leader, tas
     await leader.until(lambda: len(leader.ends()) == 3)
 
     ends = leader.ends()
-    for placement in (1, 2):
-        assert 5_000 < ends[placement, 0].cpu_us < 10_000_000
-        assert 100 << 20 < ends[placement, 0].memory_bytes < 300 << 20
+    for fence in (1, 2):
+        assert 5_000 < ends[fence, 0].cpu_us < 10_000_000
+        assert 100 << 20 < ends[fence, 0].memory_bytes < 300 << 20
     assert ends[3, 0].memory_bytes < 100 << 20, "the peak memory is that of the attempt, not of its worker process"
 
 

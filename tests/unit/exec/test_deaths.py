@@ -34,7 +34,7 @@ def kill_within_s(request: pytest.FixtureRequest) -> float:
 
 
 async def start_sleeping_task(leader: FakeLeader, tasks: str, tmp_path: Path) -> list[int]:
-    """Start placement 1. Return the PIDs of its worker process and of the child process of that."""
+    """Start a task with fence 1. Return the PIDs of its worker process and of the worker's child."""
     mark = tmp_path / "mark"
     leader.assign(python(1, "tasks:sleep_with_child", path=[tasks], items=msgpack.encode([str(mark)])))
     await eventually(mark.exists)
@@ -76,8 +76,8 @@ async def test_the_supervisor_kills_tasks_at_the_ttl_when_the_agent_is_stopped(
 
 async def start_with_long_lease(leader: FakeLeader, task: pb.Assignment) -> None:
     leader.assign(task)
-    leader.send(long_leases=pb.LongLeases(ttls_ms={task.placement: 600_000}))
-    await leader.until(lambda: leader.started(task.placement) or leader.ends(task.placement))
+    leader.send(long_leases=pb.LongLeases(ttls_ms={task.fence: 600_000}))
+    await leader.until(lambda: leader.started(task.fence) or leader.ends(task.fence))
 
 
 async def test_only_the_attempt_with_the_long_lease_outlasts_a_stopped_agent(start, lead, tasks, tmp_path):
@@ -97,7 +97,7 @@ async def test_only_the_attempt_with_the_long_lease_outlasts_a_stopped_agent(sta
     go.touch()
 
     await leader.until(lambda: leader.ends(2))
-    assert [leader.ends()[placement, 0].kind for placement in (1, 2)] == ["released", "succeeded"]
+    assert [leader.ends()[fence, 0].kind for fence in (1, 2)] == ["released", "succeeded"]
 
 
 async def test_the_files_of_a_command_with_a_long_lease_are_collected_in_an_outage(start, lead, tasks, tmp_path):
@@ -176,17 +176,17 @@ async def test_a_refused_report_of_a_death_is_not_retried_and_does_not_delay_a_r
 
 
 async def start_with_unacknowledged_tasks(start, leader, tasks):
-    """Start an executor whose reports are not acknowledged. Return it and (placement, index) of its finished tasks.
+    """Start an executor whose reports are not acknowledged. Return it and (fence, index) of its finished tasks.
 
-    The reports of placement 2 were not even sent."""
+    The reports of lease 2 were not even sent."""
     executor = await start(leader)
     leader.acking = False
     ended = {(2, index) for index in range(100)}
-    for placement in (11, 12):
+    for fence in (11, 12):
         if len(leader.event_seqs) < 2:  # at most two batches are sent before the first is acknowledged
-            ended.add((placement, 0))
-            leader.assign(python(placement, "tasks:same", path=[tasks]))
-            await leader.until(lambda placement=placement: len(leader.event_seqs) == 2 or leader.ends(placement))
+            ended.add((fence, 0))
+            leader.assign(python(fence, "tasks:same", path=[tasks]))
+            await leader.until(lambda fence=fence: len(leader.event_seqs) == 2 or leader.ends(fence))
     leader.assign(python(2, "tasks:same", 100, path=[tasks]))
     await eventually(lambda: reported_tasks(spool.read(str(executor.data_dir / "journal"))[1]) == ended)
     assert not leader.ends(2)
@@ -230,7 +230,7 @@ async def test_results_that_the_agent_had_not_read_when_it_died_are_reported(sta
     executor.process.wait()
     await leader.until(lambda: leader.late_events)
 
-    assert [(e.placement, e.start, e.stop, e.kind, e.results) for e in leader.late_events] == [
+    assert [(e.fence, e.start, e.stop, e.kind, e.results) for e in leader.late_events] == [
         (1, 0, 1, "succeeded", msgpack.encode([msgpack.encode("ended")]))
     ]
 
@@ -253,7 +253,7 @@ async def test_a_large_result_and_files_that_were_still_in_the_sandbox_survive_t
     await start(leader, data_dir=executor.data_dir, wait=False)  # it removes all sandboxes
     await leader.until(lambda: len(leader.hellos) == 2)
 
-    assert [(event.placement, event.kind) for event in leader.late_events] == [(1, "succeeded")]
+    assert [(event.fence, event.kind) for event in leader.late_events] == [(1, "succeeded")]
     assert (executor.data_dir / "results/1/0.1").read_bytes() == msgpack.encode("x" * 100_000)
     assert (executor.data_dir / "files/1/0.1/out").read_text() == "0"
 
@@ -285,7 +285,7 @@ async def test_a_command_that_ended_while_the_agent_hung_is_reported_after_the_a
     executor.process.wait()
     await leader.until(lambda: len(leader.late_events) == 2)
 
-    assert sorted((e.placement, e.start, e.stop, e.kind, e.error, e.exit_code) for e in leader.late_events) == [
+    assert sorted((e.fence, e.start, e.stop, e.kind, e.error, e.exit_code) for e in leader.late_events) == [
         (1, 0, 1, "succeeded", "", 0),
         (1, 1, 2, "failed", "exit code 1", 1),
     ]
@@ -349,7 +349,7 @@ async def test_an_executor_restarts_when_its_supervisor_dies_and_releases_tasks_
 
     await leader.until(lambda: leader.late_events)
     assert not alive(int(mark.read_text()))
-    assert [(event.placement, event.kind) for event in leader.late_events] == [(2, "released")]
+    assert [(event.fence, event.kind) for event in leader.late_events] == [(2, "released")]
     await leader.until(lambda: leader.hellos[-1].incarnation == 0 and len(leader.hellos) > 1)
     leader.assign(command(3, "sh", "-c", "ulimit -Sn; env"))
     await leader.until(lambda: leader.ends(3))
@@ -363,10 +363,10 @@ async def test_an_executor_restarts_when_its_supervisor_dies_and_releases_tasks_
 async def test_a_supervisor_that_a_task_has_stopped_is_resumed(start, leader):
     executor = await start(leader)
 
-    for placement in range(1, 4):
+    for fence in range(1, 4):
         os.kill(executor.supervisor, signal.SIGSTOP)
-        leader.assign(command(placement, "true"))
-        await leader.until(lambda placement=placement: leader.ends(placement))
+        leader.assign(command(fence, "true"))
+        await leader.until(lambda fence=fence: leader.ends(fence))
 
 
 async def test_tasks_die_with_agent_and_supervisor_and_a_restarted_executor_waits_for_that(start, leader, tmp_path):

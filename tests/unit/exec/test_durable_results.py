@@ -43,7 +43,7 @@ async def test_a_durable_result_waits_for_room_beyond_the_time_limit(
 
     subprocess.run(["mount", "-o", "remount,nr_inodes=100", small_disk], check=True)
     await leader.until(lambda: len(leader.ends()) == 3)
-    assert [leader.ends()[placement, 0].kind for placement in (1, 2)] == ["succeeded"] * 2
+    assert [leader.ends()[fence, 0].kind for fence in (1, 2)] == ["succeeded"] * 2
 
 
 def waits(log: Path) -> bool:

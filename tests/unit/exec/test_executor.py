@@ -95,10 +95,10 @@ async def test_a_task_with_too_many_processes_or_too_large_files_fails_and_other
     leader.assign(python(4, "tasks:fill_disk", path=[tasks]))
     await leader.until(lambda: len(leader.ends()) == 3 and not leader.unhealthy)
 
-    ends = {placement: end.error for (placement, _), end in leader.ends().items()}
+    ends = {fence: end.error for (fence, _), end in leader.ends().items()}
     assert ends[2] == "killed: it had more than 40 processes and threads (limits.threads)"
-    for placement in (3, 4):
-        assert ends[placement].startswith("killed: the executor's disk was full, and its files took ")
+    for fence in (3, 4):
+        assert ends[fence].startswith("killed: the executor's disk was full, and its files took ")
     assert not list(executor.data_dir.rglob("big"))
     go.touch()
     await leader.until(lambda: leader.ends(1))

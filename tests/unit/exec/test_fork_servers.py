@@ -53,16 +53,16 @@ OBSTACLES = {
 
 @pytest.fixture
 def run(leader, tasks):
-    """Run the calls of a new placement, and return their results, or their errors."""
+    """Run the calls of a new lease, and return their results, or their errors."""
     (tasks / "preloaded.py").write_text(APP)
-    placements = count(1)
+    fences = count(1)
 
     async def run(function: str, calls: int = 1, **fields):
-        placement = next(placements)
+        fence = next(fences)
         fields = {"job_uid": 1, "grace_ms": 30_000, "recycle_after": 1} | fields
-        leader.assign(python(placement, function, calls, path=[tasks], **fields))
-        await leader.until(lambda: len(leader.ends(placement)) == calls)
-        return list(leader.results(placement).values()) or [end.error for end in leader.ends(placement).values()]
+        leader.assign(python(fence, function, calls, path=[tasks], **fields))
+        await leader.until(lambda: len(leader.ends(fence)) == calls)
+        return list(leader.results(fence).values()) or [end.error for end in leader.ends(fence).values()]
 
     return run
 
@@ -149,9 +149,9 @@ class App:
         self.leader, self.tasks = leader, tasks
         (tasks / "gated.py").write_text(GATED + more)
 
-    def call(self, placement: int, function: str = "pids", **fields) -> None:
+    def call(self, fence: int, function: str = "pids", **fields) -> None:
         work = Python(f"gated:{function}", (str(self.tasks),), program=Program("version"), fork="auto")
-        self.leader.assign(assignment(placement, work, 0, 1, env={MODULES_VARIABLE: "gated"}, **fields))
+        self.leader.assign(assignment(fence, work, 0, 1, env={MODULES_VARIABLE: "gated"}, **fields))
 
     async def arrivals(self, gate: str) -> list[int]:
         path = self.tasks / f"at-{gate}"
@@ -161,9 +161,9 @@ class App:
     def open(self, gate: str) -> None:
         (self.tasks / gate).touch()
 
-    async def result(self, placement: int):
-        await self.leader.until(lambda: self.leader.ends(placement))
-        (result,) = self.leader.results(placement).values()
+    async def result(self, fence: int):
+        await self.leader.until(lambda: self.leader.ends(fence))
+        (result,) = self.leader.results(fence).values()
         return result
 
 
@@ -299,9 +299,9 @@ async def test_a_log_handler_of_the_imports_keeps_shared_calls_apart(start, lead
     executor, app = await start(leader), App(leader, tasks, LOGGING)
     app.open("import")
 
-    for placement in (1, 2):
-        app.call(placement, "log", calls_per_worker=10, worker="w")
+    for fence in (1, 2):
+        app.call(fence, "log", calls_per_worker=10, worker="w")
 
-    for placement in (1, 2):
-        assert await app.result(placement) == (True, False)
-        assert (executor.data_dir / f"logs/{placement}/0.1.err").read_text() == "called\n"
+    for fence in (1, 2):
+        assert await app.result(fence) == (True, False)
+        assert (executor.data_dir / f"logs/{fence}/0.1.err").read_text() == "called\n"

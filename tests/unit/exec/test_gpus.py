@@ -102,7 +102,7 @@ def test_no_device_is_overbooked_and_all_tasks_start(needs, data):
         load = Counter[str]()
         for run in running:
             assert isinstance(run, Run)
-            need = needs[run.assignment.placement]
+            need = needs[run.assignment.fence]
             assert len(set(run.devices)) == -(-need // 1_000)
             load.update(dict.fromkeys(run.devices, min(need, 1_000)))
         assert max(load.values(), default=0) <= 1_000
@@ -111,18 +111,18 @@ def test_no_device_is_overbooked_and_all_tasks_start(needs, data):
         running += further
         started += further
 
-    order = [run.assignment.placement for run in started]
+    order = [run.assignment.fence for run in started]
     assert sorted(order) == list(range(len(needs)))
 
 
-def task(placement: int, gpu: int = 1_000, device: int = 0) -> Assignment:
+def task(fence: int, gpu: int = 1_000, device: int = 0) -> Assignment:
     spec = TaskSpec(COMMAND, 1, resources={"gpu": gpu} if gpu else {})
-    return Assignment(placement, "j", placement, spec, 0, 1, 1, devices=(device,))
+    return Assignment(fence, "j", fence, spec, 0, 1, 1, devices=(device,))
 
 
-def members(placement: int, start: int, stop: int) -> Assignment:
+def members(fence: int, start: int, stop: int) -> Assignment:
     spec = TaskSpec(COMMAND, 4, resources={"gpu": 1_000}, gang=True)
-    return Assignment(placement, "gang", 99, spec, start, stop, 1, is_ready=False)
+    return Assignment(fence, "gang", 99, spec, start, stop, 1, is_ready=False)
 
 
 def test_members_reserve_all_their_devices_or_none_and_then_nothing_delays_them():

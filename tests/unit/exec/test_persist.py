@@ -25,7 +25,7 @@ from tiflow.exec.worker.protocol.memory import SharedMemory, create_file
 from tiflow.spec.model import Python, TaskSpec
 
 LARGE = bytes(100_000)
-#: tasks 3 and 4 of job 7, in placement 5
+#: tasks 3 and 4 of job 7, with fence 5
 RUN = Run(0, 1, Assignment(5, "j", 7, TaskSpec(Python("a:b"), 5, outputs=("*",)), 3, 5, 1), 3, 5, ())
 FIRST = persist.task_of(RUN, 3)
 
@@ -74,7 +74,7 @@ def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, sandbox: str
 
     reports = salvage.reports(memory, sandbox)
 
-    assert [(one.placement, one.start, one.kind) for one in reports] == [(5, 3, "succeeded"), (5, 4, "succeeded")]
+    assert [(one.fence, one.start, one.kind) for one in reports] == [(5, 3, "succeeded"), (5, 4, "succeeded")]
     assert is_kept(tmp_path, 3)
     assert is_kept(tmp_path, 4)
 
@@ -99,24 +99,24 @@ def test_salvage_reports_a_single_task_only_if_its_result_is_durable(
     assert [report.kind for report in salvage.reports(memory, sandbox)] == kinds
 
 
-def test_salvage_gives_each_follower_its_own_outcome(sandbox: str, memory: int):
+def test_salvage_gives_each_prefetched_call_its_own_outcome(sandbox: str, memory: int):
     spec = TaskSpec(Python("a:b"))
-    first, *followers = (Run(0, n, Assignment(n, "j", n, spec, 0, 1, 1), 0, 1, ()) for n in (5, 6, 7))
-    Path(layout.batch_path(sandbox)).write_bytes(salvage.record(replace(first, followers=tuple(followers))))
+    first, *prefetched = (Run(0, n, Assignment(n, "j", n, spec, 0, 1, 1), 0, 1, ()) for n in (5, 6, 7))
+    Path(layout.batch_path(sandbox)).write_bytes(salvage.record(replace(first, prefetched=tuple(prefetched))))
     write(memory, [End(b"a", 1), End(None, 1, "error")], fence=5, start=0)
 
-    assert [(one.placement, one.kind) for one in salvage.reports(memory, sandbox)] == [
+    assert [(one.fence, one.kind) for one in salvage.reports(memory, sandbox)] == [
         (5, "succeeded"),
         (6, "failed"),
     ]
 
 
-@pytest.mark.parametrize(("placement", "start", "count"), [(6, 3, 1), (5, 0, 1), (5, 3, 3)])
+@pytest.mark.parametrize(("fence", "start", "count"), [(6, 3, 1), (5, 0, 1), (5, 3, 3)])
 def test_a_task_cannot_report_for_tasks_outside_of_its_batch(
-    tmp_path: Path, sandbox: str, memory: int, placement: int, start: int, count: int
+    tmp_path: Path, sandbox: str, memory: int, fence: int, start: int, count: int
 ):
     ends = [finish(sandbox, index) for index in range(start, start + count)]
-    write(memory, ends, fence=placement, start=start)
+    write(memory, ends, fence=fence, start=start)
 
     assert salvage.reports(memory, sandbox) == []
     assert os.listdir(tmp_path) == ["work"]

@@ -193,13 +193,13 @@ async def test_a_command_in_a_preforked_child_gets_the_same_as_a_forked_one(star
     leader.assign(forked)
     await leader.until(leader.ends)
 
-    placement = await start_in_preforked_child(executor, leader, forked)
-    await leader.until(lambda: leader.ends(placement))
+    fence = await start_in_preforked_child(executor, leader, forked)
+    await leader.until(lambda: leader.ends(fence))
 
     expected = (executor.data_dir / "logs/1/0.1.out").read_text()
     assert "KEY=[secret default/key]" in expected
-    assert (executor.data_dir / f"logs/{placement}/0.1.out").read_text() == expected
-    assert leader.ends()[1, 0].exit_code == leader.ends()[placement, 0].exit_code == 3
+    assert (executor.data_dir / f"logs/{fence}/0.1.out").read_text() == expected
+    assert leader.ends()[1, 0].exit_code == leader.ends()[fence, 0].exit_code == 3
 
     # these fail in a preforked child, or are too large for one
     (plain := tmp_path / "plain").write_text(f"cat >>{tmp_path}/ran")
@@ -209,7 +209,7 @@ async def test_a_command_in_a_preforked_child_gets_the_same_as_a_forked_one(star
     await leader.until(lambda: all(map(leader.ends, (2, 3, 4))))
 
     assert (tmp_path / "ran").read_text() == "once\n"
-    assert [leader.ends()[placement, 0].exit_code for placement in (2, 3, 4)] == [0, NOT_STARTED, 0]
+    assert [leader.ends()[fence, 0].exit_code for fence in (2, 3, 4)] == [0, NOT_STARTED, 0]
     assert leader.ends()[3, 0].error == "program '/no/such/program' not found on this executor"
 
 
@@ -217,10 +217,10 @@ async def test_a_command_in_a_preforked_child_gets_the_same_as_a_forked_one(star
 async def test_commands_go_on_when_the_fork_server_or_its_preforked_children_hang_or_die(start, leader):
     executor = await start(leader)
 
-    async def check_commands(placement: int, count: int) -> None:
-        leader.assign(command(placement, "true", stop=count))
-        await leader.until(lambda: len(leader.ends(placement)) == count)
-        assert {end.error for end in leader.ends(placement).values()} == {""}
+    async def check_commands(fence: int, count: int) -> None:
+        leader.assign(command(fence, "true", stop=count))
+        await leader.until(lambda: len(leader.ends(fence)) == count)
+        assert {end.error for end in leader.ends(fence).values()} == {""}
 
     async def kill(pids: list[int]) -> None:
         for pid in pids:
@@ -259,9 +259,9 @@ async def test_a_command_in_a_preforked_child_keeps_its_daemon_and_its_files_to_
     assert daemon in descendants(pid)
 
     of_supervisor = {os.readlink(f"/proc/{pid}/fd/1"), *sockets_of(executor.supervisor)}
-    for placement in (2, 3, 4):  # the last worker process is forked after the command has started
-        leader.assign(python(placement, "tasks:leave", path=[tasks]))
-        await leader.until(lambda placement=placement: leader.ends(placement))
+    for fence in (2, 3, 4):  # the last worker process is forked after the command has started
+        leader.assign(python(fence, "tasks:leave", path=[tasks]))
+        await leader.until(lambda fence=fence: leader.ends(fence))
     leader.assign(python(5, "tasks:pid", path=[tasks], items=msgpack.encode([0])))
     await leader.until(lambda: leader.ends(5))
     assert of_supervisor.isdisjoint(map(os.readlink, Path(f"/proc/{leader.results(5)[0]}/fd").iterdir()))

@@ -25,7 +25,7 @@ def test_concurrent_calls_have_their_own_records_which_are_used_again(
     os.close(writer._fd)
     data = path.read_bytes()
 
-    found = [(one.placement, one.task_index, one.total, one.message.decode()) for one in progress.parse(data)]
+    found = [(one.fence, one.task_index, one.total, one.message.decode()) for one in progress.parse(data)]
 
     assert found == [(1, 0, 2, "é" * 100), (2, 99, None, "")]
     half_written = data[:20] + b"\xff" + data[21:]

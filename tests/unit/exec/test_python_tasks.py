@@ -272,7 +272,7 @@ async def test_a_new_job_imports_the_current_modules_in_its_path_before_standard
     leader.assign(python(3, "tasks:same", path=[tasks]))
     await leader.until(lambda: len(leader.ends()) == 3)
 
-    assert [leader.results(placement) for placement in (1, 2, 3)] == [{0: 0}, {0: True}, {0: "own"}]
+    assert [leader.results(fence) for fence in (1, 2, 3)] == [{0: 0}, {0: True}, {0: "own"}]
 
 
 # ---- worker processes
@@ -281,9 +281,9 @@ async def test_a_new_job_imports_the_current_modules_in_its_path_before_standard
 async def test_a_worker_process_without_a_program_serves_the_tasks_of_one_job(start, leader, tasks):
     await start(leader)
 
-    for placement in range(1, 7):
-        leader.assign(python(placement, "tasks:pid", 3, path=[tasks], job_uid=1 + placement % 2))
-        await leader.until(lambda placement=placement: len(leader.ends(placement)) == 3)
+    for fence in range(1, 7):
+        leader.assign(python(fence, "tasks:pid", 3, path=[tasks], job_uid=1 + fence % 2))
+        await leader.until(lambda fence=fence: len(leader.ends(fence)) == 3)
 
     odd, even = ({pid for p in range(start, 7, 2) for pid in leader.results(p).values()} for start in (1, 2))
     assert (len(odd), len(even)) == (1, 1)
@@ -442,9 +442,7 @@ def register(i):
 @pytest.fixture
 def endings(tasks):
     (tasks / "endings.py").write_text(ENDINGS)
-    return lambda placement, name, stop=1, **fields: python(
-        placement, f"endings:{name}", stop, path=[tasks], **fields
-    )
+    return lambda fence, name, stop=1, **fields: python(fence, f"endings:{name}", stop, path=[tasks], **fields)
 
 
 async def test_a_forked_child_exits_like_a_program_and_stores_no_result(start, leader, endings):

@@ -147,13 +147,13 @@ async def test_the_reports_of_short_jobs_share_a_message(lead: Any, tmp_path: Pa
     runner.assign = backlog.extend
     monkeypatch.setattr(agent, "assignments", lambda: backlog)
     connected = asyncio.create_task(session_with(leader, runner, tmp_path, agent=agent).run())
-    leader.assign(*(python(placement, "m:f", tentative=True) for placement in (1, 2)))
+    leader.assign(*(python(fence, "m:f", tentative=True) for fence in (1, 2)))
     await leader.until(lambda: backlog)
 
-    agent.report_queue.ended(backlog.pop().placement, 0, 1, "succeeded")
+    agent.report_queue.ended(backlog.pop().fence, 0, 1, "succeeded")
     beats = len(leader.beats)
     await leader.until(lambda: len(leader.beats) >= beats + 2)
-    agent.report_queue.ended(backlog.pop().placement, 0, 1, "succeeded")
+    agent.report_queue.ended(backlog.pop().fence, 0, 1, "succeeded")
     await leader.until(lambda: len(leader.events) == 2)
     connected.cancel()
     await asyncio.wait([connected])

@@ -74,7 +74,7 @@ SHARED = {"calls_per_worker": 10, "worker": "w"}
 @pytest.fixture
 def call(tasks):
     (tasks / "calls.py").write_text(CALLS)
-    return lambda placement, name, **fields: python(placement, f"calls:{name}", 1, path=[tasks], job_uid=1, **fields)
+    return lambda fence, name, **fields: python(fence, f"calls:{name}", 1, path=[tasks], job_uid=1, **fields)
 
 
 async def test_a_thread_that_outlasts_the_grace_period_of_its_call_ends_the_process(start, leader, tasks, call):
@@ -111,19 +111,19 @@ async def test_the_asyncio_tasks_of_a_plain_setup_run_during_async_calls(start, 
 
 
 async def test_a_process_that_is_never_idle_is_replaced_when_memory_is_short(start, leader, call):
-    async def pid_of(placement: int, name: str) -> int:
-        leader.assign(call(placement, name, **SHARED))
-        await leader.until(partial(leader.ends, placement))
-        return leader.results(placement)[0]
+    async def pid_of(fence: int, name: str) -> int:
+        leader.assign(call(fence, name, **SHARED))
+        await leader.until(partial(leader.ends, fence))
+        return leader.results(fence)[0]
 
     executor = await start(leader, slots=2, resources={"memory": "100MiB"})
     await pid_of(1, "waits")
     first = await pid_of(2, "step")
     leader.assign(call(3, "waits", **SHARED), call(4, "model", **SHARED))
 
-    assert {await pid_of(placement, "step") for placement in range(10, 18)} == {first}
+    assert {await pid_of(fence, "step") for fence in range(10, 18)} == {first}
     await leader.until(partial(leader.ends, 4))
-    pids = [await pid_of(placement, "leak") for placement in range(20, 26)]
+    pids = [await pid_of(fence, "leak") for fence in range(20, 26)]
 
     assert pids[0] == first != pids[-1]
     assert any("short of memory" in log.read_text() for log in executor.data_dir.glob("logs/*/*.err"))

@@ -13,12 +13,12 @@ HELLO = pb.Hello(uid="u", boot_id="b", incarnation=7, cluster_id="c", gone=True)
 
 
 def ends(batches):
-    """Return (placement, index) of all tasks that have events in the batches."""
-    return {(e.placement, i) for batch in batches for e in batch.events for i in range(e.start, e.stop)}
+    """Return (fence, index) of all tasks that have events in the batches."""
+    return {(e.fence, i) for batch in batches for e in batch.events for i in range(e.start, e.stop)}
 
 
 def unacknowledged(queue):
-    return {(r.placement, i) for r in queue.unacknowledged() for i in range(r.start, r.stop)}
+    return {(r.fence, i) for r in queue.unacknowledged() for i in range(r.start, r.stop)}
 
 
 @settings(max_examples=60, deadline=None)
@@ -35,16 +35,16 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
     kept.compact_bytes = compact_bytes
 
     for number, step in enumerate(steps):
-        placement = 1 + number % 2
+        fence = 1 + number % 2
         match step:
             case "succeed":
-                queue.succeeded(placement, at[placement], [b"x", KeptResult(10, "sha")], 5)
-                at[placement] += 2
+                queue.succeeded(fence, at[fence], [b"x", KeptResult(10, "sha")], 5)
+                at[fence] += 2
             case "fail":
-                queue.ended(placement, at[placement], at[placement] + 1, "failed", error="no")
-                at[placement] += 1
+                queue.ended(fence, at[fence], at[fence] + 1, "failed", error="no")
+                at[fence] += 1
             case "start":
-                queue.started(placement, at[placement], at[placement] + 1)
+                queue.started(fence, at[fence], at[fence] + 1)
             case "keep":
                 kept.keep(queue)
             case "take" if queue.sendable:
@@ -58,7 +58,7 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
     hello, batches = spool.read(path)
     assert hello == HELLO
     assert unacknowledged(queue) <= ends(batches)
-    assert ends(batches) <= {(placement, i) for placement, stop in at.items() for i in range(stop)}
+    assert ends(batches) <= {(fence, i) for fence, stop in at.items() for i in range(stop)}
 
 
 def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
@@ -137,8 +137,8 @@ def test_many_reports_are_split_into_records_that_can_be_read(tmp_path, monkeypa
     path = tmp_path / "journal"
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
-    for placement in range(100):
-        queue.succeeded(placement, 0, [b"x" * 256] * 60, 5)
+    for fence in range(100):
+        queue.succeeded(fence, 0, [b"x" * 256] * 60, 5)
 
     kept.keep(queue)
     assert ends(spool.read(str(path))[1]) == unacknowledged(queue)

@@ -78,13 +78,13 @@ def stubborn(tasks):
     """Return a function that builds an assignment of the module above, or of a command that traps SIGTERM."""
     (tasks / "stubborn.py").write_text(STUBBORN)
 
-    def build(name, stop=1, placement=1, **fields):
+    def build(name, stop=1, fence=1, **fields):
         fields = {"grace_ms": HOUR_MS, "job_uid": 1} | fields
         if name == "command":
-            return command(placement, "sh", "-c", TRAP, str(tasks), **fields)
+            return command(fence, "sh", "-c", TRAP, str(tasks), **fields)
         if name == "shared":
             name, fields = "swallows_async", fields | {"calls_per_worker": 2, "worker": "w"}
-        return python(placement, f"stubborn:{name}", stop, path=[tasks], **fields)
+        return python(fence, f"stubborn:{name}", stop, path=[tasks], **fields)
 
     return build
 
@@ -97,7 +97,7 @@ async def test_a_task_that_handles_its_stop_learns_the_reason_and_does_not_succe
     leader.assign(stubborn(name))
     await eventually((tasks / "up").exists)
 
-    leader.send(revoke=pb.Revoke(term=leader.term, placements=[1], reason="preempted"))
+    leader.send(revoke=pb.Revoke(term=leader.term, fences=[1], reason="preempted"))
     await leader.until(leader.ends)
 
     assert leader.ends()[1, 0].kind == "canceled"
@@ -107,8 +107,8 @@ async def test_a_task_that_handles_its_stop_learns_the_reason_and_does_not_succe
 @pytest.mark.parametrize("name", ["handles", "raises"])
 async def test_a_timeout_stays_a_timeout_and_the_process_runs_no_further_task(start, leader, tasks, stubborn, name):
     await start(leader)
-    leader.assign(stubborn("pid", placement=2))  # the imports must not use up the time limit
-    leader.assign(stubborn(name, timeout_ms=TASK_TIMEOUT_MS), stubborn("pid", placement=3))
+    leader.assign(stubborn("pid", fence=2))  # the imports must not use up the time limit
+    leader.assign(stubborn(name, timeout_ms=TASK_TIMEOUT_MS), stubborn("pid", fence=3))
     await leader.until(lambda: len(leader.ends()) == 3)
 
     assert (leader.ends()[1, 0].kind, leader.ends()[1, 0].error) == ("failed", TIMED_OUT)

@@ -30,7 +30,7 @@ async def test_messages_that_exceed_the_windows_of_http_arrive_in_order(leader):
         stream.begin(leader.address, None)
         stream.send(HELLO)
         for seq in range(1, 5):
-            event = pb.TaskEvent(placement=seq, results=bytes(3 << 20))
+            event = pb.TaskEvent(fence=seq, results=bytes(3 << 20))
             stream.send(pb.ExecutorMessage(events=pb.Events(seq=seq, events=[event])))
         assert (await stream.read()).HasField("welcome")
         assert [(await stream.read()).events_ack.seq for _ in range(4)] == [1, 2, 3, 4]

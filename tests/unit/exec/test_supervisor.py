@@ -257,7 +257,7 @@ def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(isolator, orde
         (report,) = salvage.commands(fd) or [None]
         os.close(fd)
         if order == "none":
-            assert (report.placement, report.start, report.stop, report.kind) == (7, 5, 6, "failed")
+            assert (report.fence, report.start, report.stop, report.kind) == (7, 5, 6, "failed")
             assert (report.error, report.exit_code) == ("exit code 3", 3)
             assert report.cpu_us > 0
         else:

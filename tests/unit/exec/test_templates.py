@@ -71,7 +71,7 @@ async def prepared_template(tmp_path, **fields):
     preparer.begin(replace(first, secrets={"DB": "first"}))
     await eventually(lambda: preparer._context.agent.prepared.called)
     await asyncio.sleep(0)
-    return preparer, replace(first, placement=2, job_uid=2, secrets={"DB": "second"})
+    return preparer, replace(first, fence=2, job_uid=2, secrets={"DB": "second"})
 
 
 async def test_a_preparation_is_reused_until_a_file_changes(tmp_path):

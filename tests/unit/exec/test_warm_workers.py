@@ -61,18 +61,18 @@ def run(leader, tmp_path):
     """Run two tasks as a new job of a program, and return their results."""
     (tmp_path / "app.py").write_text(APP)
     (tmp_path / "boot.py").write_text("import os, sys\ndef up(): os.environ['PREPARED'] = str('app' in sys.modules)")
-    placements = count(1)
+    fences = count(1)
 
     async def run(function: str, program: str = "a", sent: bytes = b"", *, message=None, **fields):
-        placement = next(placements)
-        assignment = python(placement, f"app:{function}", 2, path=[tmp_path])
+        fence = next(fences)
+        assignment = python(fence, f"app:{function}", 2, path=[tmp_path])
         assignment.MergeFrom(pb.Assignment(**message or {}))
         task = msgpack.decode(assignment.spec, type=TaskSpec)
         work = replace(task.work, program=Program(program), code=sent)
         assignment.spec = msgpack.encode(replace(task, work=work, **fields))
         leader.assign(assignment)
-        await leader.until(lambda: len(leader.ends(placement)) == 2)
-        return list(leader.results(placement).values())
+        await leader.until(lambda: len(leader.ends(fence)) == 2)
+        return list(leader.results(fence).values())
 
     return run
 

@@ -325,7 +325,7 @@ def test_a_short_call_gets_its_result_before_the_commit_and_is_still_released(se
     own = SimpleNamespace(executor_uid=call.lease.seat.executor, incarnation=call.lease.seat.incarnation)
 
     def report(session: Any = own, result: object = b"\x14", kind: str = "succeeded") -> bool:
-        event = pb.TaskEvent(placement=fence, start=1, stop=2, kind=kind, results=msgpack.encode([result]))
+        event = pb.TaskEvent(fence=fence, start=1, stop=2, kind=kind, results=msgpack.encode([result]))
         return servers.do(lambda: awaited[fence](session, event))
 
     assert not report(SimpleNamespace(executor_uid="another", incarnation=own.incarnation))

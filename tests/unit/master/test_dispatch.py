@@ -71,8 +71,8 @@ async def test_executors_learn_of_cancellations_drains_and_ends(stage: Stage):
     await stage.proposer.propose(maps.cancel_items, stage.job.uid, 0, 1, stops_running=True)
     await stage.proposer.propose(executors.drain, "e1", 0)
     await stage.until(lambda: len(revocations(stage)) == 2)
-    first, second = (one.placement for one in stage.assignments())
-    assert [(list(one.placements), one.reason) for one in revocations(stage)] == [
+    first, second = (one.fence for one in stage.assignments())
+    assert [(list(one.fences), one.reason) for one in revocations(stage)] == [
         ([first], "canceled"),
         ([second], "drained"),
     ]
@@ -125,7 +125,7 @@ async def test_the_last_acknowledgement_waits_for_another_message_unless_the_exe
 
 
 async def test_a_new_session_receives_what_it_has_missed_and_assignments_come_before_revocations(stage: Stage):
-    first, second = (one.placement for one in stage.assignments())
+    first, second = (one.fence for one in stage.assignments())
     stage.leader.registration.close_session(stage.session)
     await stage.proposer.propose(jobs.cancel, "j")
 
@@ -134,7 +134,7 @@ async def test_a_new_session_receives_what_it_has_missed_and_assignments_come_be
     kinds = [one.WhichOneof("body") for one in stage.received]
     assert kinds == ["welcome", "assignments", "blocked", "revoke", "revoke"]
     assert list(stage.received[0].welcome.unknown) == [7]
-    assert [one.placement for one in stage.assignments()] == [second]
+    assert [one.fence for one in stage.assignments()] == [second]
 
 
 async def test_a_lease_from_before_a_restore_is_replaced_unless_it_is_running(stage: Stage):
@@ -142,13 +142,13 @@ async def test_a_lease_from_before_a_restore_is_replaced_unless_it_is_running(st
         state.cluster.put(replace(state.cluster_row, histories=(History("c1"), History(""))))
         name_history(state)
 
-    first, second = (one.placement for one in stage.assignments())
+    first, second = (one.fence for one in stage.assignments())
     await stage.proposer.propose(restore)
 
     await reconnect(stage, first)
     await stage.until(stage.assignments)
 
-    assert [(one.start, one.placement > second) for one in stage.assignments()] == [(1, True)]
+    assert [(one.start, one.fence > second) for one in stage.assignments()] == [(1, True)]
 
 
 @pytest.mark.parametrize(
@@ -182,7 +182,7 @@ async def test_a_task_that_is_released_after_it_has_begun_gets_a_new_attempt(sta
 
 async def test_events_about_other_tasks_are_ignored_and_unreadable_results_fail_the_attempt(stage: Stage):
     beyond, backwards, unknown = stage.event(0), stage.event(0), stage.event(0)
-    beyond.stop, backwards.start, unknown.placement = (1 << 32) - 1, 1, 5
+    beyond.stop, backwards.start, unknown.fence = (1 << 32) - 1, 1, 5
 
     await stage.report(beyond, backwards, unknown, stage.event(0, "exploded"))
     assert len(stage.state.index.fences) == 2

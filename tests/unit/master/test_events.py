@@ -19,7 +19,7 @@ def test_large_values_of_an_event_are_truncated():
     admitted = admission.admit(JobSpec("job", TaskSpec(Command(("false",)))), "ada")
     uid = cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid
     event = pb.TaskEvent(
-        placement=cluster[uid].lease.fence,
+        fence=cluster[uid].lease.fence,
         stop=1,
         kind="failed",
         exit_code=1,
@@ -50,7 +50,7 @@ def test_large_values_of_an_event_are_truncated():
     ],
 )
 def test_tasks_with_unreadable_results_have_failed(results, error):
-    received = pb.TaskEvent(placement=1, start=4, stop=6, kind="succeeded", results=results)
+    received = pb.TaskEvent(fence=1, start=4, stop=6, kind="succeeded", results=results)
 
     outcome = _success(received, 2)
 

@@ -69,7 +69,7 @@ def start(actions: list[Action]) -> None:
 
 
 TASK = TaskSpec(Command(("echo", "{item}")))
-ASSIGNMENT = pb.Assignment(placement=1, job_id="j", job_uid=1, spec=encode(TASK), stop=2, attempt=1, items=ITEMS[0])
+ASSIGNMENT = pb.Assignment(fence=1, job_id="j", job_uid=1, spec=encode(TASK), stop=2, attempt=1, items=ITEMS[0])
 
 
 def with_task_spec(task: Any) -> pb.Assignment:
@@ -87,7 +87,7 @@ def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assi
     try:
         assignment = executors.assignment(message)
     except TiflowError as error:
-        agent.refuse(message.placement, message.start, message.stop, str(error))
+        agent.refuse(message.fence, message.start, message.stop, str(error))
     else:
         start(agent.assign([assignment], 1.0))
     agent.drain(2.0)
@@ -95,7 +95,7 @@ def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assi
         executors.events(agent.report_queue.take())
 
 
-EVENT = pb.TaskEvent(placement=1, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)
+EVENT = pb.TaskEvent(fence=1, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)
 
 
 @pytest.mark.tier(2)
@@ -104,8 +104,8 @@ def test_any_event_leaves_a_job_that_can_be_shown(message: pb.TaskEvent):
     cluster = Cluster()
     executor = cluster.join(labels={"zone": "a"})
     uid = submit(cluster, JOBS[1])
-    if message.placement == EVENT.placement:
-        message.placement = cluster.running()[0].lease.fence
+    if message.fence == EVENT.fence:
+        message.fence = cluster.running()[0].lease.fence
 
     cluster.run(record_event, executor=executor.uid, incarnation=executor.incarnation, event=message)
 

@@ -39,7 +39,7 @@ async def test_a_silent_executor_comes_back_only_after_its_lost_attempts_are_com
     await stage.report(stage.event(0))
     await stage.start("long", lease_ms=600_000)
     await stage.until(lambda: stage.assignments("long"))
-    short, long = stage.event(1).placement, stage.event(0, job_id="long").placement
+    short, long = stage.event(1).fence, stage.event(0, job_id="long").fence
     hello = pb.Hello(uid="u1", incarnation=stage.session.incarnation, held=[short, long])
     leases = stage.leader.leases
     later_s = leases._now_s() + 100

@@ -36,15 +36,15 @@ class DecodedTemplate(Struct, eq=False):
     #: An earlier assignment after its preparation, without its arguments and secrets. Later assignments reuse that
     #: preparation; see `tiflow.exec.prepare.pipeline`.
     prepared: "Assignment | None" = None
-    #: How many calls may follow the first call of a batch. It grows while batches are completed, and starts again at
-    #: 1 when followers come back, so that calls which always end their batch do not drag others back and forth.
-    followers_max: int = 8
+    #: How many calls a worker may prefetch. The number grows while batches are completed, and starts again at 1 when
+    #: prefetched calls come back, so that calls which always end their batch do not drag others back and forth.
+    prefetch_max: int = 8
 
 
 class Assignment(Struct, frozen=True):
     """Tasks [start, stop) of a job that the leader placed on this executor."""
 
-    placement: int
+    fence: int
     job_id: str
     job_uid: int
     spec: TaskSpec  #: without its items
@@ -151,7 +151,7 @@ def call_id(number: int, index: int) -> int:
 
 
 class Run(Struct, frozen=True):
-    """Start tasks [start, stop) of a placement in a slot.
+    """Start tasks [start, stop) of a lease in a slot.
 
     A negative slot is a shared process, which accepts more batches while it runs and starts their calls at once."""
 
@@ -162,13 +162,13 @@ class Run(Struct, frozen=True):
     stop: int
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
     devices: tuple[str, ...] = ()  #: its GPUs, by their numbers or UUIDs on this machine
-    #: Batches of other placements that the same process runs next, with consecutive numbers. If there are any, this
-    #: batch and each follower have one task.
-    followers: tuple["Run", ...] = ()
+    #: Batches of other leases that the same process runs next, with consecutive numbers. If there are any, this
+    #: batch and each prefetched call have one task.
+    prefetched: tuple["Run", ...] = ()
 
 
 class Skip(Struct, frozen=True):
-    """Start no further tasks of the slot's batch, and none of its followers."""
+    """Start no further tasks of the slot's batch, and none of its prefetched calls."""
 
     slot: int
     number: int
@@ -207,7 +207,7 @@ class KillAll(Struct, frozen=True):
 
 
 class Replicate(Struct, frozen=True):
-    """Copy the result of a placement's only task to two machines, then call `Agent.replicated`."""
+    """Copy the result of a lease's only task to two machines, then call `Agent.replicated`."""
 
     assignment: Assignment
     result: KeptResult

@@ -115,7 +115,7 @@ class Agent:
         accepted = []
         has_allocations = False
         for assignment in assignments:
-            if assignment.placement in reported:
+            if assignment.fence in reported:
                 continue
             lease = self.leases.add(assignment, now)
             if lease is None:

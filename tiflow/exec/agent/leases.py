@@ -57,7 +57,7 @@ class Leases:
 
     def add(self, assignment: Assignment, now: float) -> Lease | None:
         """Return the new lease, or None if the lease is already known or has no tasks left."""
-        fence = assignment.placement
+        fence = assignment.fence
         if fence in self.by_fence:
             return None
         waiting = _unended_ranges(assignment)
@@ -71,7 +71,7 @@ class Leases:
         return lease
 
     def prepared(self, assignment: Assignment, now: float) -> None:
-        lease = self.by_fence.get(assignment.placement)
+        lease = self.by_fence.get(assignment.fence)
         if lease is None:
             return
         lease.assignment, lease.assigned_at = assignment, now

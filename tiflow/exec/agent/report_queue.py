@@ -18,7 +18,7 @@ BATCHES_IN_FLIGHT_MAX = 2
 BATCH_REPORTS_MAX = 512
 BATCH_BYTES_MAX = 1 << 20
 
-_placement_of = attrgetter("placement")
+_fence_of = attrgetter("fence")
 _outcome_of = attrgetter("kind", "error", "exit_code", "final", "retry_after_ms", "exception")
 
 
@@ -46,9 +46,9 @@ class TaskEnd(Struct):
 
 
 class PendingReport(Struct, array_like=True):
-    """An event of tasks [start, stop) of a placement; see `TaskEvent` in tiflow.proto."""
+    """An event of tasks [start, stop) of a lease; see `TaskEvent` in tiflow.proto."""
 
-    placement: int
+    fence: int
     start: int
     stop: int
     kind: str  #: started, succeeded, failed, canceled, released
@@ -76,8 +76,8 @@ class ReportQueue:
         self.in_flight: dict[int, ReportBatch] = {}  #: sent batches by sequence number, ascending
         self.pending: dict[int, PendingReport] = {}  #: reports that are in no batch yet, by number, ascending
         self._number = 0  #: number of the newest report
-        self._open: dict[tuple[int, int], int] = {}  #: (placement, stop) → pending report that can be extended
-        self._started: dict[tuple[int, int], int] = {}  #: (placement, index) → its pending `started` report
+        self._open: dict[tuple[int, int], int] = {}  #: (fence, stop) → pending report that can be extended
+        self._started: dict[tuple[int, int], int] = {}  #: (fence, index) → its pending `started` report
         self.unspooled: dict[int, PendingReport] = {}  #: ended tasks that are not in the report spool yet
         self._seq = 0
         self.totals = dict.fromkeys(("succeeded", "failed", "canceled", "released"), 0)  #: ended tasks, for metrics
@@ -97,16 +97,16 @@ class ReportQueue:
         reports: list[PendingReport] = []
         for batch in self.in_flight.values():
             reports += batch.reports
-        return dict.fromkeys(map(_placement_of, (*reports, *self.pending.values())))
+        return dict.fromkeys(map(_fence_of, (*reports, *self.pending.values())))
 
-    def started(self, placement: int, start: int, stop: int) -> None:
-        self._append(PendingReport(placement, start, stop, "started"))
+    def started(self, fence: int, start: int, stop: int) -> None:
+        self._append(PendingReport(fence, start, stop, "started"))
         if stop == start + 1:
-            self._started[placement, start] = self._number
+            self._started[fence, start] = self._number
 
     def succeeded(
         self,
-        placement: int,
+        fence: int,
         start: int,
         results: Sequence[Result],
         run_us: int,
@@ -116,14 +116,14 @@ class ReportQueue:
     ) -> None:
         """Report that tasks [start, start + len(results)) succeeded, with these results."""
         size = sum(map(_size, results))
-        report = PendingReport(placement, start, start + len(results), "succeeded", list(results), run_us=run_us)
+        report = PendingReport(fence, start, start + len(results), "succeeded", list(results), run_us=run_us)
         report.cpu_us, report.memory_bytes = cpu_us, memory_bytes
         report.bytes += size
         self._end(report)
 
     def ended(
         self,
-        placement: int,
+        fence: int,
         start: int,
         stop: int,
         kind: str,
@@ -140,9 +140,7 @@ class ReportQueue:
         memory_bytes: int = 0,
     ) -> None:
         """Report that tasks [start, stop) ended without a result."""
-        report = PendingReport(
-            placement, start, stop, kind, None, error, exit_code, final, run_us, cpu_us, memory_bytes
-        )
+        report = PendingReport(fence, start, stop, kind, None, error, exit_code, final, run_us, cpu_us, memory_bytes)
         report.exception = exception
         report.bytes += 4 * len(error) + _size(exception or b"")
         report.step, report.retry_after_ms = step, retry_after_ms
@@ -165,9 +163,9 @@ class ReportQueue:
             report = self.pending.pop(number)
             taken.append(report)
             if report.kind == "started":
-                self._started.pop((report.placement, report.start), None)
-            elif self._open.get((report.placement, report.stop)) == number:
-                del self._open[report.placement, report.stop]
+                self._started.pop((report.fence, report.start), None)
+            elif self._open.get((report.fence, report.stop)) == number:
+                del self._open[report.fence, report.stop]
         batch = self.in_flight[self._seq] = ReportBatch(self._seq, tuple(taken))
         return batch
 
@@ -187,10 +185,10 @@ class ReportQueue:
             if sent <= seq:
                 del self.in_flight[sent]
 
-    def forget(self, placements: Sequence[int]) -> None:
-        """Drop the pending reports of placements. Batches in flight stay; the leader ignores such reports in them."""
-        unwanted = set(placements)
-        self.pending = {n: r for n, r in self.pending.items() if r.placement not in unwanted}
+    def forget(self, fences: Sequence[int]) -> None:
+        """Drop the pending reports of leases. Batches in flight stay; the leader ignores such reports in them."""
+        unwanted = set(fences)
+        self.pending = {n: r for n, r in self.pending.items() if r.fence not in unwanted}
         self._open = {k: n for k, n in self._open.items() if k[0] not in unwanted}
         self._started = {k: n for k, n in self._started.items() if k[0] not in unwanted}
 
@@ -205,10 +203,10 @@ class ReportQueue:
         self.totals[report.kind] = self.totals.get(report.kind, 0) + report.stop - report.start
         if self._started:
             for index in range(report.start, report.stop):
-                number = self._started.pop((report.placement, index), None)
+                number = self._started.pop((report.fence, index), None)
                 if number is not None:  # the end replaces a `started` that was not sent
                     del self.pending[number]
-        number = self._open.pop((report.placement, report.start), None)
+        number = self._open.pop((report.fence, report.start), None)
         if number is not None and _may_merge(self.pending[number], report):
             last = self.pending[number]
             last.stop = report.stop
@@ -228,7 +226,7 @@ class ReportQueue:
             self._append(report)
             number = self._number
             self.unspooled[number] = report
-        self._open[report.placement, report.stop] = number
+        self._open[report.fence, report.stop] = number
 
     def _append(self, report: PendingReport) -> None:
         self._number += 1

@@ -30,7 +30,7 @@ GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which
 #: finish among calls that keep getting their process killed.
 REPEATS_MAX = 2
 
-Beats: TypeAlias = Mapping[tuple[int, int], float]  #: the times of the newest heartbeats, by placement and index
+Beats: TypeAlias = Mapping[tuple[int, int], float]  #: the times of the newest heartbeats, by fence and index
 
 
 class SentCall(Struct):
@@ -46,7 +46,7 @@ class SentCall(Struct):
     is_stalled: bool = False  #: whether it waits for storage space, and so has no time limits
     is_transferring: bool = False  #: see `Stage.TRANSFERRING`
     is_reported: bool = False  #: whether the leader was told that it has started
-    reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its placement; "" if it is not
+    reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its lease; "" if it is not
     kill_at: float = math.inf
     #: The outcome of a function that failed before any stop, while the call waits for its threads. It is reported
     #: however the wait ends, or the call would run more often than its retries allow.
@@ -111,8 +111,8 @@ class SharedProcess:
         self._calls_total += run.stop - run.start
         self.tick_at = min(self.tick_at, self.calls[id].due_at)
 
-    def calls_of(self, placement: int) -> list[SentCall]:
-        return [call for call in self.calls.values() if call.assignment.placement == placement]
+    def calls_of(self, fence: int) -> list[SentCall]:
+        return [call for call in self.calls.values() if call.assignment.fence == fence]
 
     def stop(
         self, calls: Iterable[SentCall], reason: str, why: str, now: float, *, at_once: bool = False
@@ -145,7 +145,7 @@ class SharedProcess:
     def pause_time_limits(self, stalled: Container[tuple[int, int]], now: float) -> None:
         """Suspend the time limit of each call that waits for storage space, and restart it when the wait is over."""
         for call in self.calls.values():
-            if (call.assignment.placement, call.index) in stalled:
+            if (call.assignment.fence, call.index) in stalled:
                 call.is_stalled = True
                 call.start_clocks(math.inf)
             elif call.is_stalled:
@@ -179,8 +179,8 @@ class SharedProcess:
         if self._is_killed or any(call.kill_at <= now for call in due):
             self.tick_at = math.inf
             return self._kill()
-        for placement, start, stop in _ranges(call for call in due if not call.is_reported):
-            report_queue.started(placement, start, stop)
+        for fence, start, stop in _ranges(call for call in due if not call.is_reported):
+            report_queue.started(fence, start, stop)
         for call in due:
             call.is_reported = True
             if call.is_transferring and not call.is_stalled:
@@ -196,7 +196,7 @@ class SharedProcess:
             return
         beats = read_beats(self.slot)
         for call in silent:
-            beat_at = max(outage_at, beats.get((call.assignment.placement, call.index), -math.inf))
+            beat_at = max(outage_at, beats.get((call.assignment.fence, call.index), -math.inf))
             call.silent_at = max(call.silent_at, beat_at + call.assignment.spec.heartbeat_ms / 1_000)
 
     def _postpone_calls(self, now: float) -> None:
@@ -259,11 +259,11 @@ def silence_error(spec: TaskSpec) -> str:
 
 
 def _ranges(calls: Iterable[SentCall]) -> list[list[int]]:
-    """Return placement, start and stop of each sequence of consecutive calls."""
+    """Return fence, start and stop of each sequence of consecutive calls."""
     ranges: list[list[int]] = []
     for call in calls:
-        if ranges and (ranges[-1][0], ranges[-1][2]) == (call.assignment.placement, call.index):
+        if ranges and (ranges[-1][0], ranges[-1][2]) == (call.assignment.fence, call.index):
             ranges[-1][2] += 1
         else:
-            ranges.append([call.assignment.placement, call.index, call.index + 1])
+            ranges.append([call.assignment.fence, call.index, call.index + 1])
     return ranges

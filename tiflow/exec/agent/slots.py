@@ -86,7 +86,7 @@ class Slots:
     def takes_slot(self, process: SharedProcess) -> bool:
         """Whether a process has a call that does not wait for other jobs."""
         calls = process.calls.values()
-        return any(call.index not in self._blocked.get(call.assignment.placement, ()) for call in calls)
+        return any(call.index not in self._blocked.get(call.assignment.fence, ()) for call in calls)
 
     # ---- queries
 
@@ -125,8 +125,8 @@ class Slots:
                 found[batch.slot] = [batch.lease.fence]
         for slot, process in self.shared.items():
             for call in process.calls.values():
-                if call.assignment.placement in fences:
-                    found.setdefault(slot, []).append(call.assignment.placement)
+                if call.assignment.fence in fences:
+                    found.setdefault(slot, []).append(call.assignment.fence)
         return found
 
     def holders(self) -> dict[int, DeviceHolder]:

@@ -114,10 +114,10 @@ def batch_path(sandbox: str) -> str:
     return f"{sandbox}.batch"
 
 
-def new_result(sandbox: str, index: int, attempt: int, placement: int = 0) -> str:
-    """Return the path of a new result. `placement` is only for calls that share a sandbox with other jobs' calls."""
-    if placement:
-        return f"{sandbox}/result.{index}.{attempt}.{placement}"
+def new_result(sandbox: str, index: int, attempt: int, fence: int = 0) -> str:
+    """Return the path of a new result. `fence` is only for calls that share a sandbox with other jobs' calls."""
+    if fence:
+        return f"{sandbox}/result.{index}.{attempt}.{fence}"
     return f"{sandbox}/result.{index}.{attempt}"
 
 

@@ -36,9 +36,9 @@ def task_of(run: Run, index: int) -> AttemptKey:
 
 
 def store_result(
-    sandbox: str, task: AttemptKey, result: Result | None, *, is_exception: bool = False, placement: int = 0
+    sandbox: str, task: AttemptKey, result: Result | None, *, is_exception: bool = False, fence: int = 0
 ) -> None:
-    """See `layout.new_result` for `placement`."""
+    """See `layout.new_result` for `fence`."""
     if not isinstance(result, KeptResult):
         return
     data_dir = layout.data_dir_of(sandbox)
@@ -47,7 +47,7 @@ def store_result(
             layout.mark_shared(data_dir, task.job_uid)
         else:
             path = layout.result_path(data_dir, *task, result.sha256 if is_exception else "")
-            _move(layout.new_result(sandbox, task.number, task.attempt, placement), path, 0)
+            _move(layout.new_result(sandbox, task.number, task.attempt, fence), path, 0)
     except OSError as error:
         raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from error
 
@@ -63,9 +63,7 @@ def store_files(sandbox: str, task: AttemptKey) -> None:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
 
 
-def store_ends(
-    sandbox: str, first: AttemptKey, ends: list[End], *, has_outputs: bool, placement: int = 0
-) -> list[End]:
+def store_ends(sandbox: str, first: AttemptKey, ends: list[End], *, has_outputs: bool, fence: int = 0) -> list[End]:
     """Store the results and files of a worker process's consecutive tasks, and return their Ends.
 
     A task whose result or files cannot be stored is returned as failed."""
@@ -77,7 +75,7 @@ def store_ends(
             try:
                 if has_outputs:
                     store_files(sandbox, task)
-                store_result(sandbox, task, outcome, is_exception=not end.result, placement=placement)
+                store_result(sandbox, task, outcome, is_exception=not end.result, fence=fence)
             except OSError as error:
                 if end.result is not None:
                     kept[at] = replace(end, result=None, error=cut(str(error)), is_fault=True)

@@ -92,10 +92,10 @@ class ResultWriter(Struct, frozen=True):
         data: bytes,
         *,
         is_durable: bool = False,
-        placement: int = 0,
+        fence: int = 0,
     ) -> Result:
         """Store an encoded result, if it is large. Return the result itself, or a reference to it. See
-        `TaskSpec.has_durable_result` for `is_durable`, and `layout.new_result` for `placement`.
+        `TaskSpec.has_durable_result` for `is_durable`, and `layout.new_result` for `fence`.
 
         Raises:
             ResultTooLarge: The result is too large.
@@ -108,7 +108,7 @@ class ResultWriter(Struct, frozen=True):
         if len(data) <= (self.durable_inline_bytes_max if is_durable else RESULT_INLINE_BYTES_MAX):
             return data
         digest = hashlib.sha256(data).hexdigest()
-        path = layout.new_result(self.sandbox, index, attempt, placement)
+        path = layout.new_result(self.sandbox, index, attempt, fence)
         if self.results_url:
             directory = layout.store_dir(layout.data_dir_of(self.sandbox))
             place = directory, job_uid, index, attempt

@@ -25,7 +25,7 @@ class Feed:
 
     def __init__(self, write: Callable[[str], object]) -> None:
         self._write = write
-        #: The placements and numbers of the newest steps. A workflow repeats a step until the leader confirms it.
+        #: The fences and numbers of the newest steps. A workflow repeats a step until the leader confirms it.
         self._steps: deque[tuple[int, int]] = deque(maxlen=STEPS_KEPT)
 
     def printed(self, task: Assignment, index: int, lines: list[bytes]) -> None:
@@ -54,9 +54,9 @@ class Feed:
         ends += [(one.spec, one.run_us, one.failure) for one in steps.calls if one.failure]
         at_s, _, job, _, source = _origin(workflow, workflow.start)
         for spec, run_us, error in ends:
-            if (workflow.placement, spec.number) in self._steps:
+            if (workflow.fence, spec.number) in self._steps:
                 continue
-            self._steps.append((workflow.placement, spec.number))
+            self._steps.append((workflow.fence, spec.number))
             kind = "failed" if error else "succeeded"
             self._send(Ended(at_s, spec.name.rpartition(":")[2], job, None, source, kind, run_us, error))
 

@@ -2,7 +2,7 @@
 
 The executor opens one stream to the leader, its session. Assignments, revocations and lease grants arrive on that
 stream, and heartbeats and reports leave on it. If the stream breaks, tasks keep running while the session looks for
-the leader again, until the lease expires.
+the leader again, until the executor's lease expires.
 
 The executor also has a gRPC port of its own. Masters and clients read large results, output files and logs there,
 and other executors fetch blobs.

@@ -74,7 +74,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     def _running(self, request: pb.StackRequest) -> RunningTasks:
         for batch in self._runner.running_tasks():
-            if batch.run.assignment.placement == request.placement and request.index in batch.indexes:
+            if batch.run.assignment.fence == request.fence and request.index in batch.indexes:
                 return batch
         raise FailedPrecondition("it is not running at the moment")
 

@@ -1,8 +1,8 @@
-"""The stream between the executor and the leader: finds the leader, renews the lease, sends reports.
+"""The stream between the executor and the leader: finds the leader, renews the executor's lease, sends reports.
 
 The lease lasts one TTL from the time when the acknowledged heartbeat was *sent*. The leader counts from its receipt,
 so it always waits longer than the executor. No task restarts when the stream breaks, as long as a new one is open
-before the lease expires: the executor then sends the placements that it has.
+before the lease expires: the executor then sends the fences of its attempts.
 
 If the executor cannot reach the leader, another master relays the stream until the leader is reachable again.
 """
@@ -43,7 +43,7 @@ PROBE_S = 5.0  #: how often a relayed session tries to reach the leader directly
 UNREACHABLE_S = 10.0  #: for how long a master counts as unreachable after a failed connection
 STABLE_S = 1.0  #: a stream that ends sooner counts as a failed connection, which prevents a busy loop
 GOODBYE_S_MAX = 0.5
-HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
+HELD_BEATS = 20  #: number of heartbeats between two messages that list all fences
 KEPT_S = 60.0  #: how often to list the jobs with files here; the leader replies with the deleted jobs
 KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_limits`
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while one is in flight and tasks run
@@ -382,7 +382,7 @@ class LeaderSession:
             self._send_now(stream, batch)
         self._stream = stream
         kept_at = progress_at = now()
-        held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the placements
+        held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the fences
         last_beat_at = float("-inf")
         sent_draining = False
         while True:
@@ -391,7 +391,7 @@ class LeaderSession:
                 stream.send(pb.ExecutorMessage(draining=pb.Draining()))
             if now() >= held_at:
                 held_at = now() + HELD_BEATS * self._pace.interval_s
-                stream.send(pb.ExecutorMessage(held=pb.Held(placements=self._agent.leases.held())))
+                stream.send(pb.ExecutorMessage(held=pb.Held(fences=self._agent.leases.held())))
             if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.intake.problem:
                 last_beat_at = self._beat_time()
                 self._sent_unhealthy = self._agent.intake.problem
@@ -577,19 +577,19 @@ class LeaderSession:
                 self._assign(message.assignments.assignments)
             case "revoke" if message.revoke.reason == OUTDATED:
                 self._check_term(message.revoke.term)
-                self._runner.perform(self._agent.release_outdated(message.revoke.placements, now()))
+                self._runner.perform(self._agent.release_outdated(message.revoke.fences, now()))
             case "revoke":
                 self._check_term(message.revoke.term)
                 why = message.revoke.reason or "canceled"
                 self._runner.poll()
-                self._runner.perform(self._agent.revoke(list(message.revoke.placements), now(), why))
+                self._runner.perform(self._agent.revoke(list(message.revoke.fences), now(), why))
                 for tasks in message.revoke.tasks:
                     indexes = [i for part in tasks.ranges for i in range(part.start, part.stop)]
-                    self._runner.perform(self._agent.revoke_tasks(tasks.placement, indexes, now(), why))
+                    self._runner.perform(self._agent.revoke_tasks(tasks.fence, indexes, now(), why))
             case "blocked":
                 self._check_term(message.blocked.term)
-                blocked = [(task.placement, task.index) for task in message.blocked.tasks]
-                stalled = {task.placement for task in message.blocked.tasks if task.stalled}
+                blocked = [(task.fence, task.index) for task in message.blocked.tasks]
+                stalled = {task.fence for task in message.blocked.tasks if task.stalled}
                 self._runner.perform(self._agent.block(blocked, now(), stalled))
             case "step_answer":
                 self._step_calls.answer(message.step_answer)
@@ -642,7 +642,7 @@ class LeaderSession:
             except errors.InvalidArgument as error:
                 log.error("assignment_rejected", job=message.job_id, reason=str(error))
                 text = f"the executor cannot accept this assignment: {error}"
-                self._agent.refuse(message.placement, message.start, message.stop, text)
+                self._agent.refuse(message.fence, message.start, message.stop, text)
         # do not delay reports that are already waiting
         if has_tentative and not self._agent.report_queue.sendable:
             self._collect_until = now() + BUSY_FLUSH_S

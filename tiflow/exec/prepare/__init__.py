@@ -1,7 +1,7 @@
 """Obtains what the tasks of an assignment need before they start. This code runs in the agent process.
 
 An assignment with attachments, files, packages or an image is not ready when it arrives. The leader counts its
-placement, but the agent gives it no slot until `Preparer` in `pipeline.py` has run these steps in order. Each step
+lease, but the agent gives it no slot until `Preparer` in `pipeline.py` has run these steps in order. Each step
 returns the assignment with its own additions:
 
     blobs            fetches the attachments into the executor's blob store

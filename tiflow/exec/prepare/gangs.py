@@ -22,12 +22,12 @@ PORTS_TRIED_MAX = 1_000
 class Gangs:
     """`prepare` is the last step of the preparation, because the other members start as soon as it has begun.
 
-    `secure` returns whether the members of a placement have their slots and GPUs, and could start at once."""
+    `secure` returns whether the members with a given fence have their slots and GPUs, and could start at once."""
 
     def __init__(self, context: ExecutorContext, secure: Callable[[int], bool]) -> None:
         self._context = context
         self._secure = secure
-        self._claims: dict[int, socket.socket] = {}  #: by placement; see `_claim_port`
+        self._claims: dict[int, socket.socket] = {}  #: by fence; see `_claim_port`
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """Return the assignment with the variables of its gang. Raises OSError if no port is free, and
@@ -40,23 +40,23 @@ class Gangs:
                 "use selectors to choose other executors"
             )
         with doing("makes room for its members of the gang"):
-            while not self._secure(assignment.placement):  # noqa: ASYNC110  rare, and many events can end the wait
+            while not self._secure(assignment.fence):  # noqa: ASYNC110  rare, and many events can end the wait
                 await asyncio.sleep(PAUSE_S)
         port = 0
         if assignment.start == 0:
-            port = self._claim_port(assignment.placement)
+            port = self._claim_port(assignment.fence)
         with doing("waits for the other executors of the gang"):
-            host, port = await self._join(JoinGang(assignment.placement, port))
+            host, port = await self._join(JoinGang(assignment.fence, port))
         variables = gang_variables(assignment.spec.count, host, port)
         # a process keeps the connections and the rank of its first round
         spec = replace(assignment.spec, recycle_after=1)
         return replace(assignment, spec=spec, variables=assignment.variables | variables)
 
     def release_unless(self, is_needed: Callable[[int], bool]) -> None:
-        """Release the ports of the placements that are no longer needed."""
-        for placement in list(self._claims):
-            if not is_needed(placement):
-                self._claims.pop(placement).close()
+        """Release the ports of the leases that are no longer needed."""
+        for fence in list(self._claims):
+            if not is_needed(fence):
+                self._claims.pop(fence).close()
 
     async def _join(self, request: JoinGang) -> tuple[str, int]:
         """Poll the leader until the round starts. If the round fails first, a revocation cancels this call."""
@@ -67,13 +67,13 @@ class Gangs:
                     return address
             await asyncio.sleep(PAUSE_S)
 
-    def _claim_port(self, placement: int) -> int:
-        """Return a free port. Ids of placements always grow, so each round tries another port first.
+    def _claim_port(self, fence: int) -> int:
+        """Return a free port. Fences always grow, so each round tries another port first.
 
         Rank 0 may listen much later. Until then, a name in the abstract namespace of Unix sockets keeps all executors
         of this machine from choosing the same port. The kernel removes the name when this process dies.
         """
-        for number in range(placement, placement + PORTS_TRIED_MAX):
+        for number in range(fence, fence + PORTS_TRIED_MAX):
             port = PORTS[number % len(PORTS)]
             claim = socket.socket(socket.AF_UNIX)
             try:
@@ -82,7 +82,7 @@ class Gangs:
             except OSError:
                 claim.close()
                 continue
-            self._claims[placement] = claim
+            self._claims[fence] = claim
             return port
         raise OSError(f"found no free port for rank 0 between {PORTS[0]} and {PORTS[-1]}")
 

@@ -22,7 +22,7 @@ from tiflow.exec.prepare.images.cache import Images
 from tiflow.exec.prepare.project_groups import ProjectGroups
 from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks, current_activities
 from tiflow.exec.prepare.task_files import TaskFiles
-from tiflow.rpc.api.executors import RefusePlacement
+from tiflow.rpc.api.executors import RefuseLease
 from tiflow.spec import placeholders
 from tiflow.spec.failures import CannotRun, cut
 from tiflow.spec.model import Command, Python, TaskSpec
@@ -56,7 +56,7 @@ class Preparer:
         self._images = Images(context, in_use)
         self._project_groups = ProjectGroups(context.data_dir, context.sandboxes.uids)
         self._gangs = Gangs(context, secure)
-        self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
+        self._running: dict[int, asyncio.Task[None]] = {}  #: by fence
         #: job uid and current activities; see `doing`
         self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}
 
@@ -94,20 +94,20 @@ class Preparer:
             return False
 
     def begin(self, assignment: Assignment) -> None:
-        if assignment.placement in self._running:
+        if assignment.fence in self._running:
             return
         activities: list[str] = []
         task = self._context.tasks.spawn(self._prepare(assignment, activities))
-        self._running[assignment.placement] = task
+        self._running[assignment.fence] = task
         self._activities[task] = assignment.job_uid, activities
         task.add_done_callback(self._activities.pop)
 
     def cancel_unless(self, is_needed: Callable[[int], bool]) -> None:
-        """Stop preparing the placements that are no longer needed."""
+        """Stop preparing the leases that are no longer needed."""
         self._gangs.release_unless(is_needed)
         if self._running:
-            for placement in [one for one in self._running if not is_needed(one)]:
-                self._running.pop(placement).cancel()
+            for fence in [one for one in self._running if not is_needed(one)]:
+                self._running.pop(fence).cancel()
 
     async def _prepare(self, assignment: Assignment, activities: list[str]) -> None:
         current_activities.set(activities)
@@ -120,9 +120,9 @@ class Preparer:
             if is_released or not assignment.spec.is_workflow_or_step:
                 break
             await asyncio.sleep(NO_ROOM_S)  # a failure would become the step's permanent outcome
-        if self._running.get(assignment.placement) is not asyncio.current_task():
+        if self._running.get(assignment.fence) is not asyncio.current_task():
             return
-        del self._running[assignment.placement]
+        del self._running[assignment.fence]
         agent = self._context.agent
         if error is None:
             if assignment.template is not None and _is_reusable(assignment.spec):
@@ -130,7 +130,7 @@ class Preparer:
             self._perform(agent.prepared(replace(prepared, is_ready=True), now()))
             return
         text = "" if is_released else cut(str(error) or type(error).__name__)
-        agent.not_prepared(assignment.placement, text, final=isinstance(error, CannotRun))
+        agent.not_prepared(assignment.fence, text, final=isinstance(error, CannotRun))
         self._perform(())
 
     def _with_expanded_env(self, assignment: Assignment) -> Assignment:
@@ -165,7 +165,7 @@ class Preparer:
         """Tell the leader that there is no room here. Return whether another executor may have room."""
         log.warning("no_room_for_tasks", throttle="no_room_for_tasks", job=assignment.job_id, reason=str(error))
         try:
-            return await self._context.masters.call(RefusePlacement(assignment.placement, cut(str(error))))
+            return await self._context.masters.call(RefuseLease(assignment.fence, cut(str(error))))
         except TiflowError:
             await asyncio.sleep(NO_LEADER_S)
             return True  # the tasks may come back, and then the next leader decides

@@ -48,7 +48,7 @@ def assignment(
     if spec.secrets:
         secrets = dict(message.secrets) | read_files(spec.secrets, known.project, secret_files)
     return Assignment(
-        placement=message.placement,
+        fence=message.fence,
         job_id=message.job_id,
         job_uid=message.job_uid,
         spec=spec,
@@ -84,7 +84,7 @@ def events(batch: ReportBatch) -> pb.Events:
 def event(report: PendingReport) -> pb.TaskEvent:
     """Convert a report. Raises ValueError if a number is out of range."""
     return pb.TaskEvent(
-        placement=report.placement,
+        fence=report.fence,
         start=report.start,
         stop=report.stop,
         kind=report.kind,

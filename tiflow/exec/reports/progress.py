@@ -21,14 +21,14 @@ class ProgressReader:
     """Keeps the newest unsent report of each task. Progress is not written to the spool."""
 
     def __init__(self) -> None:
-        self._read_ns: dict[tuple[int, int], int] = {}  #: time of the newest known report, by placement and index
+        self._read_ns: dict[tuple[int, int], int] = {}  #: time of the newest known report, by fence and index
         self.unsent: dict[tuple[int, int], pb.TaskProgress] = {}
 
     def read_all(self, running: Iterable[tuple[Sandbox, Assignment]]) -> None:
         """Read the files of all running tasks. Several tasks may share a sandbox."""
         by_sandbox: dict[Sandbox, dict[int, Assignment]] = {}
         for sandbox, assignment in running:
-            by_sandbox.setdefault(sandbox, {})[assignment.placement] = assignment
+            by_sandbox.setdefault(sandbox, {})[assignment.fence] = assignment
         found = [task for sandbox, assignments in by_sandbox.items() for task in self.read(sandbox, assignments)]
         self._read_ns = {task: self._read_ns[task] for task in found}
 
@@ -36,15 +36,15 @@ class ProgressReader:
         """Read one file, and return the tasks in it. A process can only report for its own `assignments`."""
         found = []
         for report in progress.parse(_read_file(sandbox)):
-            assignment = assignments.get(report.placement)
+            assignment = assignments.get(report.fence)
             if assignment is None or not assignment.start <= report.task_index < assignment.stop:
                 continue
-            task = report.placement, report.task_index
+            task = report.fence, report.task_index
             found.append(task)
             if report.at_ns != self._read_ns.get(task):
                 self._read_ns[task] = report.at_ns
                 self.unsent[task] = pb.TaskProgress(
-                    placement=report.placement,
+                    fence=report.fence,
                     index=report.task_index,
                     done=report.done,
                     total=report.total,

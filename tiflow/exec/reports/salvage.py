@@ -27,7 +27,7 @@ def commands(fd: int) -> list[PendingReport]:
         if exited.exit_code:
             kind, error = "failed", exited.describe()[:ERROR_CHARS_MAX]
         report = PendingReport(
-            command.placement, command.index, command.index + 1, kind, error=error, exit_code=exited.exit_code
+            command.fence, command.index, command.index + 1, kind, error=error, exit_code=exited.exit_code
         )
         report.run_us, report.cpu_us, report.memory_bytes = command.run_us, exited.cpu_us, exited.memory_bytes
         found.append(report)
@@ -35,7 +35,7 @@ def commands(fd: int) -> list[PendingReport]:
 
 
 class _Tasks(Struct, array_like=True):
-    placement: int
+    fence: int
     start: int
     stop: int
     job_uid: int
@@ -43,7 +43,7 @@ class _Tasks(Struct, array_like=True):
 
 
 class _SalvagedBatch(Struct, array_like=True):
-    parts: list[_Tasks]  #: of the batch itself and of its followers
+    parts: list[_Tasks]  #: of the batch itself and of its prefetched calls
     has_outputs: bool
     has_durable_result: bool
 
@@ -52,9 +52,9 @@ def record(run: Run) -> bytes:
     """Encode the agent's copy of what a worker process runs. A task can write anything into the shared memory."""
     spec = run.assignment.spec
     batch = _SalvagedBatch([], bool(spec.outputs), spec.has_durable_result)
-    for part in (run, *run.followers):
+    for part in (run, *run.prefetched):
         task = part.assignment
-        batch.parts.append(_Tasks(task.placement, part.start, part.stop, task.job_uid, task.attempt))
+        batch.parts.append(_Tasks(task.fence, part.start, part.stop, task.job_uid, task.attempt))
     return msgspec.json.encode(batch) + b"\n"
 
 
@@ -79,7 +79,7 @@ def reports(memory_fd: int, sandbox: str) -> list[PendingReport]:
 def _read_ends(memory_fd: int, batch: _SalvagedBatch) -> list[End]:
     with closing(SharedMemory(memory_fd)) as memory:
         # The record describes an earlier batch if the agent has died before writing it, or the disk was full.
-        if not (batch.parts and memory.is_assigned(batch.parts[0].placement, batch.parts[0].start)):
+        if not (batch.parts and memory.is_assigned(batch.parts[0].fence, batch.parts[0].start)):
             return []
         memory.look_for_ends()
         most = sum(part.stop - part.start for part in batch.parts)
@@ -95,12 +95,12 @@ def _reports_of(sandbox: str, batch: _SalvagedBatch, part: _Tasks, ends: list[En
         if batch.has_durable_result and is_only_here(end.result or end.exception):
             continue  # the task does not count as ended until its outcome is on two machines
         if end.result is not None:
-            report = PendingReport(part.placement, at, at + 1, "succeeded", [end.result])
+            report = PendingReport(part.fence, at, at + 1, "succeeded", [end.result])
         elif end.stopped:
             continue  # only the agent knew the reason
         else:
             report = PendingReport(
-                part.placement, at, at + 1, "failed", error=end.error, exit_code=end.exit_code, final=end.final
+                part.fence, at, at + 1, "failed", error=end.error, exit_code=end.exit_code, final=end.final
             )
             report.exception, report.retry_after_ms = end.exception, end.retry_after_ms
         report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes

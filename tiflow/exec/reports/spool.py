@@ -2,7 +2,7 @@
 
 Ended tasks do not run again after a crash of the agent: the reporter, or the next agent on the same data directory,
 sends the reports from the spool before it ends the incarnation. Sending a report twice is harmless: the leader
-ignores tasks and placements that have ended already.
+ignores tasks and leases that have ended already.
 
 The file is a sequence of records: length, CRC-32, body. The first body is the `Hello` that ends the incarnation, the
 others are reports in msgpack. The file survives a crash of the process (in the page cache). It is not fsynced: after

@@ -263,7 +263,7 @@ class CommandDriver(Driver[CommandProcess]):
                 argv[0] = f"{command.start_dir}/{argv[0]}"
         task = None
         if not (work.result or spec.outputs or work.attached):  # the exit code is the whole outcome
-            task = (assignment.placement, run.start)
+            task = (assignment.fence, run.start)
         self._launch(command, argv, env, cwd=cwd, task=task)
         return []
 

@@ -209,7 +209,7 @@ def identity_variables(run: Run) -> dict[str, str]:
         "TIFLOW_ATTEMPT": str(assignment.attempt),
         "TIFLOW_LAST_ATTEMPT": "1" if is_last_attempt else "",
         "TIFLOW_HEADERS": assignment.headers,
-        "TIFLOW_FENCE": str(assignment.placement),
+        "TIFLOW_FENCE": str(assignment.fence),
         "TIFLOW_SCHEDULED_AT": scheduled_at,
         "TIFLOW_SCHEDULED_ZONE": scheduled_zone,
     }

@@ -47,9 +47,9 @@ class DeviceGate:
         calls = [call_id(run.number, index) for run in runs for index in range(run.start, run.stop)]
         return self._agent.calls_ended(slot, (), now(), refused=calls)
 
-    def secure(self, placement: int) -> bool:
+    def secure(self, fence: int) -> bool:
         """Return whether the members of a gang could start on this executor without further delay."""
-        devices = self._agent.reservations.devices_of(placement)
+        devices = self._agent.reservations.devices_of(fence)
         return devices is not None and self._evict_for(Share(devices, DEVICE), [])
 
     def activities(self) -> dict[int, str]:

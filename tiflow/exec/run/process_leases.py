@@ -37,10 +37,10 @@ class ProcessLeases:
         agent, leases = self._agent, self._agent.executor_lease.long
         leases.drop_unless(agent.leases.has)
         ends = {}
-        for slot, placements in agent.slots.locate(leases.ttls_s).items():
+        for slot, fences in agent.slots.locate(leases.ttls_s).items():
             for driver in self._drivers:
                 if slot in driver.busy:
-                    ends[driver.busy[slot].token] = leases.end_of(placements)
+                    ends[driver.busy[slot].token] = leases.end_of(fences)
         if (ends, leases.until) == (self._ends, self._last_end):
             return
         self._ends, self._last_end = ends, leases.until

@@ -49,10 +49,11 @@ class PythonDriver(Driver[WorkerProcess]):
         if slot in self.busy:
             self.busy[slot].resume(must_exit=must_exit)
 
-    def hold_followers(self, slot: int) -> int:
-        """See `Probes.hold_prefetched`. A process that has died was read to its end, and begins no follower."""
+    def hold_prefetched(self, slot: int) -> int:
+        """See `Probes.hold_prefetched`. A process that has died was read to its end, and begins no prefetched
+        call."""
         worker = self.busy.get(slot)
-        return 0 if worker is None else worker.hold_followers()
+        return 0 if worker is None else worker.hold_prefetched()
 
     def terminate(self, slot: int, reason: str) -> None:
         if slot in self.busy:
@@ -159,7 +160,7 @@ class PythonDriver(Driver[WorkerProcess]):
         used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
         if end.leaves:  # the last report of a workflow is shown while it waits
             self.busy[run.slot].ends_job = False
-            self._context.progress.read(self.busy[run.slot].sandbox, {run.assignment.placement: run.assignment})
+            self._context.progress.read(self.busy[run.slot].sandbox, {run.assignment.fence: run.assignment})
         if end.stopped:
             return self._agent.stopped(
                 run.slot, run.number, end.run_us, now(), leaves=end.leaves, cleanup=(end.error, end.exception), **used

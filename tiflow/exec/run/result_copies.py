@@ -1,6 +1,6 @@
 """Turns a large durable result into a blob on two machines, before its task is reported as succeeded.
 
-The leader checks the quota of the project and keeps the blob for the placement. This executor then copies the result
+The leader checks the quota of the project and keeps the blob for the lease. This executor then copies the result
 into its own store, and the leader requests the second copy. The task waits until all of these steps succeed.
 A failure does not wait for room if only the long preview of its arguments makes the exception large.
 """
@@ -34,30 +34,30 @@ class ResultCopies:
         self._perform = perform
         self._holder = holder
         self._step_calls = step_calls
-        self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
+        self._running: dict[int, asyncio.Task[None]] = {}  #: by fence
 
     @property
     def are_pending(self) -> bool:
         return bool(self._running)
 
     def begin(self, assignment: Assignment, result: KeptResult) -> None:
-        self._running[assignment.placement] = self._context.tasks.spawn(self._replicate(assignment, result))
+        self._running[assignment.fence] = self._context.tasks.spawn(self._replicate(assignment, result))
 
     def cancel_unless(self, is_needed: Callable[[int], bool]) -> None:
-        """Give up the results of the placements that are no longer needed."""
+        """Give up the results of the leases that are no longer needed."""
         if self._running:
-            for placement in [one for one in self._running if not is_needed(one)]:
-                self._running.pop(placement).cancel()
+            for fence in [one for one in self._running if not is_needed(one)]:
+                self._running.pop(fence).cancel()
 
     async def _replicate(self, assignment: Assignment, result: KeptResult) -> None:
-        agent, placement = self._context.agent, assignment.placement
+        agent, fence = self._context.agent, assignment.fence
         try:
-            agent.replicated(placement, await self._until_safe(assignment, result))
+            agent.replicated(fence, await self._until_safe(assignment, result))
         except FailedPrecondition:  # the job takes no more results
-            agent.replicated(placement, None)
+            agent.replicated(fence, None)
         except (NotFound, InvalidArgument) as error:  # the task has changed the file, or lied about it
-            agent.replicated(placement, None, cut(f"the executor cannot keep the result of this task: {error}"))
-        del self._running[placement]
+            agent.replicated(fence, None, cut(f"the executor cannot keep the result of this task: {error}"))
+        del self._running[fence]
         self._perform(())
 
     async def _until_safe(self, assignment: Assignment, result: KeptResult) -> Result:
@@ -66,7 +66,7 @@ class ResultCopies:
         has_copied = False
         while True:
             try:
-                kept = await self._context.masters.call(KeepResult(assignment.placement, result.blob))
+                kept = await self._context.masters.call(KeepResult(assignment.fence, result.blob))
                 if kept.is_safe:
                     return replace(result, is_blob=True)
                 if kept.problem:
@@ -100,7 +100,7 @@ class ResultCopies:
         """Tell the leader why the task waits. The leader answers when it is time for another try."""
         answered = asyncio.Event()
         request = msgpack.encode(StepRequest(no_room=cut(reason)))
-        id = self._step_calls.ask(assignment.placement, assignment.start, request, lambda _: answered.set())
+        id = self._step_calls.ask(assignment.fence, assignment.start, request, lambda _: answered.set())
         try:
             await answered.wait()
         finally:

@@ -76,7 +76,7 @@ class AgentRunner:
         self._agent.probes.read_beats = self._read_beats
         self._agent.probes.read_step = self._python_driver.timed_step
         self._agent.probes.read_log_end = context.task_logs.end_of
-        self._agent.probes.hold_prefetched = self._python_driver.hold_followers
+        self._agent.probes.hold_prefetched = self._python_driver.hold_prefetched
         self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
         self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.gpu_gate.secure)
@@ -87,7 +87,7 @@ class AgentRunner:
         self._kill_reasons: dict[str, str] = {}  #: token → why the attempt was killed for exceeding a limit
         self._stuck: dict[str, str] = {}  #: token → killed processes that hang in the kernel
         self._lease_until = float("-inf")  #: as last told to the supervisor
-        self._with_background_work: set[int] = set()  #: placements for which a preparation or a copy has begun
+        self._with_background_work: set[int] = set()  #: leases for which a preparation or a copy has begun
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._killed = asyncio.Event()  #: set unless a KillAll is in progress
@@ -96,14 +96,14 @@ class AgentRunner:
     # ---- actions of the agent
 
     def assign(self, assignments: Sequence[Assignment]) -> None:
-        """Accept placements, and prepare those that are not ready."""
+        """Accept assignments, and prepare those that are not ready."""
         self.shares.note(assignments)
         accepted = self.preparer.reuse(assignments)
-        unprepared = [one for one in accepted if not (one.is_ready or self._agent.leases.has(one.placement))]
+        unprepared = [one for one in accepted if not (one.is_ready or self._agent.leases.has(one.fence))]
         self.perform(self._agent.assign(accepted, now()))
         for assignment in unprepared:
-            if self._agent.leases.has(assignment.placement):
-                self._with_background_work.add(assignment.placement)
+            if self._agent.leases.has(assignment.fence):
+                self._with_background_work.add(assignment.fence)
                 self.preparer.begin(assignment)
 
     def perform(self, actions: Iterable[Action]) -> None:
@@ -150,7 +150,7 @@ class AgentRunner:
                     self._killed.clear()
                     context.tasks.spawn(self._kill_all())
                 case Replicate(assignment, result):
-                    self._with_background_work.add(assignment.placement)
+                    self._with_background_work.add(assignment.fence)
                     self._result_copies.begin(assignment, result)
         if agent.executor_lease.long.ttls_s:  # for the processes that have just started
             self._process_leases.update()
@@ -189,7 +189,7 @@ class AgentRunner:
         if process is None:
             return {}
         assignments = {
-            assignment.placement: assignment for sandbox, assignment in self.sandboxes() if sandbox is process.sandbox
+            assignment.fence: assignment for sandbox, assignment in self.sandboxes() if sandbox is process.sandbox
         }
         return self._context.progress.beats(process.sandbox, assignments, now())
 

@@ -104,7 +104,7 @@ class Sampler:
             for run, indexes, _ in batches:
                 if (run.number, indexes[0]) in before:
                     yield pb.AttemptUsage(
-                        placement=run.assignment.placement,
+                        fence=run.assignment.fence,
                         start=indexes[0],
                         stop=indexes[-1] + 1,
                         cpu_cores=cpu_cores,

@@ -273,7 +273,7 @@ class _Channel:
             raise ValueError("only a step can send a request to the leader")
         self._step_calls.forget(call.request_id)
         call.request_id = self._step_calls.ask(
-            call.run.assignment.placement,
+            call.run.assignment.fence,
             call.index,
             ask.request,
             lambda reply: self.send(protocol.LeaderReply(ask.call, reply)),
@@ -286,8 +286,8 @@ class _Channel:
         spec, sandbox, result = call.run.assignment.spec, self.process.sandbox, ended.end.result
         if isinstance(result, bytes) and len(result) > RESULT_INLINE_BYTES_MAX and not spec.has_durable_result:
             raise ValueError(f"a result has {len(result)} bytes")
-        task, placement = persist.task_of(call.run, call.index), call.run.assignment.placement
-        (end,) = persist.store_ends(sandbox.path, task, [ended.end], has_outputs=False, placement=placement)
+        task, fence = persist.task_of(call.run, call.index), call.run.assignment.fence
+        (end,) = persist.store_ends(sandbox.path, task, [ended.end], has_outputs=False, fence=fence)
         if end.trace:
             self._log(call, "stderr", end.trace.encode(), is_last=True, is_traceback=True)
         return CallEnd(

@@ -34,7 +34,7 @@ class StepCalls:
 
     def ask(
         self,
-        placement: int,
+        fence: int,
         index: int,
         request: bytes,
         on_reply: Callable[[bytes], None],
@@ -45,23 +45,21 @@ class StepCalls:
         self._pending.pop(last, None)
         self.unsent.pop(last, None)
         self.expected.discard(last)
-        id = self._queue(placement, index, request, on_reply, log_ends)
+        id = self._queue(fence, index, request, on_reply, log_ends)
         if len(self.unsent) == 1 or not self.expected:
             self.on_call()
         return id
 
-    def tell(self, placement: int, index: int, request: bytes, log_ends: bytes = b"") -> None:
+    def tell(self, fence: int, index: int, request: bytes, log_ends: bytes = b"") -> None:
         """Queue a request that stays pending until it is answered, even after its task has ended. The caller must
         let the session know, after it has queued the reports that belong in the same message."""
-        self._queue(placement, index, request, None, log_ends)
+        self._queue(fence, index, request, None, log_ends)
 
     def _queue(
-        self, placement: int, index: int, request: bytes, on_reply: Callable[[bytes], None] | None, log_ends: bytes
+        self, fence: int, index: int, request: bytes, on_reply: Callable[[bytes], None] | None, log_ends: bytes
     ) -> int:
         id = self._last_id = self._last_id + 1
-        call = self.unsent[id] = pb.StepCall(
-            id=id, placement=placement, index=index, request=request, log_ends=log_ends
-        )
+        call = self.unsent[id] = pb.StepCall(id=id, fence=fence, index=index, request=request, log_ends=log_ends)
         self._pending[id] = call, on_reply
         return id
 

@@ -55,7 +55,7 @@ def tasks_of(run: Run, variables: dict[str, str], token: str = "") -> BatchTasks
     assignment = run.assignment
     return BatchTasks(
         run.number,
-        assignment.placement,
+        assignment.fence,
         assignment.job_uid,
         assignment.job_key,
         run.start,
@@ -98,9 +98,9 @@ class WorkerProcess:
         self.assignment: Assignment | None = None  #: the assignment of its first batch
         self.gpus = Share((), 0)  #: the devices of its first batch, which it has until it exits
         self.template: Assignment | None = None  #: the assignment whose template was sent last, without its items
-        #: The current batch; None: idle or clean. The process itself may have reached a follower; see `move_on`.
+        #: The current batch; None: idle or clean. The process may have reached a prefetched call; see `move_on`.
         self.run: Run | None = None
-        self._followers: list[Run] = []  #: the batches after `run` that the process may still reach
+        self._prefetched: list[Run] = []  #: the batches after `run` that the process may still reach
         self._is_durable = False  #: `has_durable_result` of `template`
         #: Whether the process was sent a signal, or is exiting. It then gets no further batch, even if its task has
         #: ended in time: the signal may still be on its way, and would hit a task that nobody has stopped.
@@ -137,8 +137,8 @@ class WorkerProcess:
         asyncio.get_running_loop().add_reader(self.sock, self._on_notification)
 
     def start(self, run: Run, variables: dict[str, str] | None) -> None:
-        """Send a batch and its followers. `variables` is None if the process has their template already."""
-        self.run, self._followers = run, list(run.followers)
+        """Send a batch and its prefetched calls. `variables` is None if the process has their template already."""
+        self.run, self._prefetched = run, list(run.prefetched)
         self._ends = 0
         self._unreported = []
         assignment = run.assignment
@@ -148,7 +148,7 @@ class WorkerProcess:
             self.template, self._is_durable = replace(assignment, items=()), assignment.spec.has_durable_result
         self.note_job(assignment)
         self.sandbox.write_token(run)
-        self.memory.assign(run.number, assignment.placement, run.start, may_park=self.may_park)
+        self.memory.assign(run.number, assignment.fence, run.start, may_park=self.may_park)
         if self.server or assignment.container is not None:
             # The interpreter is code from the image, so its startup is part of the first task. The startup uses that
             # task's time limit and log, and the task fails if the interpreter exits. The wait for a fork server
@@ -161,25 +161,25 @@ class WorkerProcess:
         except OSError:  # a full disk
             pass
         parts = [tasks_of(run, identity_variables(run))]
-        if run.followers:
-            parts += [tasks_of(one, identity_variables(one), self.sandbox.token_of(one)) for one in run.followers]
+        if run.prefetched:
+            parts += [tasks_of(one, identity_variables(one), self.sandbox.token_of(one)) for one in run.prefetched]
         self._send(_encode((template, parts)))
 
     def move_on(self) -> bool:
-        """Make the next follower the current batch, if the process has reached it and the current one has ended."""
+        """Make the next prefetched call the current batch, if the process has ended this batch and moved on."""
         assert self.run is not None
-        if not (self._followers and self._ends and self.memory.has_passed(self.run.number)):
+        if not (self._prefetched and self._ends and self.memory.has_passed(self.run.number)):
             return False
-        self.run, self._ends = self._followers.pop(0), 0
+        self.run, self._ends = self._prefetched.pop(0), 0
         self.note_job(self.run.assignment)
         return True
 
-    def hold_followers(self) -> int:
-        """Let the process begin no further follower, and return the number of the last batch that may begin."""
+    def hold_prefetched(self) -> int:
+        """Keep further prefetched calls from beginning. Return the number of the last batch that may begin."""
         assert self.run is not None
         position = self.memory.take_back(self.run.number)
         last = self._batch_at(position) or self.run
-        del self._followers[last.number - self.run.number :]
+        del self._prefetched[last.number - self.run.number :]
         return last.number
 
     def note_job(self, assignment: Assignment) -> None:
@@ -245,12 +245,12 @@ class WorkerProcess:
 
     @property
     def done(self) -> bool:
-        """Whether the process has ended the batch and all followers that it will run."""
+        """Whether the process has ended the batch and all prefetched calls that it will run."""
         return self.run is not None and self.memory.is_done and not self.is_damaged
 
     def ends_written(self, number: int) -> int:
         """Return how many tasks of a batch have Ends in the shared memory, whether or not they were read."""
-        if self.run is None or not 0 <= number - self.run.number <= len(self._followers):
+        if self.run is None or not 0 <= number - self.run.number <= len(self._prefetched):
             return 0
         return self.memory.count_ended(number)
 
@@ -289,7 +289,7 @@ class WorkerProcess:
     def _batch_at(self, position: TaskPosition) -> Run | None:
         if self.run is None or self.is_damaged:
             return None
-        for run in (self.run, *self._followers):
+        for run in (self.run, *self._prefetched):
             if run.number == position.batch_number:
                 return run
         return None
@@ -319,7 +319,7 @@ class WorkerProcess:
         count = self.memory.look_for_ends()
         self.pass_on_told()  # only now, so that a step is never sent later than the end of its task
         self._pipes.drain()  # the logs must be complete before the end of a task is reported
-        most = self.run.stop - self.run.start + len(self._followers) - self._ends - len(self._unreported)
+        most = self.run.stop - self.run.start + len(self._prefetched) - self._ends - len(self._unreported)
         if not is_final and count == most:
             return
         try:
@@ -378,14 +378,14 @@ class WorkerProcess:
         """Queue the request that a workflow has left in the shared memory; see `running.WorkflowHost.tell`."""
         request, run = self.memory.take_request(), self.run
         if request and run is not None and run.assignment.spec.is_workflow_or_step:
-            self._step_calls.tell(run.assignment.placement, run.start, request, self._log_steps(run, request))
+            self._step_calls.tell(run.assignment.fence, run.start, request, self._log_steps(run, request))
 
     def announce_step(self) -> None:
         """Tell the leader about a step that has been running in this process for a while."""
         step, run = self.memory.take_lasting_step(), self.run
         if step is not None and run is not None and run.assignment.spec.is_workflow:
             request = _encode(StepRequest(is_told=True, running=step))
-            self._step_calls.tell(run.assignment.placement, run.start, request)
+            self._step_calls.tell(run.assignment.fence, run.start, request)
 
     def _must_wait_for_room(self, run: Run, end: End) -> bool:
         """Try to move a durable result out of the sandbox. If the disk is full, call `on_ends` again later."""
@@ -499,7 +499,7 @@ class WorkerProcess:
         if self._call_id:
             self._step_calls.forget(self._call_id)
         self._received.clear()
-        self.run, self._followers = None, []
+        self.run, self._prefetched = None, []
 
     def note(self, text: str) -> None:
         """Add a line to the stderr log of the current task."""
@@ -552,11 +552,11 @@ class WorkerProcess:
         return is_notified or has_more
 
     def _ask(self, run: Run, index: int, request: bytes) -> None:
-        placement, may_yield = run.assignment.placement, self.memory.may_yield
+        fence, may_yield = run.assignment.fence, self.memory.may_yield
         if not may_yield:  # the request may suspend the workflow, whose last report is shown while it waits
-            self._context.progress.read(self.sandbox, {placement: run.assignment})
+            self._context.progress.read(self.sandbox, {fence: run.assignment})
         log_ends = self._log_steps(run, request)
-        self._call_id = self._step_calls.ask(placement, index, request, self._on_reply, self._call_id, log_ends)
+        self._call_id = self._step_calls.ask(fence, index, request, self._on_reply, self._call_id, log_ends)
         if may_yield and (actions := self._context.agent.yield_slot(run.slot, run.number, procs.now())):
             self._perform(actions)
 

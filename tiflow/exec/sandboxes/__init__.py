@@ -8,8 +8,8 @@ of all its descendants. The caller then moves the results out of the sandbox and
     pool                creates, reuses and removes sandboxes
     supervisor_client   starts the supervisor, sends it requests, and receives its events
 
-`SupervisorClient` also passes each renewal of the lease to the supervisor, and kills a supervisor that stops
-answering.
+`SupervisorClient` also passes each renewal of the executor's lease to the supervisor, and kills a supervisor that
+stops answering.
 
 The other side of these requests is in `tiflow.exec.supervisor`, and the code that restricts a child to its sandbox is
 in `tiflow.exec.supervisor.isolation`. The users of this package are the drivers in `tiflow.exec.run` and the builds

@@ -110,7 +110,7 @@ class Sandbox:
                 os.close(fd)
 
     def token_of(self, run: Run) -> str:
-        return task_token(self._key, run.assignment.placement, run.start, run.stop)
+        return task_token(self._key, run.assignment.fence, run.start, run.stop)
 
     def open(self, name: str) -> None:
         self.work_dir = f"{self.path}/{name}"

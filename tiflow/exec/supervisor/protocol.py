@@ -101,7 +101,7 @@ class StartCommand(SupervisorMessage, frozen=True):
     cwd: str
     directory: str = ""  #: the working directory instead of `cwd`, if it exists on this machine
     ulimits: Ulimits = Ulimits()
-    #: The placement and the index of the task, if the exit code is its whole outcome. The supervisor can then report
+    #: The fence and the index of the task, if the exit code is its whole outcome. The supervisor can then report
     #: the task after the agent has died.
     task: tuple[int, int] | None = None
     grace_ms: int = 0  #: time for the rest of the process group after the program has exited, within `timeout_ms`
@@ -264,7 +264,7 @@ class EndedCommand(Struct, frozen=True):
     """A command that the agent may not have reported before it died. The supervisor passes it to the reporter."""
 
     exited: Exited
-    placement: int
+    fence: int
     index: int
     run_us: int
 

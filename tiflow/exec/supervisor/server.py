@@ -1,8 +1,8 @@
 """The supervisor's loop, which starts all tasks and kills them in time.
 
-The supervisor knows when the lease expires, and never extends the lease itself. When the lease expires or the agent
-exits, the supervisor kills all its descendants; no task starts after that. A child with a long lease is killed when
-that lease ends instead, or when the agent exits.
+The supervisor knows when the executor's lease expires, and never extends the lease itself. When the lease expires or
+the agent exits, the supervisor kills all its descendants; no task starts after that. A child with a long lease is
+killed when that lease ends instead, or when the agent exits.
 
 The supervisor never waits for a child. Steps that may hang when a command starts, for example entering a directory on
 a network file system, run in the new process (`program.py`). Each child is a subreaper: processes that its program
@@ -79,7 +79,7 @@ class Supervisor:
         #: descriptor of the shared memory, and sandbox, of each worker process
         self._memories: dict[str, tuple[int, str]] = {}
         self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
-        self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
+        self._started: dict[str, tuple[int, int, float]] = {}  #: commands: fence, index, start time
         self._ended: dict[str, protocol.EndedCommand] = {}  #: ended commands that the agent may not know of
         self._graces: dict[int, tuple[int, int]] = {}  #: commands that were not killed: grace (ms), timeout (ns)
         #: exited commands whose process groups are still running: deadline (ns, CLOCK_BOOTTIME), status, usage
@@ -561,9 +561,9 @@ class Supervisor:
         started = self._started.pop(token, None)
         failure = self._failure_of(token) if exited.exit_code == _NOT_STARTED else None
         if started is not None and failure is None:
-            placement, index, since_s = started
+            fence, index, since_s = started
             run_us = int((time.monotonic() - since_s) * 1e6)
-            self._ended[token] = protocol.EndedCommand(exited, placement, index, run_us)
+            self._ended[token] = protocol.EndedCommand(exited, fence, index, run_us)
         self._exits[token] = failure or exited, set()
 
     def _measure(

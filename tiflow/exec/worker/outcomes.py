@@ -40,7 +40,7 @@ class Outcomes:
         writer = self._result_writer.for_task(batch.spec)
         while True:
             try:
-                kept = writer.write(*task, value, is_durable=is_durable, placement=batch.result_owner)
+                kept = writer.write(*task, value, is_durable=is_durable, fence=batch.result_owner)
                 break
             except OSError as error:
                 if not (is_durable and is_out_of_room(error)):
@@ -126,7 +126,7 @@ class Outcomes:
             return data
         writer = self._result_writer.for_task(batch.spec, is_exception=True)
         try:
-            kept = writer.write(batch.job_uid, index, batch.attempt, data, placement=batch.result_owner)
+            kept = writer.write(batch.job_uid, index, batch.attempt, data, fence=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:
             if raised.arguments:
                 return self._write_exception(batch, index, replace(raised, arguments=""))

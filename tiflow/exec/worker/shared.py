@@ -68,7 +68,7 @@ class SharedWorker:
             self.loop.set_default_executor(pool)
         self.threads = _Threads(pool)
         self.calls: dict[int, _WorkerCall] = {}  #: by id
-        self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by placement and index
+        self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by fence and index
         self._received = bytearray(worker.connection.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
@@ -206,8 +206,8 @@ class _WorkerCall:
         unfinished = [future for future in self.thread_work.copy() if not future.done()]
         if unfinished:
             await self._wait_for_threads(unfinished, end)
-        progress.writer.free((self.batch.placement, self._index))
-        self._shared.stop_reasons.pop((self.batch.placement, self._index), None)
+        progress.writer.free((self.batch.fence, self._index))
+        self._shared.stop_reasons.pop((self.batch.fence, self._index), None)
         self.flush()
         self._has_ended = True
         self._variables.pop(CALL_TOKEN, None)
@@ -246,7 +246,7 @@ class _WorkerCall:
                 exit_process(error)
             if self.is_leaving:
                 return self._left
-            reason = self._shared.stop_reasons.get((self.batch.placement, self._index))
+            reason = self._shared.stop_reasons.get((self.batch.fence, self._index))
             task = self.batch, self._index, self._arguments
             return self._worker.outcomes.failure(
                 *task, error, self._run_us(), is_calling=is_calling, stop_reason=reason
@@ -300,7 +300,7 @@ class _WorkerCall:
         return (boot_ns() - self._sent_ns) // 1_000
 
     def stop(self, reason: str) -> None:
-        self._shared.stop_reasons[self.batch.placement, self._index] = reason
+        self._shared.stop_reasons[self.batch.fence, self._index] = reason
         self.stopped = True
         self.replies.put(None)
         if self._cancelable is not None:
@@ -337,7 +337,7 @@ class _WorkerCall:
                 return None, error
 
         value, error = asyncio.run_coroutine_threadsafe(outcome(), self._shared.loop).result()
-        reason = self._shared.stop_reasons.get((self.batch.placement, self._index))
+        reason = self._shared.stop_reasons.get((self.batch.fence, self._index))
         if self.stopped and not is_failed_cleanup(error, reason):
             raise TaskStopped from error
         if error is not None:

@@ -151,7 +151,7 @@ class ProcessHost:
         worker.stops.target = self
         if is_new_template or not may_run:
             self.leave()
-        return running.Resumed(batch.attempt, batch.failures, batch.placement)
+        return running.Resumed(batch.attempt, batch.failures, batch.fence)
 
     # ---- leaving
 

@@ -115,7 +115,7 @@ class AttemptService:
         executor = state.executors[call.lease.seat.executor]
         try:
             reply = await self._channels.executor(executor.address).Stack(
-                pb.StackRequest(placement=call.lease.fence, index=index),
+                pb.StackRequest(fence=call.lease.fence, index=index),
                 timeout=STACK_S_MAX + ASK_S,
                 metadata=((EXPECTED_UID, executor.uid.encode()),),
             )

@@ -146,13 +146,13 @@ class BlobService:
         return holder
 
     async def keep_result(self, request: KeepResult, caller: Caller) -> BlobPinStatus:
-        replicator, call = self._replicator, self._context.own_call(request.placement, caller)
+        replicator, call = self._replicator, self._context.own_call(request.fence, caller)
         if call is None or _is_stopping(self._context.state, call):
             raise FailedPrecondition("the attempt has ended, or its job is being stopped")
         key = Key(call.request.project, request.blob)
-        pin = f"fence {request.placement}"  # the space keeps clients from using this pin id
+        pin = f"fence {request.fence}"  # the space keeps clients from using this pin id
         await self._pin(replicator, KeepBlobs(pin, key.project, (key.blob,)), [key])
-        replicator.catalog.pins[pin].fence = request.placement
+        replicator.catalog.pins[pin].fence = request.fence
         kept, until_s = BlobPinStatus(key.project, 0), monotonic() + WAIT_S_MAX
         while pin in replicator.catalog.pins and monotonic() < until_s:
             places, entry = replicator.places(), replicator.catalog.entries[key]

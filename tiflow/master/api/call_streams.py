@@ -232,7 +232,7 @@ class SubmitStream(CallStream):
         """See `Term.awaited_reports`."""
         assert self._held is not None
         call = self._machine.state.calls.get(self._held[0].uid)
-        if call is None or call.lease is None or call.lease.fence != event.placement or call.lease.stop is not None:
+        if call is None or call.lease is None or call.lease.fence != event.fence or call.lease.stop is not None:
             return False
         if (call.lease.seat.executor, call.lease.seat.incarnation) != (session.executor_uid, session.incarnation):
             return False

@@ -8,7 +8,7 @@ from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.views.executors import executor_info
 from tiflow.master.views.placed import reserved_rooms
-from tiflow.rpc.api.executors import DrainExecutor, JoinGang, ListExecutors, RefusePlacement, UndrainExecutor
+from tiflow.rpc.api.executors import DrainExecutor, JoinGang, ListExecutors, RefuseLease, UndrainExecutor
 from tiflow.rpc.api.request import WAIT_MS_MAX
 from tiflow.sched.actions import executors, gangs
 from tiflow.sched.actions.lookup import call_with_fence
@@ -56,27 +56,27 @@ class ExecutorService:
     async def join_gang(self, request: JoinGang, caller: Caller) -> tuple[str, int] | None:
         context = self._context
         watchers = context.leader.watchers
-        member = context.own_call(request.placement, caller)
+        member = context.own_call(request.fence, caller)
         if member is None or member.lease is None:
             return None
         owner = member.owner
 
         def address() -> tuple[str, int] | None:
             progress = context.state.maps.get(owner)
-            if progress is None or progress.gang is None or call_with_fence(context.state, request.placement) is None:
+            if progress is None or progress.gang is None or call_with_fence(context.state, request.fence) is None:
                 return None
             if progress.gang.unready or progress.gang.breaker is not None:
                 return None
             return progress.gang.host, progress.gang.port
 
         if not member.lease.is_ready:
-            await self._proposer.propose(gangs.join, member.uid, request.placement, request.port)
+            await self._proposer.propose(gangs.join, member.uid, request.fence, request.port)
         await watchers.until(owner, address, WAIT_MS_MAX / 1_000)
         return address()
 
-    async def refuse_placement(self, request: RefusePlacement, caller: Caller) -> bool:
+    async def refuse_lease(self, request: RefuseLease, caller: Caller) -> bool:
         refusals = self._context.leader.refusals
-        call = self._context.own_call(request.placement, caller)
+        call = self._context.own_call(request.fence, caller)
         return call is not None and refusals.refuse(call, request.reason)
 
     async def drain_executor(self, request: DrainExecutor, caller: Caller) -> ExecutorInfo:

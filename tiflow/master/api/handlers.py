@@ -194,7 +194,7 @@ class Services:
             blobs.RenewPins: self.blobs.renew_pins,
             blobs.FindBlobs: self.blobs.find_blobs,
             blobs.IsHolderDown: self.blobs.is_holder_down,
-            executors.RefusePlacement: self.executors.refuse_placement,
+            executors.RefuseLease: self.executors.refuse_lease,
             executors.JoinGang: self.executors.join_gang,
             blobs.ReportBlobs: self.blobs.report_blobs,
             blobs.WriteBlobs: self.blobs.write_blobs,

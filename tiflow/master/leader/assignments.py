@@ -63,7 +63,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
 
     allocation = lease.seat
     message = pb.Assignment(
-        placement=lease.fence,
+        fence=lease.fence,
         job_id=job.request.id,
         job_uid=job.uid,
         job_key=key_of(state, job),

@@ -196,7 +196,7 @@ class Dispatcher:
         assert lease is not None
         if lease.stop is not None and (known is None or known.stop is not lease.stop):
             reason = _REASONS.get(lease.stop, CANCELED)
-            session.send(pb.LeaderMessage(revoke=pb.Revoke(term=term, placements=[lease.fence], reason=reason)))
+            session.send(pb.LeaderMessage(revoke=pb.Revoke(term=term, fences=[lease.fence], reason=reason)))
 
         canceled = lease.canceled
         if known is not None:
@@ -204,7 +204,7 @@ class Dispatcher:
         if canceled:
             first = location_of(self._machine.state, call).index
             ranges = [pb.TaskRange(start=start, stop=stop) for start, stop in runs(canceled, first)]
-            tasks = pb.RevokedTasks(placement=lease.fence, ranges=ranges)
+            tasks = pb.RevokedTasks(fence=lease.fence, ranges=ranges)
             session.send(pb.LeaderMessage(revoke=pb.Revoke(term=term, tasks=[tasks])))
 
     def _send_blocked(self, session: Session) -> None:
@@ -215,7 +215,7 @@ class Dispatcher:
             if lease is None or not lease.blocked:
                 continue
             for start, stop in runs(lease.blocked, location_of(state, call).index):
-                task = partial(pb.BlockedTask, placement=lease.fence, stalled=lease.is_stalled)
+                task = partial(pb.BlockedTask, fence=lease.fence, stalled=lease.is_stalled)
                 tasks += [task(index=index) for index in range(start, stop)]
         session.send(pb.LeaderMessage(blocked=pb.Blocked(term=self._term.number, tasks=tasks)))
 

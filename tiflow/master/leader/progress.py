@@ -42,7 +42,7 @@ class ProgressTracker:
     def take(self, session: Session, reports: Iterable[pb.TaskProgress]) -> None:
         state, changed = self._machine.state, set()
         for report in reports:
-            call = call_with_fence(state, report.placement)
+            call = call_with_fence(state, report.fence)
             if call is None or call.lease is None:
                 continue
             allocation = call.lease.seat
@@ -69,7 +69,7 @@ class ProgressTracker:
         self._reports[job.uid] = tasks
         if tasks.pop(task, None) is None:
             self._until_pruning -= 1
-        tasks[task] = _Report(report.placement, bit, job.retry_token, progress)
+        tasks[task] = _Report(report.fence, bit, job.retry_token, progress)
 
     def of_job(self, job: Call) -> Progress | None:
         """Return the report of a job's only task. A workflow that has not reported shows the newest report of its

@@ -63,24 +63,24 @@ class StepRequests:
     def take(self, session: Session, messages: Iterable[pb.StepCall]) -> None:
         state = self._machine.state
         for message in messages:
-            call = call_with_fence(state, message.placement)
+            call = call_with_fence(state, message.fence)
             if call is None or call.lease is None or call.lease.seat.executor != session.executor_uid:
                 _send(session, message, EXIT)
                 continue
             if message.log_ends:  # first, because the request may end the lease
-                self._proposer.enqueue(partial(keep_log_ends, fence=message.placement, data=message.log_ends))
+                self._proposer.enqueue(partial(keep_log_ends, fence=message.fence, data=message.log_ends))
             try:
                 request = step_requests.decode(message.request)
                 only_finished = StepRequest(request.after, request.finished, confirms=request.confirms)
                 if request.is_told:
                     told = replace(only_finished, running=request.running)
                     self._take_told(session, message, step_requests.admit_steps(state, call, told))
-                elif (session, message.placement) in self._active:
+                elif (session, message.fence) in self._active:
                     continue
                 elif request.confirms and request == only_finished:
                     self._confirm(session, message, step_requests.admit_steps(state, call, request))
                 else:
-                    self._active.add((session, message.placement))
+                    self._active.add((session, message.fence))
                     self._term.spawn_for(session, self._serve(session, message, request))
             except Rejected as error:
                 _send(session, message, step_requests.rejection(error))
@@ -90,13 +90,13 @@ class StepRequests:
 
         No process waits for the answer. If the step does not fit into a quota now, the next request brings it again.
         """
-        if self._told.get(message.placement, 0) >= TOLD_MAX:
+        if self._told.get(message.fence, 0) >= TOLD_MAX:
             raise ResourceExhausted("too many steps of this workflow are waiting for the log")
         future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted), is_urgent=False)
-        add_to(self._told, message.placement, 1)
+        add_to(self._told, message.fence, 1)
 
         def answer(_: object) -> None:
-            add_to(self._told, message.placement, -1)
+            add_to(self._told, message.fence, -1)
             if isinstance(future.exception(), NotLeader | OutcomeUnknown):
                 return  # the executor repeats the request in its next session
             session.queue(pb.LeaderMessage(step_answer=pb.StepAnswer(id=message.id)))
@@ -107,7 +107,7 @@ class StepRequests:
         """Commit a step before the next one begins. This is the most frequent request, so it gets a task of its own
         only if its action fails."""
         future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted))
-        self._active.add((session, message.placement))
+        self._active.add((session, message.fence))
 
         def answer(_: object) -> None:
             try:
@@ -118,9 +118,9 @@ class StepRequests:
                     self._term.spawn_for(session, self._serve(session, message, admitted.request))
                     return
             else:
-                self._waits.end_stall(message.placement, message.index)
+                self._waits.end_stall(message.fence, message.index)
                 _send(session, message, reply)
-            self._active.discard((session, message.placement))
+            self._active.discard((session, message.fence))
 
         future.add_done_callback(answer)
 
@@ -133,11 +133,11 @@ class StepRequests:
                     _send(session, message, reply)
                     return
         finally:
-            self._active.discard((session, message.placement))
+            self._active.discard((session, message.fence))
 
     async def _try_to_answer(self, session: Session, message: pb.StepCall, request: StepRequest) -> StepReply | None:
         """Return the reply, or None after a pause if the request must be tried again."""
-        call = call_with_fence(self._term.state, message.placement)
+        call = call_with_fence(self._term.state, message.fence)
         if call is None:
             return EXIT
         if request.no_room:
@@ -160,7 +160,7 @@ class StepRequests:
         """Block a task that holds a value until it should try again to store it. Return whether it must give up."""
 
         def is_over() -> bool:
-            present = call_with_fence(self._term.state, message.placement)
+            present = call_with_fence(self._term.state, message.fence)
             return present is None or present.stop is not None
 
         pause_s = self._waits.record_stall(call, message.index, reason)
@@ -190,7 +190,7 @@ class StepRequests:
             checked = payloads.task_spec_of(term.state, call).checks
             if checked is not None:
                 return await self._compared_steps(call, checked, request.after)
-        self._waits.end_stall(message.placement, message.index)
+        self._waits.end_stall(message.fence, message.index)
 
         if request.awaits and step_requests.is_waiting(term.state, admitted):
             await self._linger(admitted)

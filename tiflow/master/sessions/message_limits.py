@@ -20,7 +20,7 @@ from tiflow.spec.rules import Length
 MESSAGE_BYTES_MAX = 3 << 20  #: executors send batches of about 1 MiB
 FIELDS_MAX = 5_000
 EVENTS_MAX = 512  #: per batch, as in `exec.agent.report_queue`
-HELD_MAX = 50_000  #: placements of an executor
+HELD_MAX = 50_000  #: leases of an executor
 KEPT_MAX = 50_000  #: jobs in a `Kept` message, as in `exec.net.session`
 
 _VARINT, _FIXED_64, _LENGTH, _FIXED_32 = 0, 1, 2, 5  # the wire types of protobuf
@@ -75,7 +75,7 @@ def parse(data: bytes) -> pb.ExecutorMessage:
         case "hello":
             Length(0, HELD_MAX).check("held", message.hello.held)
         case "held":
-            Length(0, HELD_MAX).check("held", message.held.placements)
+            Length(0, HELD_MAX).check("held", message.held.fences)
         case "kept":
             Length(0, KEPT_MAX).check("kept", message.kept.job_uids)
     return message

@@ -55,7 +55,7 @@ class Session:
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
         self.has_lapsed = False  #: of a final report; see `pb.Hello`
         self.templates = SentTemplates()
-        self._mismatched: set[int] = set()  #: ids of placements; see `matches`
+        self._mismatched: set[int] = set()  #: fences; see `matches`
         self.outbox: list[pb.LeaderMessage] = []  #: the queued messages; only this class changes the list
         self._unsent_bytes = 0
         self._delay: asyncio.TimerHandle | None = None
@@ -91,7 +91,7 @@ class Session:
             )
 
     def matches(self, placed: Iterable[int], held: Iterable[int]) -> bool:
-        """Whether the placements in the state and those that the executor reports are the same. A difference counts
+        """Whether the leases in the state and those that the executor reports are the same. A difference counts
         only if it occurs twice in a row, because messages may still be in transit."""
         before, self._mismatched = self._mismatched, set(placed) ^ set(held)
         return before.isdisjoint(self._mismatched)

@@ -48,7 +48,7 @@ _decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 @ends_work  # the number of reports is limited while the disk is nearly full, because nothing is granted then
 def record_event(state: State, *, executor: str, incarnation: int, event: pb.TaskEvent) -> None:
     """Record an event, unless it is a repeat, comes too late, or names tasks that the executor does not have."""
-    call = call_with_fence(state, event.placement)
+    call = call_with_fence(state, event.fence)
     if call is None or call.lease is None:
         return
     if call.lease.seat.executor != executor or call.lease.seat.incarnation != incarnation:
@@ -71,12 +71,10 @@ def record_event(state: State, *, executor: str, incarnation: int, event: pb.Tas
     else:
         return
     if event.log_ends and outcome is not None:
-        keep_log_ends(
-            state, fence=event.placement, data=event.log_ends, is_final=outcome.is_final or kind != "failed"
-        )
+        keep_log_ends(state, fence=event.fence, data=event.log_ends, is_final=outcome.is_final or kind != "failed")
     report = Report(
         call.uid,
-        event.placement,
+        event.fence,
         outcome,
         items=((1 << count) - 1) << offset,
         run_us=min(event.run_us // count, AMOUNT_MAX),

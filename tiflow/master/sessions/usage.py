@@ -48,7 +48,7 @@ class Sample:
         """
         if time.monotonic() > self._until_s:
             return
-        for attempt in self._by_placement.get(fence, ()):
+        for attempt in self._by_fence.get(fence, ()):
             start = max(attempt.start, indexes.start, first) - first
             stop = min(attempt.stop, indexes.stop, first + left.bit_length()) - first
             if start < stop and _is_valid(attempt):
@@ -60,11 +60,11 @@ class Sample:
                     yield usage
 
     @cached_property
-    def _by_placement(self) -> dict[int, list[pb.AttemptUsage]]:
+    def _by_fence(self) -> dict[int, list[pb.AttemptUsage]]:
         found: dict[int, list[pb.AttemptUsage]] = {}
         if self._message is not None:
             for attempt in self._message.attempts:
-                found.setdefault(attempt.placement, []).append(attempt)
+                found.setdefault(attempt.fence, []).append(attempt)
         return found
 
 

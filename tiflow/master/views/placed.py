@@ -22,7 +22,7 @@ from tiflow.views.records import ReservedRoom
 def placed_tasks(
     state: State, session: Session | None, executor_uid: str, principal: Principal, start: tuple[int, int]
 ) -> Iterator[PlacedTask]:
-    """Yield the visible tasks on an executor, from (placement, index) on. The state may change in between."""
+    """Yield the visible tasks on an executor, from (fence, index) on. The state may change in between."""
     leases = [state.calls[uid].lease for uid in state.index.leased_on(executor_uid)]
     for fence in sorted(lease.fence for lease in leases if lease is not None and lease.fence >= start[0]):
         call = call_with_fence(state, fence)

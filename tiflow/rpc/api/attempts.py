@@ -62,5 +62,5 @@ class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
     right = Right(VIEWER, is_filtered=True)
     reads = True
     name: Text
-    start: tuple[Count, Count] = (0, 0)  #: placement and index
+    start: tuple[Count, Count] = (0, 0)  #: fence and index
     limit: Count = 100

@@ -44,7 +44,7 @@ class KeepResult(Request[BlobPinStatus], frozen=True):
 
     right = Right(also=(EXECUTOR,), repeats=True)
     if_unanswered = SAFE
-    placement: Count
+    fence: Count
     blob: Blob
 
 

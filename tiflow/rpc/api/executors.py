@@ -31,12 +31,12 @@ class UndrainExecutor(Request[ExecutorInfo], frozen=True):
     name: Text
 
 
-class RefusePlacement(Request[bool], frozen=True):
+class RefuseLease(Request[bool], frozen=True):
     """Tell the leader that an executor lacks the room that tasks need. Return whether they can run elsewhere."""
 
     right = Right(also=(EXECUTOR,))
     reads = True
-    placement: Count
+    fence: Count
     reason: Text = ""
 
 
@@ -46,5 +46,5 @@ class JoinGang(Request[tuple[str, int] | None], frozen=True):
 
     right = Right(also=(EXECUTOR,))
     if_unanswered = SAFE
-    placement: Count
-    port: Annotated[int, Meta(ge=0, le=65_535)] = 0  #: a free port, if the placement has rank 0
+    fence: Count
+    port: Annotated[int, Meta(ge=0, le=65_535)] = 0  #: a free port, if the lease has rank 0

@@ -35,7 +35,7 @@ class Prefetch:
             return run
         batch = self._slots.batches[run.slot]
         assert batch is not None
-        most = template.followers_max
+        most = template.prefetch_max
         if not first.allocation:
             most = min(most, (len(leases) - 1) // self._slots.count)
         runs: list[Run] = []
@@ -50,9 +50,9 @@ class Prefetch:
                 runs.append(self._slots.new_run(run.slot, call, start, stop, ()))
                 batch.prefetched.append(Batch.begin(run.slot, runs[-1].number, lease, start, stop, (), now))
                 lease.batches += 1
-        if len(runs) == template.followers_max:
-            template.followers_max = min(2 * len(runs), PREFETCHED_MAX)
-        return replace(run, followers=tuple(runs))
+        if len(runs) == template.prefetch_max:
+            template.prefetch_max = min(2 * len(runs), PREFETCHED_MAX)
+        return replace(run, prefetched=tuple(runs))
 
     def move_on(self, batch: Batch) -> None:
         """Give the slot of a completed batch to its first prefetched call."""
@@ -85,7 +85,7 @@ class Prefetch:
             self._requeue.close(batch.prefetched.pop())
             template = batch.lease.assignment.template
             assert template is not None
-            template.followers_max = 1
+            template.prefetch_max = 1
 
 
 def _may_lead(run: Run) -> bool:

@@ -39,7 +39,7 @@ class Priorities:
         for assignment in sorted(prefetched, key=attrgetter("priority"), reverse=True):
             self._lowest = assignment.priority
             if assignment.priority < priority:
-                self._leases.move_to_end(assignment.placement)
+                self._leases.move_to_end(assignment.fence)
 
     def _end_batches_below(self, priority: int) -> list[Action]:
         actions: list[Action] = []

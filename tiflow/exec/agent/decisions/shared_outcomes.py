@@ -80,7 +80,7 @@ class SharedOutcomes:
 
     def _take(self, process: SharedProcess, call: SentCall) -> Batch | None:
         """Remove a call from its lease. Return it as a batch of one task, or None if the lease was forgotten."""
-        lease = self._leases.by_fence.get(call.assignment.placement)
+        lease = self._leases.by_fence.get(call.assignment.fence)
         if lease is None or lease.assignment is not call.assignment:
             return None
         lease.calls -= 1

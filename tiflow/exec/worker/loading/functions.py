@@ -241,7 +241,7 @@ class Functions:
             batch.attempt,
             batch.failures,
             batch.job_key,
-            batch.placement,
+            batch.fence,
             batch.project,
             batch.blob_dir,
             mask,

@@ -35,7 +35,7 @@ class BatchTasks(Struct, array_like=True, frozen=True):
     """The part of a batch that is not its template: tasks [start, stop) of a lease. See `Assignment`."""
 
     number: int
-    placement: int
+    fence: int
     job_uid: int
     job_key: str
     start: int
@@ -65,7 +65,7 @@ class Batch(BatchTasks, frozen=True):
     @property
     def result_owner(self) -> int:
         """See `layout.new_result`."""
-        return self.placement if self.is_shared else 0
+        return self.fence if self.is_shared else 0
 
     @property
     def has_texts(self) -> bool:

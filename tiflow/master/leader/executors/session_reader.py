@@ -71,7 +71,7 @@ class SessionReader:
                 self._term.review_session(session)
             elif kind == "held":
                 fences = [call.lease.fence for call in leased_calls(self._machine.state, session) if call.lease]
-                if not session.matches(fences, message.held.placements):
+                if not session.matches(fences, message.held.fences):
                     log.error("session_diverged", executor_uid=session.executor_uid)
                     session.close()  # the executor reconnects with a Hello and receives its complete state
             elif kind == "kept":

@@ -43,7 +43,7 @@ class TaskReports:
         awaited, replies = self._term.awaited_reports, []
         for event in events:
             is_urgent = True
-            if event.placement in awaited and awaited[event.placement](session, event):
+            if event.fence in awaited and awaited[event.fence](session, event):
                 # Its client has the result. Unless a call needs the slot, it can share an entry with the next call.
                 is_urgent = bool(self._term.machine.state.index.sched_classes)
             replies.append(enqueue(partial(record, event=event), is_urgent=is_urgent))
@@ -63,7 +63,7 @@ class TaskReports:
                 return
             # The executor would send the event forever, or would receive its tasks again if the event were ignored.
             log.error("event_rejected", throttle="events", executor_uid=session.executor_uid, reason=str(error))
-            self._term.proposer.enqueue(partial(end_lease, fence=event.placement, outcome=bug_outcome(error)))
+            self._term.proposer.enqueue(partial(end_lease, fence=event.fence, outcome=bug_outcome(error)))
 
         if self.pending and self.pending[0] is batch:
             self.pending.popleft()

@@ -28,8 +28,8 @@ def calls(count, work=WORK, **options):
     ]
 
 
-def placements(run):
-    return [one.assignment.placement for one in (run, *run.followers)]
+def fences(run):
+    return [one.assignment.fence for one in (run, *run.prefetched)]
 
 
 def succeed(agent, run, *, moves_on):
@@ -42,7 +42,7 @@ def succeed(agent, run, *, moves_on):
 # ---- the decisions of the agent
 
 
-def test_a_higher_priority_passes_the_followers():
+def test_a_higher_priority_passes_the_prefetched_calls():
     agent = leased()
     *bulk, urgent = calls(5)
     (run,) = agent.assign(bulk, 0.0)
@@ -52,14 +52,14 @@ def test_a_higher_priority_passes_the_followers():
     agent.assign([replace(urgent, priority=1, tentative=False)], 0.0)
     (following,) = succeed(agent, run, moves_on=False)
 
-    assert (held, placements(following)) == ([run.slot], [5])
+    assert (held, fences(following)) == ([run.slot], [5])
 
 
 @pytest.mark.parametrize(("expires_in_s", "sent"), [(0.5, [1]), (3.0, [1, 2])])
 def test_a_waiting_call_is_given_back_when_it_expires_but_a_running_call_continues(expires_in_s, sent):
     agent = leased()
     (run,) = agent.assign([replace(call, expires_in_s=expires_in_s) for call in calls(2)], 0.0)
-    assert placements(run) == sent
+    assert fences(run) == sent
 
     agent.tick({}, expires_in_s - 0.01)
     assert (reports(agent), agent.next_tick()) == ([], expires_in_s)
@@ -72,29 +72,29 @@ def test_a_waiting_call_is_given_back_when_it_expires_but_a_running_call_continu
 def test_calls_are_divided_among_the_free_slots_unless_they_share_an_allocation(allocation, expected):
     runs = leased(slots=2).assign([replace(call, allocation=allocation) for call in calls(6)], 0.0)
 
-    assert list(map(placements, runs)) == expected
+    assert list(map(fences, runs)) == expected
 
 
 @pytest.mark.parametrize(
     "difference",
     [{"secrets": {"A": "b"}}, {"project": "bank"}, {"variables": {"A": "b"}}, {"tentative": False}, {"losses": 1}],
 )
-def test_a_call_that_differs_does_not_follow(difference):
+def test_a_call_that_differs_is_not_prefetched(difference):
     first, second, third = calls(3)
 
     (run,) = leased().assign([first, replace(second, **difference), third], 0.0)
 
-    assert placements(run) == [1, 3]
+    assert fences(run) == [1, 3]
 
 
 @pytest.mark.parametrize(
     "options",
     [{"recycle_after": 1}, {"outputs": ("*",)}, {"work": Python("m:f")}, {"work": replace(WORK, runs_as="step")}],
 )
-def test_some_templates_have_no_followers(options):
+def test_some_templates_have_no_prefetched_calls(options):
     (run,) = leased().assign(calls(2, **options), 0.0)
 
-    assert not run.followers
+    assert not run.prefetched
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_a_stop_sends_a_signal_only_while_the_process_cannot_get_past_its_call(r
     assert agent.leases.waiting_tasks == 4 - max(reached, 2)
 
 
-def test_a_timeout_does_not_hit_the_follower_of_a_call_that_has_just_ended():
+def test_a_timeout_does_not_hit_the_prefetched_call_behind_a_call_that_has_just_ended():
     agent = leased()
     (run,) = agent.assign(calls(2, timeout_ms=10), 0.0)
     agent.probes.hold_prefetched = lambda _: run.number + 1
@@ -120,7 +120,7 @@ def test_a_timeout_does_not_hit_the_follower_of_a_call_that_has_just_ended():
     assert agent.tick({run.slot: (run.number, 0, 0.0)}, 0.02) == []
 
 
-def test_the_followers_of_a_slow_or_blocked_call_go_elsewhere():
+def test_the_prefetched_calls_behind_a_slow_or_blocked_call_go_elsewhere():
     slow, blocked = leased(), leased()
     (run,) = slow.assign(calls(3), 0.0)
     blocked.assign(calls(3), 0.0)
@@ -129,10 +129,10 @@ def test_the_followers_of_a_slow_or_blocked_call_go_elsewhere():
     (moved,) = blocked.block([(1, 0)], 0.0)
 
     assert reports(slow) == [("started", 1, 0, 1), ("released", 2, 0, 1), ("released", 3, 0, 1)]
-    assert placements(moved) == [2, 3]
+    assert fences(moved) == [2, 3]
 
 
-def test_an_outdated_follower_is_released_at_once():
+def test_an_outdated_prefetched_call_is_released_at_once():
     agent = leased()
     agent.assign(calls(3), 0.0)
 
@@ -140,16 +140,16 @@ def test_an_outdated_follower_is_released_at_once():
     assert reports(agent) == [("released", 2, 0, 1)]
 
 
-def test_batches_grow_while_they_are_completed_and_shrink_when_followers_come_back():
+def test_batches_grow_while_they_are_completed_and_shrink_when_prefetched_calls_come_back():
     agent = leased()
     (first,) = agent.assign(calls(60), 0.0)
-    for run in (first, *first.followers[:-1]):
+    for run in (first, *first.prefetched[:-1]):
         succeed(agent, run, moves_on=True)
-    (second,) = succeed(agent, first.followers[-1], moves_on=False)
+    (second,) = succeed(agent, first.prefetched[-1], moves_on=False)
     (third,) = succeed(agent, second, moves_on=False)
 
-    assert [len(run.followers) for run in (first, second, third)] == [8, 16, 1]
-    assert placements(third) == [11, 12]
+    assert [len(run.prefetched) for run in (first, second, third)] == [8, 16, 1]
+    assert fences(third) == [11, 12]
 
 
 class Process:
@@ -157,20 +157,20 @@ class Process:
 
     def __init__(self, agent):
         self.agent, self.runs, self.ran, self.hit = agent, [], [], set()
-        agent.probes.hold_prefetched = self.hold_followers
+        agent.probes.hold_prefetched = self.hold_prefetched
         agent.probes.count_ended = lambda _, number: int(number < self.runs[0].number + self.ended)
 
     def do(self, actions):
         for action in actions:
             if isinstance(action, Run):
-                self.runs, self.ended, self.told = [action, *action.followers], 0, 0
+                self.runs, self.ended, self.told = [action, *action.prefetched], 0, 0
                 self.is_skipped = self.is_doomed = False
-                self.ran.append(action.assignment.placement)
+                self.ran.append(action.assignment.fence)
                 self.reached = 0
             self.is_skipped |= isinstance(action, Skip)
             self.is_doomed |= isinstance(action, Kill)
 
-    def hold_followers(self, _):
+    def hold_prefetched(self, _):
         self.is_skipped = True
         return self.runs[self.reached].number
 
@@ -180,7 +180,7 @@ class Process:
             self.ended += 1
         elif self.ended < len(self.runs) and not self.is_skipped:
             self.reached += 1
-            self.ran.append(self.runs[self.reached].assignment.placement)
+            self.ran.append(self.runs[self.reached].assignment.fence)
 
     def tell(self, *, dies=False):
         for at, run in enumerate(self.runs[: self.ended][self.told :], self.told):
@@ -192,7 +192,7 @@ class Process:
             self.agent.moved_on(0, last.number - 1)
         if dies or self.is_doomed:
             if self.ended == self.reached and not dies:
-                self.hit.add(last.assignment.placement)
+                self.hit.add(last.assignment.fence)
             self.runs = []
             self.do(self.agent.worker_died(0, last.number, 0, "crash", 0.0))
         elif self.ended > self.reached and (self.is_skipped or self.ended == len(self.runs)):
@@ -222,11 +222,11 @@ def test_in_any_order_a_call_runs_at_most_once_and_only_its_own_stop_or_crash_en
         ends += reports(agent)
         agent.report_queue.acknowledge(1 << 60)
 
-    assert sorted(placement for _, placement, _, _ in ends) == list(range(1, 9))
+    assert sorted(fence for _, fence, _, _ in ends) == list(range(1, 9))
     assert len(process.ran) == len(set(process.ran))
     assert process.hit <= revoked
-    for kind, placement, _, _ in ends:
-        assert placement in {"succeeded": set(process.ran) - crashed, "canceled": revoked, "failed": crashed}[kind]
+    for kind, fence, _, _ in ends:
+        assert fence in {"succeeded": set(process.ran) - crashed, "canceled": revoked, "failed": crashed}[kind]
 
 
 # ---- a real executor
@@ -311,7 +311,7 @@ async def test_each_call_keeps_its_identity_and_outcome_around_a_cancel_and_a_cr
     assert results[7]["batch"] == results[8]["batch"]
 
 
-async def test_the_cancel_of_a_follower_leaves_the_running_call_alone(start, leader, send, tasks):
+async def test_the_cancel_of_a_prefetched_call_leaves_the_running_call_alone(start, leader, send, tasks):
     await start(leader, preamble=PATIENT)
     send("", "wait", "", "")
     await eventually((tasks / "waiting").exists)
