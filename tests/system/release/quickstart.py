@@ -33,7 +33,7 @@ def main(readme: str, version: str) -> None:
             assert shell("python tasks.py 2>&1").strip() == receipt  # it finds this one
             assert shell("tiflow job run -- echo hello") == "hello\n"
             assert "succeeded" in shell("tiflow job list")
-            assert "2 alive" in shell("tiflow status")
+            assert "1 alive" in shell("tiflow status")
             with urlopen("http://127.0.0.1:10250/") as dashboard:
                 assert b"<html" in dashboard.read()
         finally:
