@@ -34,16 +34,23 @@ run() { # END NAME ARGUMENT...
     echo "$result  $1 Celery: $2" >>"$scratch/results"
 }
 
+our_tests() { # END
+    run "$1" our-tests -m pytest -q --tiers=1,2,3 tests/unit/celery_apps tests/system/celery_apps
+}
+
+half() { # HALF END WORKER ARGUMENT...
+    run "$2" "$1-on-$3" -m tests.system.celery_suite "$scratch/$2/source" "$3" "$1" -ra --tb=short --durations=5 "${@:4}"
+}
+
 suite() { # END WORKER ARGUMENT...
-    run "$1" "suite-on-$2" -m tests.system.celery_suite "$scratch/$1/source" "$2" -ra --tb=short "${@:3}"
+    half chords "$@" | half others "$@"
 }
 
 install "$scratch/oldest" lowest-direct
 install "$scratch/newest" highest
-for end in oldest newest; do
-    run $end our-tests -m pytest -q --tiers=1,2,3 tests/unit/celery_apps tests/system/celery_apps
-done
-# The suite mostly sleeps. The pipes carry nothing: they start all runs at once, and Ctrl-C ends them all.
+# The pipes in this script carry nothing: they start several runs at once, and Ctrl-C ends them all.
+# Our tests keep the cores busy, so they end before the suite begins, which mostly sleeps but has short timeouts.
+our_tests oldest | our_tests newest
 suite oldest celery "$@" | suite oldest tiflow "$@" | suite newest celery "$@" | suite newest tiflow "$@"
 cat "$scratch/results"
 ! grep -q ^FAILED "$scratch/results"

@@ -16,11 +16,22 @@ from tests.system.celery_apps.redis_server import redis_server
 from tests.system.celery_suite.expected import Expectations
 from tests.system.celery_suite.workers import WORKERS
 
+#: The suite mostly sleeps, so its halves run side by side. Tests share keys in Redis, so each class stays together.
+HALVES = {
+    "chords": ["t/integration/test_canvas.py::test_chord"],
+    "others": [
+        "t/integration/test_tasks.py",
+        "t/integration/test_canvas.py",
+        "--deselect=test_canvas.py::test_chord::",
+    ],
+}
+
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("source", type=Path, help="the unpacked source distribution of the installed Celery")
     parser.add_argument("worker", choices=WORKERS, help="what runs the tasks")
+    parser.add_argument("half", choices=HALVES, help="which tests to run")
     options, arguments = parser.parse_known_args()
 
     with tempfile.TemporaryDirectory(prefix="tiflow-celery-suite-") as scratch, redis_server() as url:
@@ -33,7 +44,7 @@ def main() -> int:
         arguments += ["-c", str(options.source.resolve() / "pyproject.toml"), "--rootdir=t/integration"]
         arguments += ["-p", "celery.contrib.pytest", "-p", "pytest_timeout", "--timeout=300", "--disable-warnings"]
         arguments += ["-o", "xfail_strict=false"]  # without the finalizer of results, a known failure of 5.5 passes
-        arguments += ["t/integration/test_tasks.py", "t/integration/test_canvas.py"]
+        arguments += HALVES[options.half]
         with (
             WORKERS[options.worker](directory) as clean_up,
             patch("celery.contrib.testing.worker.start_worker", return_value=nullcontext()),
@@ -41,6 +52,8 @@ def main() -> int:
             chdir(directory),
         ):
             exit_code = pytest.main(arguments, [Expectations(on_tiflow=options.worker == "tiflow")])
+    if exit_code == pytest.ExitCode.NO_TESTS_COLLECTED and "-k" in arguments:
+        return 0  # The selected tests may all be in the other half.
     return exit_code
 
 
