@@ -6,7 +6,6 @@ import re
 import select
 import subprocess
 import sys
-import time
 import venv
 from collections.abc import Iterator
 from pathlib import Path
@@ -160,7 +159,9 @@ def test_a_debugger_steps_through_a_task_and_ends_with_it(dev: Terminal):
 def test_debuggers_take_turns_and_outlast_the_time_limits_of_their_tasks(dev: Terminal):
     jobs = [dev.start(function, 0) for function in ("timed", "shared", "flow")]
     eventually(lambda: all(job.info().state == "running" for job in jobs), within_s=WAIT_S)
-    time.sleep(3)  # beyond their limits
+    # This command begins later and has a longer timeout, so its end shows that their limits have passed.
+    endless = start_command(dev.client, ["sleep", "600"], timeout=3)
+    assert "timed out" in endless.wait(WAIT_S).error
 
     numbers = {}
     for number in (1, 2, 3):

@@ -15,6 +15,17 @@ from tests.support.cluster import Cluster, eventually
 
 DEFAULTS = {"keepalive-ttl": "auto"}  #: undoes the setting of the test clusters
 SHORT = {"keepalive-ttl": "3s", "keepalive-interval": "300ms"}
+OUTAGE_S, STALL_S = 60, 20  #: the durations of the faults that the default settings must outlast
+#: makes an executor log the number of its attempts that have a long lease
+LOG_LONG_LEASES = """
+from tiflow.exec.agent.leases import LongLeases
+
+def add_and_log(self, ttls_ms, add=LongLeases.add):
+    add(self, ttls_ms)
+    print(f"long leases: {len(self.ttls_s)}", flush=True)
+
+LongLeases.add = add_and_log
+"""
 
 
 @pytest.fixture
@@ -81,23 +92,24 @@ def end(*paths: Path) -> None:
 def test_with_default_settings_long_tasks_survive_a_minute_without_masters(
     connected: Callable[..., Cluster], tmp_path: Path
 ):
-    """The two clusters share one test, because it waits for three minutes."""
+    """The two clusters share one test, because it takes two minutes."""
+    patches = {"e1": LOG_LONG_LEASES}
     clusters = []
     jobs = {}
     for masters in (1, 3):
-        clusters.append(connected(masters=masters, executors=1, slots=6, master_config=DEFAULTS))
+        clusters.append(connected(masters=masters, executors=1, slots=6, master_config=DEFAULTS, patches=patches))
         for function in (work, shared_work, with_local_step, with_remote_step):
             path = tmp_path / f"{function.__name__}-{masters}"
             jobs[path] = function.start(str(path))
     eventually(lambda: all(map(processes, jobs)), 60)
-    time.sleep(120)
+    eventually(lambda: all("long leases: 4" in cluster.log("e1") for cluster in clusters), 120, every_s=0.5)
     young = work.start(str(tmp_path / "young"))
     eventually(lambda: processes(tmp_path / "young"))
 
     for cluster in clusters:
         for name in cluster.masters:
             cluster.kill(name)
-    time.sleep(60)
+    time.sleep(OUTAGE_S)
     assert is_dead(tmp_path / "young")
     for cluster in clusters:
         for name in cluster.masters:
@@ -116,7 +128,7 @@ def test_a_stall_of_the_only_master_kills_no_task(connected: Callable[..., Clust
     eventually(lambda: processes(tmp_path / "task"))
 
     cluster.pause("m1")
-    time.sleep(20)
+    time.sleep(STALL_S)
     cluster.resume("m1")
     end(tmp_path / "task")
 
@@ -159,10 +171,14 @@ def test_a_finished_step_does_not_time_out_while_its_result_waits(connected: Cal
     cases = {tmp_path / kind: (1 << 20, kind) for kind in steps} | {tmp_path / "inline": (30_000, "remote")}
     jobs = [run.start(str(path), *case) for path, case in cases.items()]
     eventually(lambda: all(map(processes, cases)), 60)
+    # This task begins last and never finishes, so its end shows that the timeouts of all steps have passed.
+    endless = tmp_path / "endless"
+    work.options(timeout="15s").start(str(endless))
+    eventually(lambda: processes(endless))
 
     cluster.kill("m1")
     end(*cases)
-    time.sleep(16)
+    eventually(lambda: is_dead(endless), 60)
     cluster.restart("m1")
 
     assert [job.result(60) for job in jobs] == [size for size, _ in cases.values()]
