@@ -86,11 +86,9 @@ test-all: dev-setup  ## Run the long tests that a release needs; ONLY=help lists
 	@scripts/test-all.sh $(ONLY) $(if $(ONLY),$(ARGS))
 
 .PHONY: sim
-sim: dev-setup  ## Run the simulations with new seeds: N=2000
-	$(PY) -m tests.sim.raft $(N) $(ARGS)
-	$(PY) -m tests.sim.storage $$((($(N) + 4) / 5)) $(ARGS)
-	$(PY) -m tests.sim.durable $$((($(N) + 4) / 5)) $(ARGS)
-	$(PY) -m tests.sim.sched $$((($(N) + 4) / 5)) $(ARGS)
+sim: dev-setup  ## Run the simulations and the property tests with new seeds: N=2000
+	scripts/simulations.sh $(N) $(ARGS)
+	$(PY) -m pytest -q tests/unit -m hypothesis --hypothesis-profile=random
 
 .PHONY: chaos
 chaos: dev-setup  ## Soak a cluster in faults for 45 minutes (needs root): ARGS="--seconds 120"

@@ -2,6 +2,7 @@
 # The third tier of tests. `make test-all` runs the parts that a release needs, continues after a failure, and lists the
 # results at the end. A part that cannot run on this machine fails. `make test-all ONLY=docker ARGS="--only chart"` runs
 # one part with arguments, and `make test-all ONLY=help` lists all parts, including those that are only run by name.
+# All seeds are fixed. A run of all parts also writes the output of each part to .tools/test-all/NAME.log.
 # shellcheck disable=SC2329  # the parts are called by name
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -18,8 +19,9 @@ part_long() { # the tests that are marked as tier 3: most pages of the docs and 
     scripts/pytest-parallel.sh --tiers=3 --ignore-glob='*/test_library_holes_*' -o faulthandler_timeout=0 "$@"
 }
 
-part_seeds() { # new seeds for the simulations
-    nice -n 19 make --no-print-directory sim N=1000
+part_seeds() { # the simulations with the seeds that have failed in the past, and with their first 1,000 or 200 seeds
+    $python "${pytest[@]}" tests/sim/test_failed_seeds.py
+    nice -n 19 scripts/simulations.sh 1000 --base 0 "$@"
 }
 
 part_bench() { # a brief run of each benchmark, which checks that it works and ignores its figures
@@ -32,12 +34,12 @@ part_pysyncobj() { # the defects of the unmodified pysyncobj; run it when its ve
 }
 
 part_rest() { # generated requests to the REST API, with schemathesis
-    $python -m tests.system.rest "$@"
+    $python -m tests.system.rest --seed 1 "$@"
 }
 
 part_chaos() { # two minutes of partitions, full disks, power failures and wrong clocks
     scripts/test-setup.sh 3
-    $python -m tests.system.chaos --seconds 120 "$@"
+    $python -m tests.system.chaos --seconds 120 --seed 1 "$@"
 }
 
 part_long-faults() { # a minute without MariaDB, three minutes of kills for workflows, and 20,000 orders in a shop
@@ -135,6 +137,9 @@ scratch=$(mktemp -d /var/tmp/tiflow-tests-XXXXXX)
 trap 'rm -rf "$scratch"' EXIT
 # The parts docker and k8s need the same images, so they share the directory of their private Docker engine.
 export TIFLOW_TEST_DOCKER=${TIFLOW_TEST_DOCKER:-$scratch/docker}
+logs=.tools/test-all
+rm -rf $logs
+mkdir -p $logs
 
 run_parts() { # NAME...
     local name began result
@@ -142,12 +147,13 @@ run_parts() { # NAME...
         echo "---- $name"
         began=$SECONDS
         # Use a new process, because bash ignores `set -e` in a function that is called as a condition.
-        if scripts/test-all.sh "$name"; then
+        # Unlike a pipe, this redirection does not wait for a server that a failed part has left behind.
+        if scripts/test-all.sh "$name" > >(tee "$logs/$name.log") 2>&1; then
             result="passed  $name ($((SECONDS - began)) s)"
         else
-            result="FAILED  $name; to repeat it: make test-all ONLY=$name"
+            result="FAILED  $name ($((SECONDS - began)) s); see $logs/$name.log, and repeat it with: make test-all ONLY=$name"
         fi
-        echo "$result" | tee -a "$scratch/results"
+        echo "$result" | tee -a $logs/results
     done
 }
 
@@ -159,5 +165,5 @@ scripts/deploy-tools.sh
 run_parts "${background_parts[@]}" >"$scratch/background" 2>&1 | run_parts "${release_parts[@]}"
 cat "$scratch/background"
 echo "---- results after $((SECONDS / 60)) minutes"
-cat "$scratch/results"
-! grep -q ^FAILED "$scratch/results"
+cat $logs/results
+! grep -q ^FAILED $logs/results

@@ -4,7 +4,8 @@ The directory of a test gives its tier: 2 in tests/system, and 1 everywhere else
 `@pytest.mark.tier(n)` on a test, a parameter or a module overrides that. `--tiers` selects the tiers to run, but a
 file or test that is named on the command line always runs.
 
-A run that includes tier 3 is stricter in two ways: Hypothesis draws new examples, and a skipped test fails.
+In a run that includes tier 3, a skipped test fails. Hypothesis uses a fixed seed in all tiers, unless
+`--hypothesis-profile=random` is given.
 """
 
 import re
@@ -24,6 +25,7 @@ NOT_APPLICABLE = "not applicable:"
 NO_CLOCKS = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
 settings.register_profile("fixed", NO_CLOCKS, derandomize=True, database=None)
 settings.register_profile("random", NO_CLOCKS, derandomize=False)
+settings.load_profile("fixed")
 
 
 def parse_tiers(text: str) -> list[int]:
@@ -39,7 +41,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "tier(n): run this test in tier 1, 2 or 3 instead of its directory's tier")
-    settings.load_profile("random" if 3 in config.option.tiers else "fixed")
 
 
 def is_system_test(path: Path) -> bool:

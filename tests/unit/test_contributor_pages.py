@@ -13,6 +13,7 @@ PAGES = (
     "docs/contributing/glossary.md",
     "docs/contributing/releasing.md",
     "docs/contributing/sched.md",
+    "docs/contributing/tests.md",
 )
 #: a folder such as `master/views/`, a file such as `rpc/wire.py`, or a name such as `sdk/task.py: Task.start`
 REFERENCE = re.compile(r"`((?:\w+/)+(?:\w+\.py)?)(?:: ([\w.]+))?`")

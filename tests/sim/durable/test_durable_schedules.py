@@ -72,14 +72,6 @@ def test_timed_steps_time_out_and_give_way_in_the_process_of_their_workflow(is_a
         assert counts[what], counts
 
 
-def test_a_step_with_a_failed_input_is_skipped_even_if_its_process_is_killed_at_that_moment():
-    assert run(195840649662, may_be_async=False)["replayed"]
-
-
-def test_a_retry_may_keep_a_timeout_whose_call_it_repeats():
-    assert run(184592327656)["replayed"]
-
-
 @pytest.mark.tier(2)
 def test_schedules_make_progress_and_violate_no_invariant():
     counts = sum(map(run, range(16)), Counter())

@@ -30,7 +30,7 @@ from tests.sim.raft.stories import STORIES
 
 FOUND_EACH = 5
 SEEDS_MAX = 3000  # tried for each planted bug
-SHOWN_MAX = 5
+SHOWN_MAX = 5  # errors that are printed; of further failures, only the seeds are
 
 console = Console(highlight=False)
 
@@ -50,7 +50,7 @@ def fresh(simulation: str, count: int, base: int, steps: int, jobs: int) -> int:
             broken += 1
             if broken <= SHOWN_MAX:
                 bar.console.print(f"seed {broken_by.seed}: {finding}", style="bold red", markup=False)
-                bar.console.print(f"  replay: {_command(broken_by)}")
+            bar.console.print(f"  replay: {_command(broken_by)}")
     console.print(f"{count - broken} of {count} succeeded, {time.monotonic() - began:.0f} s")
     return broken
 

@@ -15,9 +15,6 @@ from tests.sim.raft.schedule import run
 from tests.sim.raft.stories import STORIES
 from tiflow.raft.consensus.core import Core
 
-#: seeds that have found a bug, and a description of the bug
-REGRESSIONS = {}
-
 
 @pytest.fixture(autouse=True)
 def _quiet():
@@ -39,7 +36,7 @@ def _findings(pool, tasks):
 def test_schedules_make_progress_and_violate_no_invariant():
     """A schedule in which no request succeeds would prove nothing."""
     outcomes = []
-    for seed in (*range(20), *REGRESSIONS):
+    for seed in range(20):
         print(f"seed {seed}")
         outcomes.append(run(seed))
 
@@ -47,11 +44,6 @@ def test_schedules_make_progress_and_violate_no_invariant():
     assert sum(outcome.reads for outcome in outcomes) > 20
     assert sum(outcome.renewals for outcome in outcomes) > 20
     assert sum(outcome.terms for outcome in outcomes) > 2 * len(outcomes)
-
-
-@pytest.mark.tier(3)
-def test_no_further_schedule_violates_an_invariant(pool):
-    assert _findings(pool, [Task(seed) for seed in range(20, 120)]) == []
 
 
 @pytest.mark.tier(3)

@@ -38,11 +38,6 @@ def test_schedules_make_progress_and_violate_no_invariant():
         assert counts[what], counts
 
 
-@pytest.mark.tier(2)
-def test_a_master_that_copies_an_archive_takes_no_removed_job_from_its_own_log():
-    assert run(397852830175)["pages fetched"]
-
-
 @pytest.mark.tier(3)
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):

@@ -23,7 +23,7 @@ CLIENTS = 4
 LONG_S = 90 * SLOWDOWN
 
 
-def kill_workers(cluster: Cluster, log: Path, duration_s: float, used: set[str]) -> int:
+def kill_workers(cluster: Cluster, log: Path, duration_s: float, used: set[str], rng: random.Random) -> int:
     """Kill processes that have just written to the log. Return how many.
 
     A line is `used` only once. Otherwise a slow machine would kill each replay at the same point, and a workflow that
@@ -32,7 +32,7 @@ def kill_workers(cluster: Cluster, log: Path, duration_s: float, used: set[str])
     with log.open() as file:
         file.seek(0, os.SEEK_END)
         while time.monotonic() < until_s:
-            time.sleep(random.random() * 0.15)
+            time.sleep(rng.random() * 0.15)
             for line in map(json.loads, file.readlines()[1:][-2:-1]):
                 pid = line.pop("pid")
                 if str(line) not in used and pid in cluster._left_behind():  # the pid may have been reused
@@ -58,6 +58,7 @@ def test_recorded_steps_never_change_and_each_attempt_has_one_effect(
             results.append(job.result(timeout=LONG_S))
         return results
 
+    rng = random.Random(1)
     faults, used, until_s = Counter[str](), set[str](), time.monotonic() + FAULTS_S
     with tiflow.connect(cluster.master_addrs), ThreadPoolExecutor(CLIENTS) as threads:
         clients = [threads.submit(run_orders) for _ in range(CLIENTS)]
@@ -65,8 +66,8 @@ def test_recorded_steps_never_change_and_each_attempt_has_one_effect(
             while time.monotonic() < until_s or not faults["worker"]:
                 assert time.monotonic() < until_s + LONG_S, "no worker process was killed"
                 for kind in ("leader", "executor"):
-                    faults["worker"] += kill_workers(cluster, log, random.uniform(0.5, 2), used)
-                    name = cluster.wait_leader() if kind == "leader" else random.choice(cluster.executors)
+                    faults["worker"] += kill_workers(cluster, log, rng.uniform(0.5, 2), used, rng)
+                    name = cluster.wait_leader() if kind == "leader" else rng.choice(cluster.executors)
                     cluster.restart(name)
                     faults[kind] += 1
         finally:

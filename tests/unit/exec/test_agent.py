@@ -891,6 +891,7 @@ EVENTS = st.lists(
 )
 
 
+@pytest.mark.hypothesis
 @pytest.mark.parametrize("examples", [80, pytest.param(400, marks=pytest.mark.tier(2))])
 def test_in_any_order_nothing_outlives_the_lease_or_survives_a_stop_and_each_end_is_reported_once(examples: int):
     check = given(EVENTS, st.integers(1, 3))(check_events)

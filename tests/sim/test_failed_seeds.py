@@ -1,0 +1,62 @@
+"""The seeds that have failed in the past. When `make sim` finds another one, fix the cause and add the seed here.
+
+Never remove a seed. A change of the simulation or of the log can turn a seed into a different schedule, so a fix also
+needs a test that does not depend on the seed.
+"""
+
+from collections.abc import Iterator
+from importlib import import_module
+from typing import NamedTuple
+
+import pytest
+import structlog
+
+from tests.sim.raft.runner import disable_logging
+
+
+class Failure(NamedTuple):
+    seed: int
+    cause: str
+    reaches: str = ""  #: an event that the schedule must count, or else it cannot show the failure
+    options: dict[str, object] = {}  #: the arguments of `schedule.run` that restore the original schedule
+
+
+FAILURES: dict[str, list[Failure]] = {
+    "durable": [
+        Failure(
+            195840649662,
+            "a killed process was blamed on a step that it was about to skip",
+            "replayed",
+            {"may_be_async": False},
+        ),
+        Failure(184592327656, "a retried workflow failed at a timeout that it had handled before", "replayed"),
+    ],
+    "raft": [],
+    "sched": [
+        Failure(
+            452512942408, "a reserved slot idled while its owner waited behind the calls it held back", "attempts"
+        ),
+    ],
+    "storage": [
+        Failure(397852830175, "a master that copied an archive took a removed job from its own log", "pages fetched"),
+    ],
+}
+
+
+@pytest.fixture(autouse=True)
+def _quiet() -> Iterator[None]:
+    disable_logging()
+    yield
+    structlog.reset_defaults()
+
+
+@pytest.mark.tier(2)
+@pytest.mark.parametrize(
+    ("simulation", "failure"),
+    [pytest.param(name, one, id=f"{name}-{one.seed}") for name, failures in FAILURES.items() for one in failures],
+)
+def test_a_seed_that_has_failed_passes(simulation: str, failure: Failure):
+    counts = import_module(f"tests.sim.{simulation}.schedule").run(failure.seed, **failure.options)
+
+    if failure.reaches:
+        assert counts[failure.reaches]
