@@ -3,6 +3,7 @@
 import math
 import os
 import statistics
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import NamedTuple
 
 import click
 
-from bench import processes
+from bench import MISSED_GOAL, processes
 from bench.peers import install, rounds
 from bench.peers.measurements import CLIENTS, MEASURE_S
 from bench.peers.starter import Starters
@@ -71,27 +72,23 @@ def archive_mib(data_dir: Path) -> float:
     return sum(path.stat().st_size for path in data_dir.glob("raft/archive.db*")) / 2**20
 
 
-def print_verdicts(intervals: list[Interval], short_per_s: float) -> None:
+def verdicts(intervals: list[Interval], short_per_s: float) -> Iterator[tuple[bool, str]]:
     third = len(intervals) // 3
     first, middle, last = intervals[: -2 * third], intervals[-2 * third : -third], intervals[-third:]
 
     share = min(statistics.mean(one.per_s for one in part) for part in (first, middle, last)) / short_per_s
     text = f"the slowest third has {share:.0%} of the short run's rate (at least {RATE_SHARE_MIN:.0%})"
-    print_verdict(share >= RATE_SHARE_MIN, text)
+    yield share >= RATE_SHARE_MIN, text
 
     growth = max(later / earlier - 1 for earlier, later in zip(peaks_mib(middle), peaks_mib(last), strict=True))
     text = f"the peak memory of a master grows by {growth:.0%} in the last third (at most {GROWTH_MAX:.0%})"
-    print_verdict(growth <= GROWTH_MAX, text)
+    yield growth <= GROWTH_MAX, text
 
-    print_verdict(last[-1].archive_mib > first[0].archive_mib, "the masters archive jobs")
+    yield last[-1].archive_mib > first[0].archive_mib, "the masters archive jobs"
 
 
 def peaks_mib(intervals: list[Interval]) -> list[float]:
     return [max(sizes) for sizes in zip(*(one.masters_mib for one in intervals), strict=True)]
-
-
-def print_verdict(is_met: bool, text: str) -> None:
-    print(f"{'met' if is_met else 'MISSED'}: {text}")
 
 
 @click.command(help=__doc__)
@@ -109,7 +106,11 @@ def main(seconds: int, short_runs: int) -> None:
             intervals.append(one)
             memory = "".join(f"{size:10.0f}" for size in one.masters_mib)
             print(f"{one.per_s:7,.0f}{one.per_s / short_per_s:18.0%}{memory}{one.archive_mib:15,.0f}", flush=True)
-    print_verdicts(intervals, short_per_s)
+    outcomes = list(verdicts(intervals, short_per_s))
+    for is_met, text in outcomes:
+        print(f"{'met' if is_met else 'MISSED'}: {text}")
+    if not all(is_met for is_met, _ in outcomes):
+        sys.exit(MISSED_GOAL)
 
 
 if __name__ == "__main__":
