@@ -12,17 +12,18 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
+from tiflow.exec.agent.lease_expiry import LongLeases
 
 DEFAULTS = {"keepalive-ttl": "auto"}  #: undoes the setting of the test clusters
 SHORT = {"keepalive-ttl": "3s", "keepalive-interval": "300ms"}
 OUTAGE_S, STALL_S = 60, 20  #: the durations of the faults that the default settings must outlast
 #: makes an executor log the number of its attempts that have a long lease
-LOG_LONG_LEASES = """
-from tiflow.exec.agent.leases import LongLeases
+LOG_LONG_LEASES = f"""
+from {LongLeases.__module__} import LongLeases
 
 def add_and_log(self, ttls_ms, add=LongLeases.add):
     add(self, ttls_ms)
-    print(f"long leases: {len(self.ttls_s)}", flush=True)
+    print("long leases:", len(self.ttls_s), flush=True)
 
 LongLeases.add = add_and_log
 """
