@@ -4,6 +4,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
@@ -11,6 +12,7 @@ from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.problems import full_projects
 from tiflow.sched.actions import quotas, templates, workflows
 from tiflow.sched.actions.admin import projects
+from tiflow.sched.actions.busy import holding
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.quotas import Level, QuotaExceeded
@@ -20,7 +22,7 @@ from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import FollowUp
 from tiflow.sched.state.schedules import Schedule
 from tiflow.spec.deployed.apps import Timing
-from tiflow.spec.steps import CALL, CONTINUE, JOB, START, StepSpec
+from tiflow.spec.steps import CALL, CONTINUE, JOB, SIGNAL, START, StepSpec
 
 QUOTA = 400_000
 
@@ -91,6 +93,34 @@ def test_only_new_top_level_runs_are_held_back():
     (why,) = explain_job(cluster.state, cluster.conditions, held.job, cluster.clock)
     assert "new workflows wait until begun ones end" in why.summary
     assert "tiflow project set default --memory-max" in why.summary
+
+
+def test_a_run_without_steps_is_not_held_back_once_it_shows_another_sign_of_having_begun():
+    cluster, _ = short_of_memory()
+    new = start_reserved(cluster).job
+    assert holding.must_wait(cluster.state, new)
+
+    for begun in (replace(new, failures=1), replace(new, cleanup_from=1), replace(new, holds=(("api", ""),))):
+        assert not holding.must_wait(cluster.state, begun)
+
+
+def test_a_plain_job_is_never_held_back():
+    cluster, _ = short_of_memory()
+
+    assert not holding.must_wait(cluster.state, start_reserved(cluster, "f").job)
+
+
+@pytest.mark.parametrize(("wait_ms", "phase"), [(None, Phase.RUNNING), (100_000, Phase.QUEUED)])
+def test_an_extra_run_lets_the_next_one_begin_only_if_its_wait_may_never_end(wait_ms, phase):
+    cluster, run = short_of_memory()
+    extra, following = start_reserved(cluster), start_reserved(cluster)
+    run.sleep(2, 100_000)
+    run.suspend(2)
+
+    extra.ask(workflows.begin_wait, StepSpec(1, SIGNAL, "go", wait_ms=wait_ms))
+    extra.suspend(1)
+
+    assert following.job.phase is phase
 
 
 def test_the_run_of_a_schedule_is_not_held_back():
