@@ -5,9 +5,8 @@ import mmap
 import os
 import struct
 import threading
-from typing import NamedTuple
 
-from msgspec import msgpack
+from msgspec import Struct, msgpack
 
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Stage
@@ -87,7 +86,7 @@ class DamagedMemory(Exception):
     """The shared memory contains invalid data, because a task has overwritten it."""
 
 
-class TaskPosition(NamedTuple):
+class TaskPosition(Struct, frozen=True):
     """The task that a worker is running, or has run last."""
 
     batch_number: int  #: 0 before the first task

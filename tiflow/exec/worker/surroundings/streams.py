@@ -93,10 +93,15 @@ class Streams:
 
     def _wait(self, pipe: int, stream: int) -> None:
         memory, size, pause_s = self._memory, array("i", [0]), 0.00002
-        enough = memory.copied_bytes(stream) + READ_BYTES_MAX + fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
-        while memory.copied_bytes(stream) < enough:
+        enough = 0  # once the agent has copied this much, all further output was written after the task
+        while True:
             fcntl.ioctl(pipe, termios.FIONREAD, size)
             if not (size[0] or memory.is_copying):  # the order matters here, too
+                return
+            copied = memory.copied_bytes(stream)
+            if not enough:
+                enough = copied + READ_BYTES_MAX + fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
+            if copied >= enough:
                 return
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 0.002)
