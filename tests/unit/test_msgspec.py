@@ -28,3 +28,22 @@ def test_threads_can_use_a_type_for_the_first_time_together():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)
 
     assert (done.returncode, done.stderr) == (0, "")
+
+
+FORK_PROGRAM = """
+import os, signal, threading
+from tiflow.base import decoders
+
+holder = threading.Thread(target=decoders._lock.acquire)
+holder.start()
+holder.join()
+if os.fork() == 0:
+    signal.alarm(60)
+    decoders.decoder(int)
+    os._exit(0)
+assert os.wait()[1] == 0
+"""
+
+
+def test_a_fork_can_create_a_decoder_although_another_thread_held_the_lock():
+    subprocess.run([sys.executable, "-c", FORK_PROGRAM], check=True)

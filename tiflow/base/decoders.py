@@ -14,7 +14,15 @@ from msgspec import msgpack
 from tiflow.base.systems import after_fork
 
 _lock = threading.RLock()
-after_fork(lambda: _lock._at_fork_reinit())  # type: ignore[attr-defined]
+
+
+def _renew_lock() -> None:
+    """The thread that held the lock during a fork does not exist in the child."""
+    global _lock
+    _lock = threading.RLock()
+
+
+after_fork(_renew_lock)
 
 
 @cache

@@ -128,7 +128,7 @@ class Channel:
     def unary_unary(self, path: str) -> "_Unary":
         return _Unary(partial(ReplyStream, self, path))
 
-    def unary_stream(self, path: str, **_: Any) -> Callable[..., "ReplyStream"]:
+    def unary_stream(self, path: str) -> Callable[..., "ReplyStream"]:
         return partial(ReplyStream, self, path)
 
     def duplex(self, path: str, timeout_s: float, metadata: Metadata) -> Duplex:

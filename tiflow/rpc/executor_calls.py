@@ -42,7 +42,7 @@ def call_executor(
     channel: Any, uid: str, method: str, request: bytes, timeout_s: float | None = None, ticket: bytes = b""
 ) -> Any:
     """Return a gRPC call that yields encoded replies."""
-    call = channel.unary_stream(f"/tiflow.internal.Executor/{method}", _registered_method=True)
+    call = channel.unary_stream(f"/tiflow.internal.Executor/{method}")
     return call(request, timeout=timeout_s, metadata=((EXPECTED_UID, uid.encode()), (TICKET, ticket)))
 
 

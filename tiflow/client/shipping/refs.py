@@ -17,6 +17,7 @@ from tiflow.python import calls, future
 from tiflow.python.pickling import culprits, packing, pickler
 from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.pickling.packing import Package
+from tiflow.python.runner import running_loop
 from tiflow.python.texts import Summarized
 from tiflow.rpc.patience import UNLIMITED, Wait
 from tiflow.spec.failures import describe
@@ -166,7 +167,7 @@ class Packed:
     def _handle(self, source: Ref[Any] | Future[Any]) -> Ref[Any]:
         if isinstance(source, Ref):
             return source
-        if isinstance(source, _Bridge) and not source.done() and source.loop is asyncio._get_running_loop():
+        if isinstance(source, _Bridge) and not source.done() and source.loop is running_loop():
             raise InvalidArgument("waiting for a future of asyncio would block its event loop; await it first")
         error = Future.exception(source)
         if error is not None:

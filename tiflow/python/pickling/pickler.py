@@ -212,7 +212,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return import_module, ("__main__",)
         if issubclass(kind, BaseException):
             return reducers.reduce_exception(obj) or NotImplemented
-        if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and hasattr(kind, "_asyncio_future_blocking")):
+        if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and sys.modules["asyncio"].isfuture(obj)):
             return self._reduce_input(obj)
         if kind.__module__ in reducers.REFUSED:
             raise pickle.PicklingError(reducers.REFUSED[kind.__module__])

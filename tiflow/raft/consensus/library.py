@@ -65,7 +65,7 @@ class Peer(Node):  # type: ignore[misc]
         return self._hash
 
     def __eq__(self, other: object) -> bool:
-        return self is other or (isinstance(other, Peer) and self._id == other._id)
+        return self is other or (isinstance(other, Peer) and self.id == other.id)
 
 
 def now_s() -> float:
