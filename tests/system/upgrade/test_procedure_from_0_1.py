@@ -24,11 +24,13 @@ EFFECTS_BEFORE = """
     trip/expired trip/valid trip/room1 trip/room2 trip/ticket
     rows/0 rows/1 rows/halfway migration/begun migration/0 migration/1 migration/halfway
     ship/piano ship/first ship/command
+    postmortem/event postmortem/crash postmortem/timeout postmortem/command postmortem/child postmortem/job
+    postmortem/expired postmortem/signal
 """
 EFFECTS_AFTER = """
     queued/valid dependent soon command sync/ada parse/12x alert/12x report/2016 report/2020 report/2024
     order/mailed trip/mailed inbox/2 trial/closed rows/2 rows/3 migration/2 migration/3
-    ship/second ship/unique ship/a ship/b
+    ship/second ship/unique ship/a ship/b postmortem/closed
 """
 
 

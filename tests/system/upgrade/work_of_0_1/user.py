@@ -67,22 +67,28 @@ def start(function: str, job_id: str, *args, **options) -> tiflow.Job:
 def wait_until_waiting(job_id: str, reason: str) -> None:
     def check() -> bool:
         info = client.job(job_id).info()
-        assert reason in "".join(info.waiting), (job_id, info.waiting, info.error)
-        return True
+        if info.ended:
+            raise RuntimeError(f"{job_id} has ended: {info.error}")
+        return reason in "".join(info.waiting)
 
     eventually(check, WAIT_S)
+
+
+def postmortem() -> tiflow.Job:
+    (info,) = eventually(lambda: list(client.jobs(function="shop/postmortem")), WAIT_S)
+    return client.job(info.id)
 
 
 def begin() -> None:
     """Run jobs until each has ended, waits, or is halfway."""
     start("charge", "paid", "paid", "valid").wait(WAIT_S)
     start("charge", "declined", "declined", "expired").wait(WAIT_S)
-    for name in ("order", "trip", "migration", "trial"):
+    for name in ("order", "trip", "migration", "trial", "launch"):
         start(name, name)
     start("inbox", "inbox", 0)
     start("copy_rows", "rows", "rows")
     delivery.options(id="delivery").start(Parcel(Size.LARGE, bytes(200_000)))
-    for name in ("order", "approval", "trip", "inbox", "delivery"):
+    for name in ("order", "approval", "trip", "inbox", "delivery", postmortem().id):
         wait_until_waiting(name, "signal go")
     wait_until_waiting("trial", "sleep")
     eventually(lambda: BOOK.read_text().count("halfway") == 2, WAIT_S)
@@ -131,7 +137,7 @@ def finish() -> None:
     sys.path.append(str(Path(__file__).with_name("shop")))
     from shop import Declined, Receipt
 
-    for name in ("order", "trip", "inbox"):
+    for name in ("order", "trip", "inbox", postmortem().id):
         client.job(name).signal("go", "yes")
     client.job("trial").cancel()
 
@@ -149,6 +155,7 @@ def finish() -> None:
         "sync": "ada",
         "unique": 300_030,
         "soon": 1,
+        postmortem().id: None,
     }
     for name, expected in results.items():
         result = client.job(name).result(WAIT_S)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import threading
+import traceback
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
@@ -114,6 +115,47 @@ async def trip() -> list:
     async with asyncio.timeout(86_400):
         answer = await tiflow.signal("go")
     return [error.code, receipt, [room.result() for room in rooms], await write("trip/mailed", ticket), answer]
+
+
+@tiflow.task
+def misbehave(how: str) -> None:
+    if how == "crash":
+        os._exit(3)
+    if how == "hang":
+        threading.Event().wait()
+    raise ValueError(how)
+
+
+@tiflow.workflow
+def doomed(how: str) -> None:
+    misbehave.submit(how).result()
+
+
+@tiflow.workflow
+def postmortem(event) -> None:
+    """Pass values that tiflow has created to steps. A replay fails if a release has changed one of these values."""
+    write("postmortem/event", [event, tiflow.current().key, charge, charge.options(retries=1)])
+    failures = {
+        "crash": lambda: misbehave.submit("crash").result(),
+        "timeout": lambda: misbehave.options(timeout=0.1)("hang"),
+        "command": tiflow.command(["false"]),
+        "child": lambda: doomed.submit("crash").result(),
+        "job": lambda: misbehave.start("raise").result(),
+        "expired": lambda: misbehave.options(selectors=["nowhere"], expires=1).start("raise").result(),
+        "signal": lambda: tiflow.signal("never").result(timeout=0.01),
+    }
+    for name, fail in failures.items():
+        try:
+            fail()
+        except (tiflow.TaskFailed, tiflow.Canceled, ValueError, TimeoutError) as error:
+            write(f"postmortem/{name}", [error, str(error), traceback.format_exc()])
+    tiflow.signal("go").result()
+    write("postmortem/closed")
+
+
+@tiflow.task(on_failure=postmortem)
+def launch() -> None:
+    raise Declined("launch", 5)
 
 
 @tiflow.workflow
