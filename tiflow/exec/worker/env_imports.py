@@ -26,7 +26,7 @@ _PRIVATE = ("msgspec", "cloudpickle")
 _IN_PICKLES = "cloudpickle.cloudpickle"  #: the module whose functions rebuild what was pickled by value
 _TIFLOW = os.path.dirname(tiflow.__file__)
 _FOR_THE_JOB = (f"{_TIFLOW}/exec/", f"{_TIFLOW}/python/")  #: these import modules on behalf of the job
-_MACHINERY = ("importlib", "_frozen_importlib", __name__)  #: modules between an import statement and a finder
+_MACHINERY = ("importlib", __name__)  #: modules between an import statement and a finder
 
 _private: dict[str, ModuleType] = {}  #: by the name under which tiflow imports them
 
