@@ -20,6 +20,7 @@ import gc
 import os
 import random
 import sys
+from threading import Thread
 from time import monotonic
 from typing import Any
 
@@ -101,7 +102,7 @@ class SimulatedExecutor:
 
     def _held(self) -> list[int]:
         events = [*self._events, *(event for batch in self._in_flight.values() for event in batch.events)]
-        return list({*self._running, *(event.placement for event in events)})
+        return list({*self._running, *(event.fence for event in events)})
 
     def _check_lease(self, *, expired: bool = False) -> None:
         if expired or 0 < self._lease_until < monotonic():
@@ -117,7 +118,7 @@ class SimulatedExecutor:
             if monotonic() >= last_beat_at + self._pace.interval_s:
                 beats, last_beat_at = beats + 1, monotonic()
                 if beats % real.HELD_BEATS == 0:
-                    await stream.write(pb.ExecutorMessage(held=pb.Held(placements=self._held())))
+                    await stream.write(pb.ExecutorMessage(held=pb.Held(fences=self._held())))
                 self._seq += 1
                 self._sent[self._seq] = monotonic()
                 left_ms = max(0, int((self._lease_until - monotonic()) * 1_000))
@@ -150,11 +151,11 @@ class SimulatedExecutor:
             case "assignments":
                 for assignment in message.assignments.assignments:
                     if endless := assignment.job_id.startswith("endless"):
-                        self._running[assignment.placement] = assignment
+                        self._running[assignment.fence] = assignment
                     self._report(assignment, "started" if endless else "succeeded")
             case "revoke":
-                for placement in self._running.keys() & message.revoke.placements:
-                    self._report(self._running.pop(placement), "canceled")
+                for fence in self._running.keys() & message.revoke.fences:
+                    self._report(self._running.pop(fence), "canceled")
             case "events_ack":
                 self._in_flight = {seq: one for seq, one in self._in_flight.items() if seq > message.events_ack.seq}
             case "expired":
@@ -169,8 +170,8 @@ class SimulatedExecutor:
         self._hello.cluster_id, self._hello.incarnation = welcome.cluster_id, welcome.incarnation
         self._pace = Pace.of(welcome)
         self._search.reset()
-        for placement in welcome.unknown:
-            self._running.pop(placement, None)
+        for fence in welcome.unknown:
+            self._running.pop(fence, None)
 
     def _renew(self, grant: pb.LeaseGrant) -> None:
         self._check_lease()
@@ -183,19 +184,20 @@ class SimulatedExecutor:
         for start, stop in runs(left, assignment.start) if left else [(assignment.start, assignment.stop)]:
             run_us = 100 * (stop - start) if kind == "succeeded" else 0
             self._events.append(
-                pb.TaskEvent(placement=assignment.placement, start=start, stop=stop, kind=kind, run_us=run_us)
+                pb.TaskEvent(fence=assignment.fence, start=start, stop=stop, kind=kind, run_us=run_us)
             )
 
 
 async def simulate(masters: list[str], count: int, slots: int, prefix: str, at_once: int) -> None:
     executors = [SimulatedExecutor(f"{prefix}-{number}", slots, masters) for number in range(count)]
 
-    async def exit_with_stdin() -> None:
-        await asyncio.to_thread(sys.stdin.read)
+    def exit_with_stdin() -> None:
+        sys.stdin.read()
         os._exit(0)
 
+    # After a crash, any other kind of thread would keep the process alive, and hide the error.
+    Thread(target=exit_with_stdin, daemon=True).start()
     async with asyncio.TaskGroup() as group:
-        group.create_task(exit_with_stdin())
         for number, executor in enumerate(executors):
             if number >= at_once:  # on a busy machine, this process would miss its own timeouts
                 await executors[number - at_once].has_lease.wait()
