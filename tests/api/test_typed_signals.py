@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import pytest
+from msgspec import msgpack
 
 import tiflow
 from tests.support.apps import write_app
@@ -11,6 +12,7 @@ from tests.support.cluster import Cluster
 from tests.support.rest import Http
 from tiflow.cli.job.signals import parse_value
 from tiflow.errors import InvalidArgument
+from tiflow.rpc.api.workflows import SendSignal
 
 pytestmark = pytest.mark.tier(2)
 
@@ -32,6 +34,12 @@ def expense():
 
 @tiflow.task
 def nightly(day=tiflow.SCHEDULED): ...
+"""
+LISTS = """
+numbers = tiflow.Signal("numbers", list[int])
+
+@tiflow.workflow
+def total(): return sum(tiflow.signal(numbers).result())
 """
 SCRIPT = """
 import sys, weakref, tiflow
@@ -65,6 +73,24 @@ def test_signals_and_starts_are_checked_against_the_deployed_app(client: tiflow.
             nightly.start()
     with pytest.raises(tiflow.TiflowError, match="id = export:42"):
         expense.options(id="export:42").start()
+
+
+def test_a_large_signal_is_checked_outside_of_its_action(client: tiflow.Client, cluster: Cluster, tmp_path):
+    client.apps.deploy(write_app(tmp_path, LISTS, app="lists"))
+    total, http = client.function("lists/total"), Http.of(cluster)
+    job = total.start()
+    right = [1] * 500
+    wrong = [*right, "one"]
+
+    assert http.send("POST", f"jobs/{job.id}/signal", {"name": "numbers", "value": wrong})[0] == 400
+    with pytest.raises(InvalidArgument, match="at most 20000 keys and values"):
+        client._masters.call(SendSignal(job.id, "numbers", msgpack.encode([[]] * 65_000), "token"))
+    http("POST", f"jobs/{job.id}/signal", {"name": "numbers", "value": right})
+    assert job.result(timeout=60) == 500
+
+    assert total.options(unique="right", signal=("numbers", right)).start().result(timeout=60) == 500
+    started = total.options(unique="wrong", signal=("numbers", wrong)).start()
+    assert "must be an integer" in started.wait(timeout=60).error
 
 
 def test_a_name_has_one_type(client: tiflow.Client, tmp_path):

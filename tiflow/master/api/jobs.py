@@ -70,6 +70,7 @@ from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
+from tiflow.spec.deployed.json_arguments import TooCostly
 from tiflow.spec.model import INLINE_BYTES_MAX, NOTIFICATION, TOKEN_CHARS_MAX
 from tiflow.spec.rules import Length
 from tiflow.spec.steps import NAME_CHARS_MAX
@@ -344,13 +345,22 @@ class JobService:
         if "\0" in request.name:
             raise InvalidArgument("name: contains a NUL character; remove it")
         try:
-            await self._proposer.propose(
-                signals.send, request.id, request.uid, request.token, request.name, request.data
-            )
+            await self._check_and_send(request)
         except NotFound:  # the job may be archived
             state, job = await self._context.find(await self._context.read(), request.id, request.uid)
             if (job.uid, request.token) not in state.signals:
                 raise FailedPrecondition(f"job {request.id} has ended and no longer accepts signals") from None
+
+    async def _check_and_send(self, request: SendSignal) -> None:
+        job_id, token, name, data = request.id, request.token, request.name, request.data
+        with suppress(TooCostly):
+            await self._proposer.propose(signals.send, job_id, request.uid, token, name, data)
+            return
+        state, job = await self._context.find(self._context.state, job_id, request.uid)
+        signal = signals.type_of(state, job, name)
+        if signal is not None:
+            await offload(lambda: signals.check(signal, data))
+        await self._proposer.propose(signals.send, job_id, job.uid, token, name, data, is_checked=True)
 
     async def get_signal_types(self, request: GetSignalTypes, caller: Caller) -> SignalTypes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)

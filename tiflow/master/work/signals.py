@@ -3,7 +3,7 @@
 from msgspec import MsgspecError, json, msgpack
 from msgspec.structs import replace
 
-from tiflow.base.counting import UNSAFE_KEYS, has_unsafe_keys
+from tiflow.base.counting import UNSAFE_KEYS, has_more_values, has_unsafe_keys
 from tiflow.errors import InvalidArgument
 from tiflow.master.work import payloads, steps
 from tiflow.python.json_copy import with_named_floats
@@ -11,10 +11,11 @@ from tiflow.sched.actions import workflows
 from tiflow.sched.actions.lookup import find_job, template_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
-from tiflow.spec.deployed.json_arguments import convert_arguments, parse_json
+from tiflow.spec.deployed.json_arguments import TooCostly, convert_arguments, parse_json
 from tiflow.spec.deployed.signatures import Parameter
 
-STEPS_MAX = 20_000  #: the budget of one check, which runs in an action
+STEPS_MAX = 20_000  #: the budget of a check in a thread
+ACTION_STEPS_MAX = 200  #: an action blocks the event loop, and one request can carry hundreds of signals
 
 
 def declared_for(state: State, job: Call) -> tuple[Parameter, ...]:
@@ -28,19 +29,42 @@ def declared_for(state: State, job: Call) -> tuple[Parameter, ...]:
     return payloads.code_of(release).signals
 
 
+def type_of(state: State, job: Call, name: str) -> Parameter | None:
+    return next((one for one in declared_for(state, job) if one.name == name), None)
+
+
 def send(
-    state: State, job_id: str, uid: int, token: str, name: str, data: bytes, *, is_of_start: bool = False
+    state: State,
+    job_id: str,
+    uid: int,
+    token: str,
+    name: str,
+    data: bytes,
+    *,
+    is_of_start: bool = False,
+    is_checked: bool = False,
 ) -> None:
-    """An action that checks and sends a signal. Raises InvalidArgument, and the errors of `workflows.send_signal`."""
+    """An action that checks and sends a signal. Raises InvalidArgument, and the errors of `workflows.send_signal`.
+
+    After `TooCostly`, run `check` in a thread, and repeat the action with `is_checked`. A start learns its workflow
+    only in its action, so a costly value of a start is checked by that workflow alone.
+    """
     job = find_job(state, job_id, uid)
-    signal = next((one for one in declared_for(state, job) if one.name == name), None)
-    if signal is not None and (job.uid, token) not in state.signals:
-        _check(signal, data)
+    signal = type_of(state, job, name)
+    if signal is not None and not is_checked and (job.uid, token) not in state.signals:
+        try:
+            check(signal, data, ACTION_STEPS_MAX)
+        except TooCostly:
+            if not is_of_start:
+                raise
     workflows.send_signal(state, job_id, uid, token, name, steps.signal_value(data), is_of_start=is_of_start)
 
 
-def _check(signal: Parameter, data: bytes) -> None:
+def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX) -> None:
+    """Raise InvalidArgument unless an encoded value fits its type. See `convert_arguments` for the budget."""
     key = f"signal {signal.name}"
+    if has_more_values(data, steps_max):  # decoding them takes as long as checking them
+        raise TooCostly(f"{key}: must have at most {steps_max} keys and values; store them elsewhere, and send a URL")
     try:
         if has_unsafe_keys(data):
             raise ValueError(f"it {UNSAFE_KEYS}")
@@ -50,4 +74,4 @@ def _check(signal: Parameter, data: bytes) -> None:
         text = json.encode(with_named_floats(value))
     except (MsgspecError, ValueError, TypeError, RecursionError) as error:
         raise InvalidArgument(f"{key}: the value cannot be read: {error}") from None
-    convert_arguments([replace(signal, name=key)], [parse_json(text)], {}, steps_max=STEPS_MAX)
+    convert_arguments([replace(signal, name=key)], [parse_json(text)], {}, steps_max=steps_max)
