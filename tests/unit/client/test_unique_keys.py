@@ -3,6 +3,7 @@
 from decimal import Decimal
 from functools import partial, wraps
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,6 +11,7 @@ import tiflow
 from tiflow.errors import AlreadyExists, InvalidArgument
 from tiflow.python.identity import with_filled_key
 from tiflow.python.signatures import parameters_of
+from tiflow.sched.state import callees
 from tiflow.spec.deployed.call_options import call_keys
 from tiflow.spec.deployed.unique_keys import KeyPattern
 from tiflow.spec.model import UNIQUE_CHARS_MAX
@@ -83,6 +85,18 @@ def test_a_call_waits_behind_the_jobs_of_other_functions(if_exists):
     jobs = [tiflow.task(one, unique="key", if_exists=if_exists, delay=1).start() for one in functions]
 
     assert tiflow.gather(jobs) == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_start_does_not_decode_the_other_jobs_with_its_key(monkeypatch: pytest.MonkeyPatch):
+    decode = Mock(wraps=callees._decode)
+    monkeypatch.setattr(callees, "_decode", decode)
+    counts = []
+    for number in range(20):
+        decode.reset_mock()
+        tiflow.task(partial(abs, number), unique="key", delay=1).start()
+        counts.append(decode.call_count)
+
+    assert counts[-1] == counts[1]
 
 
 def test_an_id_that_has_joined_a_job_does_not_lead_another_function_to_it():

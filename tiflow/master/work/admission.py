@@ -588,7 +588,7 @@ def _callee_of(state: State, admitted: Admitted) -> Callee:
     function = admitted.request.function
     for template in admitted.templates:  # they may not be stored yet
         if template.name == function:
-            return callee_of(function, template)
+            return callee_of(template)
     return find_callee(state, function)
 
 

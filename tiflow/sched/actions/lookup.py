@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from tiflow.errors import NotFound
-from tiflow.sched.state.callees import Callee, callee_of
+from tiflow.sched.state.callees import Callee
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, CallRequest, Code, Kind
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import CallOptions, FollowUp, overridden
@@ -90,13 +90,13 @@ def rows_of_items(state: State, uid: int, start: int, stop: int, most: int) -> l
 
 
 def jobs_with_key(state: State, request: CallRequest) -> list[Call]:
-    """Return the unfinished jobs that have the `unique` key of a request, oldest first. There are only a few."""
+    """Return the unfinished jobs that have the `unique` key of a request, oldest first."""
     return [state.calls[uid] for _, _, uid in state.index.unique.with_prefix((request.project, request.unique))]
 
 
 def find_callee(state: State, function: str) -> Callee:
     """Return what the template with this name runs."""
-    return callee_of(function, state.index.current.get(function))
+    return state.index.callees.get(function) or Callee(function)  # a deployed function is identified by its name
 
 
 def duplicates_of(state: State, request: CallRequest) -> list[Call]:
@@ -108,7 +108,7 @@ def duplicates_of(state: State, request: CallRequest) -> list[Call]:
 def handler_key(state: State, function: str) -> str:
     """Return the entry in `CallRequest.handlers` for the template with this name."""
     callee = find_callee(state, function)
-    return derive_key(callee.function, *callee.argv)
+    return derive_key(callee.function, *callee.words())
 
 
 def handlers_above(state: State, starter: CallRequest) -> tuple[str, ...]:

@@ -9,6 +9,8 @@ from msgspec import Raw, Struct, msgpack
 
 from tiflow.sched.state.cluster import Template
 
+_NO_WORDS = Raw(msgpack.encode(()))
+
 
 class Callee(Struct, frozen=True):
     """The fields of `spec.model.Python` and `spec.model.Command` that say what runs."""
@@ -16,10 +18,13 @@ class Callee(Struct, frozen=True):
     function: str = ""
     identity: str = ""
     functions: tuple[Raw, ...] = ()
-    argv: tuple[str, ...] = ()
+    argv: Raw = _NO_WORDS  #: stays encoded, because a command can have tens of thousands of words
     cwd: str = ""
     stdin: str = ""
     result: str = ""
+
+    def words(self) -> list[str]:
+        return msgpack.decode(self.argv, type=list[str])
 
     def is_same(self, other: "Callee") -> bool:
         if self.identity and other.identity:
@@ -36,8 +41,11 @@ class _Payload(Struct):
 _decode = msgpack.Decoder(_Payload).decode
 
 
-def callee_of(name: str, template: Template | None) -> Callee:
-    """Return what the template with this name runs. `template` is None if a deploy has removed the function."""
-    if template is None or template.version or not template.payload:
-        return Callee(name)
-    return _decode(template.payload).work
+def callee_of(template: Template) -> Callee:
+    """Return what a template runs."""
+    if template.version or not template.payload:
+        return Callee(template.name)
+    try:
+        return _decode(template.payload).work
+    except (ValueError, RecursionError):  # the index calls this while a committed entry is applied
+        return Callee(template.name)

@@ -18,6 +18,7 @@ from msgspec.structs import astuple
 
 from tiflow.sched.state import sizes
 from tiflow.sched.state.access import Secret
+from tiflow.sched.state.callees import Callee, callee_of
 from tiflow.sched.state.calls import (
     ENDED,
     HELD_BACK,
@@ -225,6 +226,8 @@ class Index:
         self.starts: dict[Bucket, list[Millis]] = {}  #: sorted, with one entry for each attempt
 
         self.current: dict[str, Template] = {}  #: by name
+        #: What the templates of scripts run. A start compares its callee with every job that has its `unique` key.
+        self.callees: dict[str, Callee] = {}
         #: By the key of a template, the number of rows that refer to it. The version "" means whichever is current.
         self.template_uses = Counter[tuple[str, str]]()
         self.limit_uses = Counter[str]()
@@ -628,6 +631,8 @@ class Index:
         self._count_timer(template.check_at_ms, Timer.TEMPLATE, (template.name, template.version), sign)
         if template.is_current:
             _set_entry(self.current, template.name, template, sign)
+        if template.is_current and not template.version:
+            _set_entry(self.callees, template.name, callee_of(template), sign)
 
     def count_release(self, release: Release, sign: int) -> None:
         self._charge_code(release.project, sign * (sizes.CALL_BYTES + len(release.payload) + len(release.files)))

@@ -112,7 +112,7 @@ def sharing_key(sched_class: SchedulingClass, template: Template) -> bytes:
     """Return a digest that is equal for calls which may share an allocation. They run with the version `template`."""
     code = sched_class.function
     if template.process_key and not template.version:  # the function of a script can have many templates
-        callee = callee_of(template.name, template)
+        callee = callee_of(template)
         if callee.identity:
             code = template.process_key + callee.identity
         elif not callee.functions:  # different pickled functions can have the same name
