@@ -98,8 +98,8 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
         return
     if lease.is_first_holder:
         limits.count_start(state, call)
-    if lease.turn_ends_at_ms:
-        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_quantum.QUANTUM_MS)
+    if lease.quantum_ends_at_ms:
+        lease = replace(lease, quantum_ends_at_ms=state.clock.now_ms + spare_quantum.QUANTUM_MS)
     if not lease.ttl_ms and not lease.extends_at_ms:
         lease = _with_long_lease(state, call, lease)
     begun_at_ms = lease.begun_at_ms or state.clock.wall_ms

@@ -152,7 +152,7 @@ def grant(
     elif options.at_most_once:  # a short outage of the masters must not fail the call
         lease = replace(lease, ttl_ms=state.bounds.long_lease_ms)
     if allocation.is_spare:
-        lease = replace(lease, turn_ends_at_ms=state.clock.now_ms + spare_quantum.LOAD_MS_MAX)
+        lease = replace(lease, quantum_ends_at_ms=state.clock.now_ms + spare_quantum.LOAD_MS_MAX)
     granted = replace(
         call,
         phase=Phase.RUNNING,

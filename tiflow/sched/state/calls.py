@@ -254,7 +254,7 @@ class Lease(Record, frozen=True):
     #: the job is canceled. Otherwise the request has no effect, and disappears with the lease.
     #: For a step, see `workflows.recall_step`.
     withdrawal: tuple[str, str] | None = None
-    turn_ends_at_ms: Annotated[Millis, Since(2)] = 0  #: in a spare process, the log time at which it is stopped
+    quantum_ends_at_ms: Annotated[Millis, Since(2)] = 0  #: in a spare process, the log time at which it is stopped
     #: The items that wait behind another item of the allocation, as far as the leader knows. Users see them waiting.
     #: They may have begun a moment ago, so only their executor can promise that they never run. See
     #: `plan.succession`.

@@ -448,8 +448,8 @@ class Index:
             allocations, slots = load.count_items(allocation, items)
         if lease.extends_at_ms:
             self.timers.update((lease.extends_at_ms, Timer.LONG_LEASE, call.uid), sign)
-        if lease.turn_ends_at_ms:
-            self.timers.update((lease.turn_ends_at_ms, Timer.SPARE_QUANTUM, call.uid), sign)
+        if lease.quantum_ends_at_ms:
+            self.timers.update((lease.quantum_ends_at_ms, Timer.SPARE_QUANTUM, call.uid), sign)
         if call.kind is Kind.WORKFLOW:
             self.usage[call.request.project].granted_runs += sign
         if (call.kind is Kind.WORKFLOW or (call.owner and call.request.key)) and not lease.blocked:

@@ -34,5 +34,5 @@ def end_quantum(state: State, uid: int) -> None:
     assert lease is not None
     if lease.stop in (None, Code.GIVEN_BACK):
         lease = replace(lease, stop=Code.STOPPED)
-    state.calls.put(replace(workflow, lease=replace(lease, turn_ends_at_ms=0)))
+    state.calls.put(replace(workflow, lease=replace(lease, quantum_ends_at_ms=0)))
     require_slot(state, workflow)
