@@ -1,6 +1,6 @@
 """Keeps the metadata database up to date with the masters, while this master is the leader.
 
-There is no outbox that could be lost. The database stores up to which change it has followed the archive, and the
+There is no queue that could be lost. The database stores up to which change it has followed the archive, and the
 source remembers which jobs of the state have changed during this term. That leaves the changes which an earlier
 leader has not written, or which a revert of the database to a backup has removed. In both cases, the projector
 compares the checksums of all jobs in the state with those in the database, one slice between any two batches.

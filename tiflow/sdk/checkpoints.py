@@ -18,18 +18,18 @@ def save(attempt: AttemptRecord, value: object) -> None:
     if not attempt.job_id:
         _local_checkpoint(attempt.key)[:] = data
         return
-    from tiflow.client import attempt_outbox  # most worker processes never need the client
+    from tiflow.client import attempt_values  # most worker processes never need the client
 
-    attempt_outbox.save(author_of(attempt), data)
+    attempt_values.save(author_of(attempt), data)
 
 
 def load(attempt: AttemptRecord) -> Any:
     """See `CurrentAttempt.checkpoint`."""
     _refuse_in_workflow()
     if attempt.job_id:
-        from tiflow.client import attempt_outbox  # as above
+        from tiflow.client import attempt_values  # as above
 
-        data = attempt_outbox.load(author_of(attempt))
+        data = attempt_values.load(author_of(attempt))
     else:
         data = bytes(_local_checkpoint(attempt.key))
     if not data:

@@ -1,6 +1,6 @@
 """Checkpoints and published values: what programs do with them, how their batches travel, and what must hold.
 
-This module takes the place of `tiflow.client.attempt_outbox`. Replies get lost, and a copy of a batch may arrive at
+This module takes the place of `tiflow.client.attempt_values`. Replies get lost, and a copy of a batch may arrive at
 any later time. A checkpoint belongs to an effect as the program names it, so the checks do not rely on its key.
 """
 
@@ -17,7 +17,7 @@ from msgspec import Struct
 import tiflow
 from tests.sim.durable.process import Process
 from tests.sim.durable.programs import ASYNC
-from tiflow.client import attempt_outbox
+from tiflow.client import attempt_values
 from tiflow.errors import FailedPrecondition, Rejected, TaskStopped
 from tiflow.master.views.published import page_of
 from tiflow.master.work.published import checkpoint_of, take
@@ -82,7 +82,7 @@ class Values:
     def turned_on(self) -> Iterator[None]:
         self._is_on = True
         with (
-            mock.patch.multiple(attempt_outbox, publish=self._publish, save=self._send, load=self._load),
+            mock.patch.multiple(attempt_values, publish=self._publish, save=self._send, load=self._load),
             mock.patch.object(published, "VALUES_KEPT", VALUES_KEPT),
         ):
             yield

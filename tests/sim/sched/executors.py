@@ -76,7 +76,7 @@ class Executor:
         self.attempts = []
         self._fences = set()
         self._long_leases = LongLeases()
-        self._outbox = {}  #: by number, the messages without a reply, and the receivers of the replies
+        self._unanswered = {}  #: by number, the messages without a reply, and the receivers of the replies
         self._sent = 0
         self._successes = {}  #: by fence, the attempts and the values that will share a report
         dedications = catalog.DEDICATIONS[self.uid] if self.world.weather.has_dedications else (None,)
@@ -164,22 +164,22 @@ class Executor:
         if not self._is_in_outage(outage) or not self.masters.silences.renew(self.uid):
             return
         self.session = self.masters.open_session(self)
-        for number in self._outbox:
+        for number in self._unanswered:
             self._transmit(number)
 
     def _send(self, message, on_reply=lambda reply: None):
         self._sent += 1
-        self._outbox[self._sent] = (message, on_reply)
+        self._unanswered[self._sent] = (message, on_reply)
         if self.session is not None:
             self._transmit(self._sent)
 
     def _transmit(self, number):
         session = self.session
         answer = partial(session.down.send, self._take_reply, number)
-        session.up.send(self.masters.receive, self._outbox[number][0], answer)
+        session.up.send(self.masters.receive, self._unanswered[number][0], answer)
 
     def _take_reply(self, number, reply):
-        _, on_reply = self._outbox.pop(number)
+        _, on_reply = self._unanswered.pop(number)
         on_reply(reply)
 
     def _report(self, reported, outcome, run_ms=0):
@@ -192,7 +192,7 @@ class Executor:
             self.world.after(self.world.rng.randint(0, 2_000), self._repeat, message, self._sent, self._boot)
 
     def _repeat(self, message, number, boot):
-        if boot == self._boot and number not in self._outbox:
+        if boot == self._boot and number not in self._unanswered:
             self.masters.receive(message)
 
     # ---- leases

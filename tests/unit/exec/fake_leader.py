@@ -42,7 +42,7 @@ class FakeLeader(SessionsServicer):
         self.refuse: pb.Refused | None = None
         self.refuse_reports: pb.Refused | None = None  #: answer to reports that an agent has died
         self.unknown: list[int] = []
-        self._outbox: asyncio.Queue[pb.LeaderMessage] = asyncio.Queue()
+        self._send_queue: asyncio.Queue[pb.LeaderMessage] = asyncio.Queue()
         self._changed = asyncio.Event()  #: set and replaced after each change
         self._server: Any = None
         self.connected = 0
@@ -109,7 +109,7 @@ class FakeLeader(SessionsServicer):
 
     async def _write(self, context: Any) -> None:
         while True:
-            await context.write(await self._outbox.get())
+            await context.write(await self._send_queue.get())
 
     def _handle(self, message: pb.ExecutorMessage) -> None:
         for call in message.step_calls:
@@ -146,7 +146,7 @@ class FakeLeader(SessionsServicer):
         self._changed = asyncio.Event()
 
     def send(self, **body: Any) -> None:
-        self._outbox.put_nowait(pb.LeaderMessage(**body))
+        self._send_queue.put_nowait(pb.LeaderMessage(**body))
 
     def assign(self, *assignments: pb.Assignment) -> None:
         self.send(assignments=pb.Assignments(term=self.term, assignments=assignments))

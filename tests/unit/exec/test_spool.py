@@ -29,7 +29,7 @@ def unacknowledged(queue):
     compact_bytes=st.sampled_from([100, 1 << 20]),
 )
 def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_factory, steps, compact_bytes):
-    path = str(tmp_path_factory.mktemp("journal") / "journal")
+    path = str(tmp_path_factory.mktemp("spool") / "spool")
     queue, kept, at = ReportQueue(), ReportSpool(path), {1: 0, 2: 0}
     kept.begin(HELLO)
     kept.compact_bytes = compact_bytes
@@ -62,7 +62,7 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
 
 
 def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
-    path = tmp_path / "journal"
+    path = tmp_path / "spool"
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     sizes = [path.stat().st_size]
@@ -83,7 +83,7 @@ def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
 
 
 def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
-    path = tmp_path / "journal"
+    path = tmp_path / "spool"
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     queue.succeeded(1, 0, [b"x"], 5)
@@ -102,7 +102,7 @@ def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
 
 
 def test_acknowledged_reports_do_not_make_the_spool_grow(tmp_path):
-    path = tmp_path / "journal"
+    path = tmp_path / "spool"
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
 
@@ -119,7 +119,7 @@ def test_acknowledged_reports_do_not_make_the_spool_grow(tmp_path):
 
 
 def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
-    path = tmp_path / "gone" / "journal"
+    path = tmp_path / "gone" / "spool"
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     queue.succeeded(1, 0, [b"x"], 5)
@@ -134,7 +134,7 @@ def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
 
 def test_many_reports_are_split_into_records_that_can_be_read(tmp_path, monkeypatch):
     monkeypatch.setattr(spool, "RECORD_BYTES_MAX", 100_000)
-    path = tmp_path / "journal"
+    path = tmp_path / "spool"
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     for fence in range(100):

@@ -106,7 +106,7 @@ async def test_a_task_spec_is_encoded_once_and_again_when_it_differs(stage: Stag
 @pytest.mark.usefixtures("merging")
 async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):
     stage.send(1, stage.event(0, "started"))
-    await stage.until(lambda: stage.session.outbox)
+    await stage.until(lambda: stage.session.send_queue)
 
     stage.send(2, stage.event(1, "started"))
 
@@ -116,11 +116,11 @@ async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):
 @pytest.mark.usefixtures("merging")
 async def test_the_last_acknowledgement_waits_for_another_message_unless_the_executor_leaves(stage: Stage):
     stage.send(7, stage.event(0), stage.event(1))
-    await stage.until(lambda: any(one.HasField("events_ack") for one in stage.session.outbox))
+    await stage.until(lambda: any(one.HasField("events_ack") for one in stage.session.send_queue))
 
     stage.sent.put_nowait(pb.ExecutorMessage(draining=pb.Draining()))
 
-    await stage.until(lambda: not stage.session.outbox)
+    await stage.until(lambda: not stage.session.send_queue)
     assert 7 in [one.events_ack.seq for one in stage.received]
 
 

@@ -3,7 +3,7 @@ import math
 
 import pytest
 
-from tiflow.master.sessions.session import OUTBOX_MAX, Session
+from tiflow.master.sessions.session import SEND_QUEUE_MAX, Session
 from tiflow.master.sessions.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.views.usage import ATTEMPTS_MAX
@@ -49,7 +49,7 @@ async def test_the_replies_to_a_final_report_are_not_merged():
 
 async def test_an_executor_that_does_not_read_loses_its_session():
     session = Session("u1", 1)
-    for seq in range(OUTBOX_MAX):
+    for seq in range(SEND_QUEUE_MAX):
         session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=seq)))
 
     session.send(pb.LeaderMessage())

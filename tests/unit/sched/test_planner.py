@@ -302,7 +302,7 @@ def measure(site: Site, function: str = "f") -> None:
     site.report(site.start(function), run_us=1_000)
 
 
-def test_short_calls_are_sent_ahead_only_once_they_are_known_to_be_short(site: Site) -> None:
+def test_short_calls_are_prefetched_only_once_they_are_known_to_be_short(site: Site) -> None:
     site.join(slots=2)
     site.start_many(10)
     assert len(site.running()) == 2

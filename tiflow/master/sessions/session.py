@@ -14,7 +14,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import ERROR_CHARS_MAX, START_AT_MS_MAX
 
-OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow executor is closed above it
+SEND_QUEUE_MAX = 10_000  #: maximum number of queued messages; the session of a slow executor is closed above it
 UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it
 CLOCK_WARNING_S = 3_600.0  #: time between two warnings about an executor's clock
 DELAY_S = 0.01  #: time for which a message that is not urgent waits for another one
@@ -56,7 +56,7 @@ class Session:
         self.has_lapsed = False  #: of a final report; see `pb.Hello`
         self.templates = SentTemplates()
         self._mismatched: set[int] = set()  #: fences; see `matches`
-        self.outbox: list[pb.LeaderMessage] = []  #: the queued messages; only this class changes the list
+        self.send_queue: list[pb.LeaderMessage] = []  #: the queued messages; only this class changes the list
         self._unsent_bytes = 0
         self._delay: asyncio.TimerHandle | None = None
         self._warn_at_s = float("-inf")
@@ -109,17 +109,17 @@ class Session:
         reconnects and receives its complete state."""
         if self.closed:
             return
-        if len(self.outbox) >= OUTBOX_MAX:
-            log.warning("session_queue_exceeded", executor_uid=self.executor_uid, messages=len(self.outbox))
-            self.outbox.clear()
+        if len(self.send_queue) >= SEND_QUEUE_MAX:
+            log.warning("session_queue_exceeded", executor_uid=self.executor_uid, messages=len(self.send_queue))
+            self.send_queue.clear()
             self.close()
             return
-        self.outbox.append(message)
+        self.send_queue.append(message)
         self._unsent_bytes += message.ByteSize()
 
     def flush(self) -> None:
         """Send the queued messages now."""
-        if not self._is_due and (self.outbox or self.closed):
+        if not self._is_due and (self.send_queue or self.closed):
             self._throttle.call(self._wake_writer)
 
     def _wake_writer(self) -> None:
@@ -130,7 +130,7 @@ class Session:
     def close(self, last: pb.LeaderMessage | None = None) -> None:
         """End the stream after all queued messages and `last`."""
         if last is not None and not self.closed:
-            self.outbox.append(last)
+            self.send_queue.append(last)
             self._unsent_bytes += last.ByteSize()
         self.closed = True
         self.flush()
@@ -146,7 +146,7 @@ class Session:
             if self._delay is not None:
                 self._delay.cancel()
                 self._delay = None
-            batch, self.outbox, size = self.outbox, [], self._unsent_bytes
+            batch, self.send_queue, size = self.send_queue, [], self._unsent_bytes
             # each write to a gRPC stream costs both sides more than most messages do
             can_merge = len(batch) > 1 and size <= MERGED_BYTES_MAX
             # the senders of a final report do not read `more`
@@ -158,7 +158,7 @@ class Session:
                 for message in batch:
                     await write(message)
                     self._unsent_bytes -= message.ByteSize()
-            if self.closed and not self.outbox:
+            if self.closed and not self.send_queue:
                 return
 
 

@@ -108,7 +108,7 @@ class Machine:
 class Session(Struct):
     """The leader's side of the stream to an executor."""
 
-    outbox: asyncio.Queue[Dispatch] = field(default_factory=asyncio.Queue)
+    send_queue: asyncio.Queue[Dispatch] = field(default_factory=asyncio.Queue)
     received: int = 0  #: the number of its reports
     is_waiting: bool = False  #: whether a workflow waits for the commit of a report that is not yet proposed
 
@@ -156,7 +156,7 @@ class Master:
 
     async def _serve_executor(self, messages: AsyncIterator[bytes], context: Any) -> None:
         session = self._sessions[context.peer()] = Session()
-        session.outbox.put_nowait(Dispatch(0, []))  # tells the executor that it is connected
+        session.send_queue.put_nowait(Dispatch(0, []))  # tells the executor that it is connected
         await asyncio.gather(self._read_reports(session, messages), self._dispatch(session, context))
 
     async def _read_reports(self, session: Session, messages: AsyncIterator[bytes]) -> None:
@@ -169,7 +169,7 @@ class Master:
 
     async def _dispatch(self, session: Session, context: Any) -> None:
         while True:
-            await context.write(msgpack.encode(await session.outbox.get()))
+            await context.write(msgpack.encode(await session.send_queue.get()))
 
     async def _commit(self) -> None:
         while True:
@@ -187,7 +187,7 @@ class Master:
             for executor, (committed, is_waiting) in proposed.items():
                 calls = [call for call in applied.leased if call.executor == executor]
                 if calls or is_waiting:
-                    self._sessions[executor].outbox.put_nowait(Dispatch(committed, calls))
+                    self._sessions[executor].send_queue.put_nowait(Dispatch(committed, calls))
             self._answer(entry.starts, applied.ended)
 
     def _answer(self, starts: list[Start], ended: list[Call]) -> None:

@@ -28,7 +28,7 @@ class TaskReports:
         self._term = term
         self._session = session
         self._is_waiting_for_space = False
-        self._outbox_of_ack: object = None  #: the session replaces this list when it writes its messages
+        self._send_queue_of_ack: object = None  #: the session replaces this list when it writes its messages
 
     def take(self, batch: pb.Events) -> None:
         self.pending.append(batch)
@@ -69,12 +69,12 @@ class TaskReports:
             self.pending.popleft()
             acknowledgement = pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq))
             # An executor can send one more batch without it, so a single one goes with the next assignment or lease.
-            has_unsent = session.outbox is self._outbox_of_ack
+            has_unsent = session.send_queue is self._send_queue_of_ack
             if self.pending or has_unsent or session.draining:
                 session.send(acknowledgement)
             else:
                 session.queue(acknowledgement)
-                self._outbox_of_ack = session.outbox
+                self._send_queue_of_ack = session.send_queue
 
     def _wait_for_space(self) -> None:
         """Propose all pending batches again later. Closing the session would make the executor lose its lease."""

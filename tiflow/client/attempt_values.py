@@ -26,8 +26,8 @@ from tiflow.spec.published import BATCH_VALUES_MAX, Author, ValueBatch, outdated
 PAUSE_S = 0.1  #: between two batches of an attempt
 BATCH_BYTES = 256 << 10  #: `publish` waits for the cluster once this much is unsent
 
-_outboxes: dict[Author, "_Outbox"] = {}  #: of the attempts that have published
-after_fork(_outboxes.clear)
+_senders: dict[Author, "_Sender"] = {}  #: of the attempts that have published
+after_fork(_senders.clear)
 
 
 def publish(author: Author, name: str, data: bytes) -> None:
@@ -37,17 +37,17 @@ def publish(author: Author, name: str, data: bytes) -> None:
         with _alive(author):
             _ask(Publish(ValueBatch(author, time.monotonic_ns(), ((name, data),))), author)
         return
-    outbox = _outboxes.get(author)
-    if outbox is None:
-        outbox = _outboxes.setdefault(author, _Outbox(author))
-        running.at_end_of_task().push(outbox.close)
+    sender = _senders.get(author)
+    if sender is None:
+        sender = _senders.setdefault(author, _Sender(author))
+        running.at_end_of_task().push(sender.close)
     with _alive(author):
-        outbox.add(name, data)
+        sender.add(name, data)
 
 
 def save(author: Author, data: bytes) -> None:
     with _alive(author):
-        (_outboxes.get(author) or _Outbox(author)).flush(data)
+        (_senders.get(author) or _Sender(author)).flush(data)
 
 
 def load(author: Author) -> bytes:
@@ -73,7 +73,7 @@ def _alive(author: Author) -> Iterator[None]:
         progress.writer.repeat(call, at_end)
 
 
-class _Outbox:
+class _Sender:
     """The unsent values of one attempt. Thread-safe. Its locks are reentrant, because a signal handler may save."""
 
     def __init__(self, author: Author) -> None:
@@ -112,7 +112,7 @@ class _Outbox:
 
     def close(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         """Send the last values at the end of the attempt. If that is not possible, the attempt fails."""
-        _outboxes.pop(self._author, None)
+        _senders.pop(self._author, None)
         self._is_closed.set()
         try:
             # The cluster ignores the outcome of an outdated attempt too.

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tiflow.client import attempt_outbox, connect
+from tiflow.client import attempt_values, connect
 from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.data import layout
@@ -33,20 +33,20 @@ def test_values_and_checkpoints_outlast_an_outage(monkeypatch: pytest.MonkeyPatc
 
     masters = SimpleNamespace(call=call)
     monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=masters))
-    monkeypatch.setattr(attempt_outbox, "PAUSE_S", 0)
+    monkeypatch.setattr(attempt_values, "PAUSE_S", 0)
     monkeypatch.setattr(running, "attempt_pid", os.getpid())
     with ExitStack() as at_end:
         monkeypatch.setattr(running, "at_end_of_task", lambda: at_end)
-        attempt_outbox.publish(AUTHOR, "link", b"value")
+        attempt_values.publish(AUTHOR, "link", b"value")
         published = taken.get(timeout=60)
-        attempt_outbox.save(AUTHOR, b"checkpoint")
+        attempt_values.save(AUTHOR, b"checkpoint")
         saved = taken.get_nowait()
 
     assert (published.values, saved.checkpoint) == ((("link", b"value"),), b"checkpoint")
 
     masters.call = Mock(side_effect=Unavailable("no master answered"))
     with pytest.raises(Unavailable, match="needs a network"):
-        attempt_outbox.save(AUTHOR, b"checkpoint")
+        attempt_values.save(AUTHOR, b"checkpoint")
 
 
 @pytest.mark.parametrize("is_child", [False, True])
@@ -66,7 +66,7 @@ def test_an_attempt_counts_as_alive_only_while_it_waits_for_the_masters(monkeypa
     monkeypatch.setattr(running, "attempt_pid", os.getppid() if is_child else os.getpid())
     monkeypatch.setattr(running, "at_end_of_task", ExitStack)
     monkeypatch.setattr(connect, "client_of_worker", lambda: SimpleNamespace(_masters=SimpleNamespace(call=note_age)))
-    attempt_outbox.save(AUTHOR, b"checkpoint")
+    attempt_values.save(AUTHOR, b"checkpoint")
     note_age()
 
     assert [age > 0 for age in ages] == [is_child, True]
