@@ -7,10 +7,10 @@ from tests.sim.durable.process import Process
 from tests.sim.durable.programs import SIGNALS
 from tests.sim.durable.world import BOUNDS, EXECUTORS, Session, World
 from tiflow.master.work.steps import rows_of
-from tiflow.sched.actions import executors, jobs, retries
+from tiflow.sched.actions import executors, jobs
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.lookup import newest_step
-from tiflow.sched.actions.repairs import retrying
+from tiflow.sched.actions.repairs import manual_retries, retrying
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
 from tiflow.sched.state.cluster import Bounds, Project
@@ -134,7 +134,7 @@ class Faults:
         def retry(state: State) -> None:
             moves = retrying.plan(state, job, WorkflowRetry(path, keeps_version=True))
             how = WorkflowRetry(path, keeps_version=True, checked=moves[0].digest)
-            retries.retry(state, job.request.id, job.uid, f"retry-{state.revision}", how=how)
+            manual_retries.retry(state, job.request.id, job.uid, f"retry-{state.revision}", how=how)
             for move in moves if path else ():
                 known[move.job.uid].rewind = move.rewind
 

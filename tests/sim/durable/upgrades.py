@@ -10,10 +10,9 @@ from tests.sim.durable.world import World
 from tiflow.errors import Rejected, Unavailable
 from tiflow.master.work import admission, apps, repairs
 from tiflow.python.signatures import parameters_of
-from tiflow.sched.actions import retries
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.actions.repairs import retrying, upgrading
+from tiflow.sched.actions.repairs import manual_retries, retrying, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.state.calls import Call
 from tiflow.spec.data.items import items_encode
@@ -86,7 +85,7 @@ class Upgrades:
         if plan[0].preview is not None:
             repairs.judge_retry(state, plan, verdicts)
             how, token = WorkflowRetry(checked=plan[0].move.digest), f"repair {state.revision}"
-            error = world.apply(retries.retry, job.request.id, job.uid, token, how=how).error
+            error = world.apply(manual_retries.retry, job.request.id, job.uid, token, how=how).error
             world.model.counts["retries with a new version"] += error is None
             return
 

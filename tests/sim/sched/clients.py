@@ -19,13 +19,13 @@ from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.views.jobs import job_state
 from tiflow.master.work.options import with_values
-from tiflow.sched.actions import archive, executors, jobs, limits, maps, retries, submissions, templates, workflows
+from tiflow.sched.actions import archive, executors, jobs, limits, maps, submissions, templates, workflows
 from tiflow.sched.actions.admin import projects
 from tiflow.sched.actions.calls import is_given_up
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import duplicates_of, find_job
 from tiflow.sched.actions.recovery import unarchiving
-from tiflow.sched.actions.repairs import retrying, upgrading
+from tiflow.sched.actions.repairs import manual_retries, retrying, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.actions.schedules import backfills, definitions, firing
 from tiflow.sched.state.calls import CallRequest
@@ -339,7 +339,7 @@ class Clients:
         ranges = [self._some_range(job)] if job.request.items and self.world.chance(0.4) else []
         job.may_be_canceled |= bool(ranges)  # the other items may have been stopped with the job
         token = f"retry-{next(self._numbers)}"
-        retry = partial(retries.retry, job_id=job.name, uid=0, token=token, ranges=ranges)
+        retry = partial(manual_retries.retry, job_id=job.name, uid=0, token=token, ranges=ranges)
         if job.program is not None:
             retry = partial(_retry_workflow, job_id=job.name, token=token, keeps_version=self.world.chance(0.5))
         yield Message(retry, partial(self._count_retry, job, []))
@@ -369,7 +369,7 @@ class Clients:
             start, stop = self._some_range(job)
             job.may_be_canceled = True  # as for a retry of some items
             token = f"retry-{next(self._numbers)}" if job.request.id and self.world.chance(0.5) else ""
-            recompute = partial(retries.recompute, uid=job.uid, ranges=[(start, stop)], token=token)
+            recompute = partial(manual_retries.recompute, uid=job.uid, ranges=[(start, stop)], token=token)
             lost = job.items if job.request.function.endswith("gang") else job.items[start:stop]
             yield Message(recompute, partial(self._count_retry, job, lost, is_by_user=bool(token)))
 
@@ -541,7 +541,7 @@ def _add_batch(state, ticket, batch):
 def _retry_workflow(state, job_id, token, keeps_version):
     how = WorkflowRetry(keeps_version=keeps_version)
     (move,) = retrying.plan(state, find_job(state, job_id), how)
-    retries.retry(state, job_id, 0, token, how=replace(how, checked=move.digest))
+    manual_retries.retry(state, job_id, 0, token, how=replace(how, checked=move.digest))
 
 
 def _upgrade(state, job_id):

@@ -4,9 +4,10 @@ from tests.sim.raft.planted import Edit, Plant
 from tests.sim.sched import catalog
 from tiflow.master.sessions.leases import Leases
 from tiflow.sched import entries
-from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, retries, settling
+from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, settling
 from tiflow.sched.actions.busy import grace, holding, newest_arguments, spare_quantum
 from tiflow.sched.actions.recovery import leases, outages
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.actions.schedules import backfills, firing, runs
 from tiflow.sched.actions.workflows import history, rounds
 from tiflow.sched.plan import allocations, fit, gpus, limit_admission, shares, spares
@@ -74,7 +75,7 @@ PLANTS = {
         changes={"activities": ("start_map",), "functions": ("short",)},
     ),
     "retry-forgets-inputs": Plant(
-        (Edit(retries, "reopen", "jobs.with_inputs(state, job, inputs.relink_failures(state, job))", "job"),),
+        (Edit(manual_retries, "reopen", "jobs.with_inputs(state, job, inputs.relink_failures(state, job))", "job"),),
         changes={"activities": ("start_call", "retry", "cancel"), "failure_rate": 0.3},
         seeds=(3,),
     ),

@@ -8,7 +8,8 @@ from tests.sim.raft.clients import Clients
 from tests.sim.raft.oracle import Violation
 from tiflow.errors import Internal, TiflowError
 from tiflow.master.work import admission
-from tiflow.sched.actions import archive, jobs, retries
+from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 UNFINISHED_MAX = 3  # with few, requests concern the same jobs
@@ -78,7 +79,9 @@ class StorageClients(Clients):
         await archived.unarchive(id)
 
     async def _retry(self, _, archived, id):
-        await archived.unarchive(id, 0, partial(retries.retry, job_id=id, uid=0, token=str(next(self._numbers))))
+        await archived.unarchive(
+            id, 0, partial(manual_retries.retry, job_id=id, uid=0, token=str(next(self._numbers)))
+        )
 
     async def _delete(self, _, archived, id):
         await archived.delete(id)

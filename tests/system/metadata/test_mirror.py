@@ -24,9 +24,10 @@ from tiflow.master.work.outcomes import encode_result
 from tiflow.meta import queries
 from tiflow.meta.archive_file import Keep
 from tiflow.meta.tables import PROJECTION, RECEIPTS
-from tiflow.sched.actions import jobs, retries
+from tiflow.sched.actions import jobs
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.archive import delete_job
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import History, Project
 
@@ -110,7 +111,7 @@ async def test_a_job_that_has_run_again_does_not_expire_because_of_an_earlier_re
         async with archive._expiring:
             expiry = asyncio.create_task(archive.expire_once())
             await until(lambda: bool(archive._expiring._waiters))
-            await archive.unarchive("j", uid, partial(retries.retry, job_id="j", uid=uid, token="again"))
+            await archive.unarchive("j", uid, partial(manual_retries.retry, job_id="j", uid=uid, token="again"))
             master.cluster.run(jobs.cancel, "j")
             master.archive_ended()
 

@@ -16,7 +16,8 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.api.repairs import RepairService
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.jobs import ListJobs
-from tiflow.sched.actions import jobs, retries
+from tiflow.sched.actions import jobs
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.security.principal import USER, Caller, Principal
 from tiflow.views.bulk import BulkSlice
@@ -138,7 +139,7 @@ async def test_a_repeated_retry_spares_a_job_that_has_failed_again(master: Maste
     assert await master.finish(request) == "a"
     master.report(uid, Code.RAISED)
     if meanwhile == "another retry":
-        master.run(retries.retry, "a", uid, "other")
+        master.run(manual_retries.retry, "a", uid, "other")
         master.report(uid, Code.RAISED)
 
     assert await master.finish(request) == ""
@@ -161,7 +162,7 @@ async def test_a_job_that_has_succeeded_since_the_search_is_not_deleted(master: 
 
     def repair() -> None:
         master.before_action = lambda: None
-        master.run(retries.retry, "a", uid, "other")
+        master.run(manual_retries.retry, "a", uid, "other")
         master.report(uid)
 
     master.before_action = repair

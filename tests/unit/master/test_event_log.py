@@ -2,7 +2,8 @@
 
 from tests.unit.master.views.support import Viewed
 from tiflow.master.events.event_log import EventLog
-from tiflow.sched.actions import executors, jobs, retries
+from tiflow.sched.actions import executors, jobs
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.options import FollowUp
 
@@ -18,7 +19,7 @@ def test_each_change_is_one_event():
     cluster.report(cluster.running()[0], Code.RAISED, exit_code=3)
     cluster.advance(1)
     cluster.run(executors.drain, "e0")
-    cluster.run(retries.retry, "a", 0, "token")
+    cluster.run(manual_retries.retry, "a", 0, "token")
     cluster.lose()
 
     events = [event for event in log._since(0) if event.name in ("a", "b", "e0")]

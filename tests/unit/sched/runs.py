@@ -7,9 +7,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.actions import jobs, retries, workflows
+from tiflow.sched.actions import jobs, workflows
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.repairs import retrying
+from tiflow.sched.actions.repairs import manual_retries, retrying
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.actions.workflows import LeaseHolder, history
 from tiflow.sched.state.calls import Call, CallRequest, Code, Outcome
@@ -118,4 +118,4 @@ class Run:
 
     def retry(self, *path: int, how: WorkflowRetry | None = None) -> None:
         how = how or self.checked(*path)
-        self.cluster.run(retries.retry, self.job.request.id, 0, f"retry-{next(_tokens)}", how=how)
+        self.cluster.run(manual_retries.retry, self.job.request.id, 0, f"retry-{next(_tokens)}", how=how)

@@ -11,8 +11,9 @@ from tiflow.errors import FailedPrecondition
 from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.views.jobs import full_error
 from tiflow.master.work.outcomes import cause_text
-from tiflow.sched.actions import executors, retries
+from tiflow.sched.actions import executors
 from tiflow.sched.actions.recovery import backups
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import History, Template
 from tiflow.sched.state.options import CallOptions, FollowUp
@@ -40,7 +41,7 @@ def test_a_lost_call_fails_tells_its_handler_why_and_can_be_retried(cluster: Clu
     assert cluster[uid].phase is Phase.FAILED
     assert handler.request.cause.reason == "crash"
     assert cause_text(handler.request.cause) == f"lost with its executor{NOT_AGAIN}"
-    cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
+    cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "token")
     assert [call.uid for call in cluster.running()] == [uid]
 
 
@@ -101,12 +102,12 @@ def test_a_map_loses_only_its_running_item_and_recomputes_no_result(cluster: Clu
 
     cluster.lose()
     with pytest.raises(FailedPrecondition, match="at_most_once"):
-        cluster.run(retries.recompute, uid, [(0, 1)])
+        cluster.run(manual_retries.recompute, uid, [(0, 1)])
     cluster.join()
 
     assert [call.position for call in cluster.drain_work()] == [2, 3]
     assert full_error(cluster.state, cluster[uid]) == f"lost with its executor{NOT_AGAIN}"
-    cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
+    cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "token")
     assert [call.position for call in cluster.drain_work()] == [1]
 
 
@@ -132,7 +133,7 @@ def test_a_recovery_fails_the_jobs_that_may_have_run(cluster: Cluster, recover, 
     assert recovered[delayed].phase is Phase.DELAYED
     assert full_error(recovered.state, recovered[started]).endswith(NOT_AGAIN)
     assert full_error(recovered.state, recovered[waiting]) == f"the cluster was restored or rebuilt{NOT_AGAIN}"
-    recovered.run(retries.retry, recovered.id_of(waiting), waiting, "token")
+    recovered.run(manual_retries.retry, recovered.id_of(waiting), waiting, "token")
     recovered.drain_work()
     assert recovered[waiting].phase is Phase.SUCCEEDED
 

@@ -8,9 +8,10 @@ from tests.unit.sched.test_schedules import HOUR_MS, MINUTE_MS, Scheduled
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition
 from tiflow.master.replica.clocks import check_clock_for_restore
-from tiflow.sched.actions import archive, jobs, retries
+from tiflow.sched.actions import archive, jobs
 from tiflow.sched.actions.admin.cluster import set_origin
 from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.actions.schedules import firing
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.options import FollowUp
@@ -45,7 +46,7 @@ def newest_key(cluster: Cluster) -> str:
 def key_of_follow_up(cluster: Cluster, uid: int, code: Code) -> str:
     """Let a job end with this code, after a retry if necessary."""
     if cluster[uid].outcome is not None:
-        cluster.run(retries.retry, cluster.id_of(uid), uid, f"retry-{cluster.state.revision}")
+        cluster.run(manual_retries.retry, cluster.id_of(uid), uid, f"retry-{cluster.state.revision}")
     cluster.report(uid, code, is_final=True)
     assert max(cluster.state.calls) != uid
     return newest_key(cluster)
@@ -124,7 +125,7 @@ def test_a_rebuild_remembers_how_many_failures_were_reported() -> None:
     lost = founded()
     uid = lost.start(overrides=FOLLOW_UPS)
     key_of_follow_up(lost, uid, Code.RAISED)
-    lost.run(retries.retry, lost.id_of(uid), uid, "retry")
+    lost.run(manual_retries.retry, lost.id_of(uid), uid, "retry")
 
     rebuilt = take_over(lost)
 

@@ -7,9 +7,10 @@ from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import WALL_MS, Cluster, own
-from tiflow.sched.actions import jobs, retries
+from tiflow.sched.actions import jobs
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.recovery.outages import DRIFT_MS, Gap, Offset, Readings
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 
 MASTERS = ("m1", "m2", "m3")
@@ -94,7 +95,7 @@ def test_a_late_confirmation_shortens_only_the_periods_that_include_the_outage()
     cluster.run(outages.begin_term, gap, readings(60, 0, None))
     newer = cluster.start()
     cluster.run(jobs.cancel, cluster.id_of(retried))
-    cluster.run(retries.retry, cluster.id_of(retried), retried, "again")
+    cluster.run(manual_retries.retry, cluster.id_of(retried), retried, "again")
     assert cluster[short].outcome is None
 
     for _ in range(2):

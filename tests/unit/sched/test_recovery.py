@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, Unavailable
-from tiflow.sched.actions import archive, jobs, limits, retries, workflows
+from tiflow.sched.actions import archive, jobs, limits, workflows
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.recovery import takeover, unarchiving
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.actions.schedules import backfills
 from tiflow.sched.entries import cluster_of
 from tiflow.sched.leader import ARCHIVE_PAUSE_MS, SchedulerLeader
@@ -56,7 +57,7 @@ def test_an_archived_map_is_retried_although_its_template_its_follow_up_and_its_
     assert cluster.state.calls == cluster.state.templates == cluster.state.limits == {}
 
     _unarchive(cluster, uid)
-    cluster.run(retries.retry, "nightly", uid, "token")
+    cluster.run(manual_retries.retry, "nightly", uid, "token")
 
     finished = [(call.request.function, call.position, call.holds) for call in cluster.drain_work()]
     assert finished == [("f", 1, (("default:one", ""),)), ("alert", 0, ())]
@@ -153,7 +154,7 @@ def test_an_archived_call_that_was_waiting_gets_the_result_that_its_input_has_pr
     cluster.report(source, values=(b"pdf",))
 
     _unarchive(cluster, uid)
-    cluster.run(retries.retry, "mail", uid, "token")
+    cluster.run(manual_retries.retry, "mail", uid, "token")
 
     assert cluster[uid].phase is Phase.RUNNING
     assert cluster.state.inputs[uid, 0, 0].outcome.values == (b"pdf",)
@@ -315,7 +316,7 @@ def test_a_retry_does_not_repeat_lost_steps_unless_a_user_has_resumed_the_workfl
     else:
         cluster.run(jobs.cancel, "run")
 
-    cluster.run(retries.retry, "run", uid, "retry")
+    cluster.run(manual_retries.retry, "run", uid, "retry")
 
     assert cluster[uid].phase is (Phase.RUNNING if was_resumed else Phase.PAUSED)
 

@@ -8,8 +8,8 @@ import pytest
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import archive, jobs, retries, workflows
-from tiflow.sched.actions.repairs import retrying, selection, upgrading
+from tiflow.sched.actions import archive, jobs, workflows
+from tiflow.sched.actions.repairs import manual_retries, retrying, selection, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry
 from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
@@ -113,7 +113,7 @@ def test_a_retry_of_many_steps_takes_small_entries_and_survives_an_election_and_
     cluster.report(run.uid)
     before = len(cluster.entries)
 
-    cluster.commit(partial(retries.retry, job_id=run.job.request.id, uid=0, token="t", how=run.checked(11)))
+    cluster.commit(partial(manual_retries.retry, job_id=run.job.request.id, uid=0, token="t", how=run.checked(11)))
     assert (run.job.phase, len(run.steps) > 1_500) == (Phase.SUSPENDED, True)
     cluster.commit(partial(jobs.cancel, job_id=run.job.request.id, force=True))
     cluster.elect()
@@ -182,7 +182,7 @@ def test_a_retry_that_cannot_work_is_refused_with_its_reason() -> None:
     run.local(1)
     child = run.child(2)
     run.ask(workflows.start_job, StepSpec(3, START), CallRequest("f", id="mail"))
-    retry = partial(cluster.run, retries.retry, uid=0, token="t")
+    retry = partial(cluster.run, manual_retries.retry, uid=0, token="t")
 
     with pytest.raises(FailedPrecondition, match="has not ended"):
         run.retry()

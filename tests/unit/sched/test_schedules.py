@@ -11,9 +11,10 @@ from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS, Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tiflow.master.views.schedules import _backfill_info
-from tiflow.sched.actions import archive, jobs, retries, templates
+from tiflow.sched.actions import archive, jobs, templates
 from tiflow.sched.actions.admin import cluster as cluster_actions
 from tiflow.sched.actions.admin import projects
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.actions.schedules import backfills, definitions, firing, history
 from tiflow.sched.actions.schedules.runs import Items
 from tiflow.sched.leader import BUG_PAUSE_MS
@@ -68,7 +69,7 @@ class Scheduled(Cluster):
         self.run(backfills.start, "s", f"backfill-{next(self._numbers)}", selection, **keywords)
 
     def retry(self, uid: int) -> None:
-        self.run(retries.retry, self.id_of(uid), uid, f"retry-{next(self._numbers)}")
+        self.run(manual_retries.retry, self.id_of(uid), uid, f"retry-{next(self._numbers)}")
 
     def alerts(self) -> list[Code]:
         return [call.request.cause.outcome.code for call in self.state.calls.values() if call.request.cause]

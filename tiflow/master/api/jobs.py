@@ -60,10 +60,10 @@ from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start
 from tiflow.rpc.api.workflows import GetSignalTypes, SendSignal, WatchReply
 from tiflow.sched.actions import archive as archiving
-from tiflow.sched.actions import jobs, retries, workflows
+from tiflow.sched.actions import jobs, workflows
 from tiflow.sched.actions.inputs import InputSource, failed_inputs
 from tiflow.sched.actions.jobs import Token
-from tiflow.sched.actions.repairs import run_now
+from tiflow.sched.actions.repairs import manual_retries, run_now
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Receipt
@@ -400,7 +400,7 @@ class JobService:
         await self.change(
             job_id,
             job.uid,
-            retries.retry,
+            manual_retries.retry,
             job_id,
             job.uid,
             request.token,

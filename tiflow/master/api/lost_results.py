@@ -5,8 +5,8 @@ from tiflow.master.views import results
 from tiflow.master.views.jobs import early_error
 from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc.api.jobs import RerunLost
-from tiflow.sched.actions import retries
 from tiflow.sched.actions.lookup import find_job
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import ResultRange
 from tiflow.sched.state.state import State
@@ -50,7 +50,7 @@ def rerun(state: State, request: RerunLost, by: str) -> None:
         others_from = None if request.missing else request.others_from
         ranges = results.lost_ranges(state, job, request.row, request.index, others_from)
     token = f"rerun/{request.row}/{request.index}" if job.outcome is not None else ""
-    retries.recompute(state, job.uid, ranges, token, by)
+    manual_retries.recompute(state, job.uid, ranges, token, by)
 
 
 def is_replaced(state: State, job: Call, request: RerunLost) -> bool:

@@ -26,10 +26,9 @@ from tiflow.master.work.repairs import Plan, WorkflowRepair
 from tiflow.rpc.api.jobs import DeleteJob, WaitJobs
 from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.workflows import ListSteps
-from tiflow.sched.actions import retries
 from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.actions.repairs import upgrading
+from tiflow.sched.actions.repairs import manual_retries, upgrading
 from tiflow.sched.actions.repairs.retrying import WorkflowRetry, id_is_still_taken
 from tiflow.sched.actions.repairs.run_now import can_run_now
 from tiflow.sched.state.calls import Call, Code, Kind, Phase
@@ -142,7 +141,9 @@ class RepairService:
 
         def retry(state: State, *, is_trial: bool) -> None:
             since = len(state.undo_log)
-            retries.retry(state, job.request.id, job.uid, request.token, by=caller.name, how=how, sources=sources)
+            manual_retries.retry(
+                state, job.request.id, job.uid, request.token, by=caller.name, how=how, sources=sources
+            )
             if is_trial:
                 state.undo(since)
 

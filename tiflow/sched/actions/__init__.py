@@ -16,8 +16,8 @@ Begin with `calls`, which has the life cycle that all other modules use. A call 
 5. `archive` moves it out of the state.
 
 The package `schedules` starts jobs at regular times, and `admin` manages projects, tokens and secrets.
-A user can run an ended job again with `retries`, for which `recovery` may first return the job from the archive.
-`repairs` has the rules for retrying and upgrading workflows. `busy` has the rules for workflows that find no room.
+With `repairs`, a user upgrades a workflow or retries an ended job, which `recovery` may first return from the
+archive. `busy` has the rules for workflows that find no room.
 
 No action takes time in proportion to the number of waiting calls. Where many rows must change, the action changes one
 row and leaves a chore, which `duties` does in slices. `duties` also handles the timers.

@@ -9,7 +9,8 @@ from tests.unit.master.views.support import Viewed
 from tests.unit.sched.runs import Run
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex, Shape
-from tiflow.sched.actions import archive, jobs, retries
+from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Template
 from tiflow.spec.arguments import Arguments, encode_arguments
@@ -90,7 +91,7 @@ def test_a_failed_job_is_remembered_until_it_is_retried_or_deleted():
     cluster.join()
     for job_id in ("retried", "deleted", "kept"):
         cluster.report(cluster.start(cluster.function(), id=job_id), Code.RAISED, message="KeyError")
-    cluster.run(retries.retry, "retried", 0, "token")
+    cluster.run(manual_retries.retry, "retried", 0, "token")
     cluster.run(archive.delete_job, "deleted")
     cluster.advance(600_000)
 

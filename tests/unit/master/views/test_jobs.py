@@ -10,8 +10,9 @@ from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.jobs import full_error, placed_count
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import outcomes
-from tiflow.sched.actions import jobs, retries, workflows
+from tiflow.sched.actions import jobs, workflows
 from tiflow.sched.actions.executors import expire
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Outcome
 from tiflow.sched.state.cluster import Ending
 from tiflow.sched.state.options import FollowUp
@@ -93,7 +94,7 @@ def test_a_retry_replaces_only_the_failures_that_it_repeats(cluster: Viewed):
     before = history.job_events(cluster.state, cluster[uid])
 
     cluster.advance(10)
-    cluster.run(retries.retry, cluster.id_of(uid), uid, "token", [(0, 2)], by="ada")
+    cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "token", [(0, 2)], by="ada")
     assert [row.start for row in all_rows(cluster, uid)] == [2]
     cluster.report(cluster.running()[0], values=(value(1),))
     cluster.report(cluster.running()[0], Code.RAISED, message="again")
@@ -160,7 +161,7 @@ def test_a_lost_result_is_computed_again_only_once(cluster: Viewed):
 
     ranges = results.lost_ranges(cluster.state, cluster[uid], 0, 0, others_from=0)
     assert ranges == [(0, 1), (2, 3)]
-    cluster.run(retries.recompute, uid, ranges)
+    cluster.run(manual_retries.recompute, uid, ranges)
     cluster.drain_work(values=(kept,))
     assert results.lost_ranges(cluster.state, cluster[uid], 0, 0, others_from=0) == []
 

@@ -16,9 +16,10 @@ from tiflow.master.views.published import page_of
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.published import checkpoint_of, take
 from tiflow.rpc.api.published import WatchValues
-from tiflow.sched.actions import archive, retries, submissions
+from tiflow.sched.actions import archive, submissions
 from tiflow.sched.actions.attempts import LOSSES_MAX
 from tiflow.sched.actions.recovery import unarchiving
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Call, CallRequest, Code, Phase
 from tiflow.sched.state.sizes import ROW_BYTES
 from tiflow.security.principal import Principal
@@ -79,7 +80,7 @@ def test_the_rows_of_a_job_go_to_the_archive_return_for_a_retry_and_are_deleted_
     ticket = cluster.run(unarchiving.begin, uid)
     for batch in unarchiving.batches_of(archived):
         cluster.run(unarchiving.add_batch, ticket, batch)
-    cluster.run(retries.retry, "copy", uid, "token")
+    cluster.run(manual_retries.retry, "copy", uid, "token")
     (call,) = cluster.running()
     send(cluster, call, b"d")
     assert checkpoint_of(cluster.state, author_of(cluster, call)) == b"c"

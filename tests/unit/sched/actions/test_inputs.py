@@ -4,8 +4,9 @@ import pytest
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import NotFound, ResourceExhausted
-from tiflow.sched.actions import archive, inputs, jobs, maps, results, retries
+from tiflow.sched.actions import archive, inputs, jobs, maps, results
 from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code, Outcome, Phase
 from tiflow.sched.state.cluster import Project
 
@@ -55,7 +56,7 @@ def test_the_first_failed_argument_counts_and_a_retry_waits_for_the_retried_sour
 
     cluster.run(archive.delete_job, cluster.id_of(sources[0]))
     for retried in (*sources[1:], uid):
-        cluster.run(retries.retry, cluster.id_of(retried), 0, "token")
+        cluster.run(manual_retries.retry, cluster.id_of(retried), 0, "token")
     assert [call.uid for call in cluster.drain_work(values=(b"new",))] == [*sources[1:], uid]
     assert values_of(cluster, uid) == [(b"kept",), (b"new",), (b"new",)]
 

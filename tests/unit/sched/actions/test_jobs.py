@@ -6,9 +6,10 @@ import pytest
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
-from tiflow.sched.actions import jobs, retries
+from tiflow.sched.actions import jobs
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.sched.state.options import FollowUp
 from tiflow.spec.model import Blob
@@ -72,7 +73,7 @@ def test_a_job_can_be_canceled_and_retried_in_every_phase(phase: Phase, items: i
     assert not cluster.running()
 
     for runs in (1, 0):  # the second request is a repeat
-        cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
+        cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "token")
         assert len(cluster.drain_work()) == runs
     assert cluster[uid].phase is Phase.SUCCEEDED
 
@@ -93,7 +94,7 @@ def test_time_limits_count_from_the_end_of_the_delay_which_a_retry_cannot_skip()
     expiring, canceled = cluster.start(delay_ms=1_000), cluster.start(delay_ms=1_000)
     cluster.run(jobs.cancel, cluster.id_of(canceled))
     with pytest.raises(FailedPrecondition, match="too early"):
-        cluster.run(retries.retry, cluster.id_of(canceled), 0, "token")
+        cluster.run(manual_retries.retry, cluster.id_of(canceled), 0, "token")
     cluster.advance(1_499)
     assert cluster[expiring].phase is Phase.QUEUED
     cluster.advance(1)
@@ -136,7 +137,7 @@ def test_a_unique_key_belongs_to_one_unfinished_job_of_a_project() -> None:
     assert cluster[second].phase is Phase.RUNNING
     assert cluster.start(unique="key") == second
     with pytest.raises(FailedPrecondition, match="same key"):
-        cluster.run(retries.retry, cluster.id_of(first), 0, "token")
+        cluster.run(manual_retries.retry, cluster.id_of(first), 0, "token")
     cluster.report(second)
     with pytest.raises(AlreadyExists):
         cluster.start(unique="key", id="joined")
@@ -180,7 +181,7 @@ def test_each_failure_and_the_first_success_start_one_follow_up_with_its_own_key
     uid = cluster.start()
     for token in ("first", "second"):
         cluster.report(uid, Code.RAISED)
-        cluster.run(retries.retry, cluster.id_of(uid), uid, token)
+        cluster.run(manual_retries.retry, cluster.id_of(uid), uid, token)
     cluster.report(uid)
 
     follow_ups = cluster.drain_work()
@@ -226,9 +227,9 @@ def test_a_call_whose_result_is_lost_runs_again_only_if_a_user_asks():
     uid = cluster.start(cluster.function())
     cluster.report(uid)
 
-    cluster.run(retries.recompute, uid, [(0, 1)])
+    cluster.run(manual_retries.recompute, uid, [(0, 1)])
     assert cluster[uid].phase is Phase.SUCCEEDED
-    cluster.run(retries.recompute, uid, [(0, 1)], "token")
+    cluster.run(manual_retries.recompute, uid, [(0, 1)], "token")
     assert (cluster[uid].phase, cluster[uid].attempt) == (Phase.RUNNING, 2)
 
 

@@ -8,7 +8,8 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.base import bitsets
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.sched.actions import gangs, jobs, maps, results, retries
+from tiflow.sched.actions import gangs, jobs, maps, results
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Call, Code, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import Overrides
@@ -91,14 +92,14 @@ def test_a_retry_runs_only_the_selected_items_that_have_not_succeeded() -> None:
     run_items(cluster, frozenset({1, 2, 5, 7, 9, 11, 19}))
     assert (cluster[uid].outcome.code, cluster[uid].outcome.message) == (Code.ITEMS_FAILED, "boom")
     with pytest.raises(FailedPrecondition):
-        cluster.run(retries.retry, cluster.id_of(uid), uid, "none", [(3, 5)])
+        cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "none", [(3, 5)])
     with pytest.raises(InvalidArgument):
-        cluster.run(retries.retry, cluster.id_of(uid), uid, "outside", [(3, 21)])
+        cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "outside", [(3, 21)])
 
-    cluster.run(retries.retry, cluster.id_of(uid), uid, "some", [(2, 12), (4, 6)])
+    cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "some", [(2, 12), (4, 6)])
     assert run_items(cluster) == [2, 5, 7, 9, 11]
     assert (cluster[uid].phase, counts(cluster, uid)) == (Phase.FAILED, (18, 2, 0))
-    cluster.run(retries.retry, cluster.id_of(uid), uid, "all")
+    cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "all")
     assert run_items(cluster) == [1, 19]
     assert cluster[uid].phase is Phase.SUCCEEDED
 
@@ -110,7 +111,7 @@ def test_max_failures_stops_a_map_of_ten_million_items_and_starts_over_with_a_re
             cluster.report(cluster.running()[0], Code.RAISED)
         assert cluster[uid].outcome.code is Code.TOO_MANY_FAILURES
         assert not cluster.running()
-        cluster.run(retries.retry, cluster.id_of(uid), uid, token, [(TEN_MILLION - 5, TEN_MILLION)])
+        cluster.run(manual_retries.retry, cluster.id_of(uid), uid, token, [(TEN_MILLION - 5, TEN_MILLION)])
 
     assert counts(cluster, uid) == (0, 2, TEN_MILLION - 7)
     assert max(map(len, cluster.entries)) < 2_000
@@ -141,13 +142,13 @@ def test_the_leases_of_a_map_do_not_repeat_its_arguments_and_options_in_the_log(
 def test_lost_results_are_computed_again_once_and_an_ended_map_only_on_request() -> None:
     cluster, uid = started_map(6)
     succeed(cluster, cluster.running()[0])
-    cluster.run(retries.recompute, uid, [(0, 3)], "running")
+    cluster.run(manual_retries.recompute, uid, [(0, 3)], "running")
     assert run_items(cluster) == [0, 1, 2, 3, 4, 5]
     for token in ("running", ""):
-        cluster.run(retries.recompute, uid, [(0, 3)], token)
+        cluster.run(manual_retries.recompute, uid, [(0, 3)], token)
         assert cluster[uid].phase is Phase.SUCCEEDED
 
-    cluster.run(retries.recompute, uid, [(1, 2), (4, 6)], "ended")
+    cluster.run(manual_retries.recompute, uid, [(1, 2), (4, 6)], "ended")
     assert run_items(cluster, frozenset({4})) == [1, 4, 5]
     assert counts(cluster, uid) == (5, 1, 0)
     assert results.newest_result(cluster.state, uid, 4).outcome.code is Code.RAISED
@@ -204,7 +205,7 @@ def test_the_members_of_a_gang_learn_the_address_of_rank_0_when_all_are_ready() 
     assert (gang.unready, gang.host, gang.port) == (0, "e0", 29_500)
     assert run_items(cluster) == [0, 1]
     assert cluster[uid].phase is Phase.SUCCEEDED
-    cluster.run(retries.recompute, uid, [(1, 2)], "lost")
+    cluster.run(manual_retries.recompute, uid, [(1, 2)], "lost")
     assert run_items(cluster) == [0, 1]
 
 
@@ -231,7 +232,7 @@ def test_a_gang_fails_as_a_whole_unless_something_else_explains_the_errors(ends:
     if not restarts:
         assert counts(cluster, uid) == (0, 3, 0)
         assert results.newest_result(cluster.state, uid, 2).outcome.rank == ends.index(Code.RAISED)
-        cluster.run(retries.retry, cluster.id_of(uid), uid, "token", [(1, 2)])
+        cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "token", [(1, 2)])
     assert [(member.position, member.attempt) for member in cluster.running()] == [(0, 2), (1, 2), (2, 2)]
 
 

@@ -5,9 +5,10 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.master.views.jobs import job_state
-from tiflow.sched.actions import attempts, jobs, limits, ordering, retries, workflows
+from tiflow.sched.actions import attempts, jobs, limits, ordering, workflows
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.recovery import code, takeover
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.actions.workflows import LeaseHolder
 from tiflow.sched.state.calls import Call, CallRequest, Code, Phase
@@ -114,7 +115,7 @@ def test_calls_keep_their_order_across_functions_priorities_retries_and_lost_exe
 
     third = cluster.start("ordered", limit_keys=keys("ann"))
     cluster.report(first, Code.RAISED)
-    cluster.run(retries.retry, cluster.id_of(first), 0, "token")
+    cluster.run(manual_retries.retry, cluster.id_of(first), 0, "token")
     assert [call.uid for call in cluster.drain_work()] == [second, third, first]
 
 
@@ -123,7 +124,7 @@ def test_the_items_of_a_map_keep_their_order_also_when_the_map_is_retried(cluste
     assert sorted(call.position for call in cluster.running()) == [0, 2]
     cluster.run(jobs.cancel, cluster.id_of(uid))
     cluster.drain_work(code=Code.STOPPED)
-    cluster.run(retries.retry, cluster.id_of(uid), 0, "token")
+    cluster.run(manual_retries.retry, cluster.id_of(uid), 0, "token")
     cluster.report(next(call for call in cluster.running() if call.position == 0), Code.RAISED)
     assert [call.position for call in cluster.drain_work()] == [2]
     cluster.advance(2_000)

@@ -7,8 +7,9 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.sched import leader
-from tiflow.sched.actions import jobs, maps, results, retries, submissions
+from tiflow.sched.actions import jobs, maps, results, submissions
 from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import items_encode
@@ -127,7 +128,7 @@ def test_a_result_that_is_lost_before_the_client_has_read_it_is_computed_again(i
         cluster.report(cluster.running()[0])
 
     for _ in range(2):
-        cluster.run(retries.recompute, uid, [(0, 1)])
+        cluster.run(manual_retries.recompute, uid, [(0, 1)])
 
     assert len(cluster.drain_work()) == (items or 1) - ended + 1
     assert cluster[uid].phase is Phase.SUCCEEDED

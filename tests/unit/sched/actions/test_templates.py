@@ -4,7 +4,8 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
-from tiflow.sched.actions import jobs, retries, templates, workflows
+from tiflow.sched.actions import jobs, templates, workflows
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Release, Template
 from tiflow.sched.state.options import CallOptions, FollowUp
@@ -42,7 +43,7 @@ def test_a_rollback_and_a_retry_repair_a_call_whose_function_was_removed() -> No
     assert cluster[uid].outcome.code is Code.CANNOT_RUN
 
     cluster.deploy("v1")
-    cluster.run(retries.retry, cluster.id_of(uid), uid, "token")
+    cluster.run(manual_retries.retry, cluster.id_of(uid), uid, "token")
     assert (cluster[uid].phase, cluster[uid].version) == (Phase.RUNNING, "v1")
 
 

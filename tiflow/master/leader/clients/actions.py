@@ -24,10 +24,11 @@ from tiflow.rpc.api.call_streams import (
 )
 from tiflow.rpc.api.request import Refusal
 from tiflow.rpc.status import class_name
-from tiflow.sched.actions import calls, jobs, limits, maps, results, retries, submissions
+from tiflow.sched.actions import calls, jobs, limits, maps, results, submissions
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import options_of, rows_of_items
 from tiflow.sched.actions.quotas import Level
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Principal
@@ -292,7 +293,7 @@ def _recompute(state: State, lost_results: Sequence[LostResult]) -> None:
         if call is not None and 0 <= index < call.count and _successful_attempt(state, call, index) == lost.attempt:
             ranges.setdefault(call.uid, []).append((index, index + 1))
     for uid, items in ranges.items():
-        retries.recompute(state, uid, items)
+        manual_retries.recompute(state, uid, items)
 
 
 def _successful_attempt(state: State, call: Call, index: int) -> int | None:

@@ -1,12 +1,12 @@
-"""Retries and upgrades of workflows, which may move a run to the current version of its app (decision 76).
+"""Retries and upgrades that users request, which may move a run to the current version of its app (decision 76).
 
-A repair has three stages:
+`manual_retries` runs any ended job again. The repair of a workflow has three stages:
 
 1. The leader asks for a `Move` of each job (`retrying.plan`, `upgrading.plan`), which changes nothing.
    `selection.preview` tells it which steps the move keeps, which steps it repeats, and which children continue.
 2. The leader shows that to the user, and lets an executor replay any new code against the steps that are kept.
-3. The action (`retries.retry`, `upgrading.upgrade`) receives the digest of the move that was checked. It is refused
-   if the job or its app has changed since.
+3. The action (`manual_retries.retry`, `upgrading.upgrade`) receives the digest of the move that was checked.
+   It is refused if the job or its app has changed since.
 
 A workflow may have 50,000 steps and as many children, so the actions change only a few rows. They store a `Rewind`,
 and a chore then deletes the steps in slices (`workflows.rewinding`). The replay begins these steps again. The

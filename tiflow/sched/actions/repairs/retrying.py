@@ -1,4 +1,4 @@
-"""Checks and prepares the retry of a workflow. `retries.retry` then lets the workflow wait again."""
+"""Checks and prepares the retry of a workflow. `manual_retries.retry` then lets the workflow wait again."""
 
 from collections.abc import Iterable
 

@@ -9,9 +9,9 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import Unavailable
-from tiflow.sched.actions import calls, jobs, limits, retries
+from tiflow.sched.actions import calls, jobs, limits
 from tiflow.sched.actions.lookup import find_template
-from tiflow.sched.actions.repairs import retrying, selection
+from tiflow.sched.actions.repairs import manual_retries, retrying, selection
 from tiflow.sched.state.calls import Call, CallRequest, Event, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.spec.keys import id_is_taken
@@ -81,4 +81,4 @@ def _continue(state: State, child: Call) -> Call:
         raise Unavailable(f"the children of job {child.request.id} are still stopping; try again")
     if child.kind is Kind.WORKFLOW:
         retrying.begin_rewind(state, child.uid, retrying.pending_rewind(state.workflows[child.uid]))
-    return retries.reopen(state, child, token="")
+    return manual_retries.reopen(state, child, token="")

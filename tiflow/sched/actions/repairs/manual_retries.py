@@ -1,4 +1,4 @@
-"""Runs a job again after it has ended, because a user has asked for that. `repairs` has the rules for workflows."""
+"""Runs a job again after it has ended, because a user has asked for that. `retrying` has the rules for workflows."""
 
 from collections.abc import Sequence
 
