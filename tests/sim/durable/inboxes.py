@@ -22,8 +22,8 @@ from tiflow.python.running import WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
 from tiflow.sched.actions import jobs, workflows
-from tiflow.sched.actions.attempts import LOSSES_MAX
 from tiflow.sched.actions.lookup import newest_step
+from tiflow.sched.actions.retries import LOSSES_MAX
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.spec.model import DURABLE_RETRY, JobSpec, Python, TaskSpec
 

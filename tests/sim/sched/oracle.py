@@ -10,7 +10,7 @@ from zlib import crc32
 from msgspec import Struct, field
 
 from tests.sim.sched import catalog
-from tiflow.sched.actions import attempts, limits, results
+from tiflow.sched.actions import limits, results, retries
 from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Kind, Role
 from tiflow.sched.state.options import CallOptions
 from tiflow.spec import steps
@@ -435,7 +435,7 @@ class Oracle:
         if code in _FAILURES:
             return self._has_used_retries(work, work.items[0])
         reasons = {
-            Code.LOST: work.items and work.items[0].grants >= attempts.LOST_EXECUTORS_MAX,
+            Code.LOST: work.items and work.items[0].grants >= retries.LOST_EXECUTORS_MAX,
             Code.NOT_REPEATED: work.request.function.endswith(catalog.ONCE) and work.items and work.items[0].grants,
             Code.DEADLINE_PASSED: options.deadline_ms,
             Code.EXPIRED: options.expires_ms,

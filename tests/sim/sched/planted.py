@@ -4,7 +4,7 @@ from tests.sim.raft.planted import Edit, Plant
 from tests.sim.sched import catalog
 from tiflow.master.sessions.leases import Leases
 from tiflow.sched import entries
-from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, settling
+from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, retries, settling
 from tiflow.sched.actions.busy import grace, holding, newest_arguments, spare_quantum
 from tiflow.sched.actions.recovery import leases, outages
 from tiflow.sched.actions.repairs import manual_retries
@@ -59,12 +59,12 @@ PLANTS = {
         seeds=(13,),
     ),
     "one-retry-too-many": Plant(
-        (Edit(attempts, "retry_or_close", "call.failures > options.retries", "call.failures > options.retries + 1"),),
+        (Edit(retries, "retry_or_close", "call.failures > options.retries", "call.failures > options.retries + 1"),),
         changes=_CALLS | {"failure_rate": 0.3},
         seeds=(1,),
     ),
     "lost-call-runs-twice": Plant(
-        (Edit(attempts, "retry_or_close", "options.at_most_once", "options.at_most_once and code is not Code.LOST"),),
+        (Edit(retries, "retry_or_close", "options.at_most_once", "options.at_most_once and code is not Code.LOST"),),
         changes=ONCE,
     ),
     "at-most-once-is-prefetched": Plant(

@@ -62,7 +62,7 @@ def test_a_command_that_was_killed_for_its_lease_runs_again(new_cluster: Callabl
 
 
 def test_a_kill_during_an_outage_does_not_count_as_a_loss(new_cluster: Callable[..., Cluster], tmp_path: Path):
-    patches = {"m1": "from tiflow.sched.actions import attempts; attempts.LOSSES_MAX = 1"}
+    patches = {"m1": "from tiflow.sched.actions import retries; retries.LOSSES_MAX = 1"}
     cluster = new_cluster(masters=1, executors=1, slots=2, master_config=CONFIG, patches=patches)
     with cluster.client():
         job = start_command(tmp_path / "pids")

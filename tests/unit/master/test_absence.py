@@ -7,7 +7,7 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tiflow.master.sessions.absence import Absence
 from tiflow.master.views.jobs import full_error
-from tiflow.sched.actions import attempts, executors
+from tiflow.sched.actions import executors, retries
 from tiflow.sched.state.cluster import Ending
 
 
@@ -33,7 +33,7 @@ def test_losses_in_outages_are_limited_too_because_a_task_can_bring_down_a_singl
     cluster = Cluster()
     uid = cluster.start(cluster.function())
 
-    for _ in range(attempts.LOSSES_MAX):
+    for _ in range(retries.LOSSES_MAX):
         cluster.run(executors.expire, "e0", cluster.join().incarnation, Ending.MASTERS_ABSENT)
 
     assert not cluster.state.faults
@@ -44,7 +44,7 @@ def test_a_task_may_be_killed_in_any_number_of_outages_that_its_executor_survive
     cluster = Cluster()
     uid = cluster.start(cluster.function())
 
-    for _ in range(attempts.LOSSES_MAX):
+    for _ in range(retries.LOSSES_MAX):
         cluster.run(executors.expire, "e0", cluster.join().incarnation, Ending.LAPSED)
 
     assert not cluster.state.faults
@@ -56,7 +56,7 @@ def test_a_gang_is_excused_only_if_all_its_executors_have_survived(ending: Endin
     cluster = Cluster()
     uid = cluster.start(cluster.function(gang=True), items=2)
 
-    for _ in range(attempts.LOSSES_MAX):
+    for _ in range(retries.LOSSES_MAX):
         survivor, other = cluster.join("e0"), cluster.join("e1")
         cluster.run(executors.expire, "e0", survivor.incarnation, Ending.LAPSED)
         cluster.run(executors.expire, "e1", other.incarnation, ending)

@@ -10,8 +10,9 @@ from tiflow.master.work import outcomes, payloads
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import attempts, logs
-from tiflow.sched.actions.attempts import FREE_FAULTS, Report
+from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.actions.retries import FREE_FAULTS
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Outcome
 from tiflow.sched.state.state import State
 from tiflow.spec.data.logs import LogEnd

@@ -10,8 +10,9 @@ Begin with `calls`, which has the life cycle that all other modules use. A call 
 1. `jobs` or `submissions` creates it, after checking `quotas` and linking its `inputs`. If it has an
    ordered limit, `ordering` puts it in line.
 2. `grants` gives it a lease, once the planner has found room. It then holds its `limits`.
-3. `attempts` records the executor's report, and retries or ends the call. `executors` ends the leases of lost
-   executors. `logs` keeps the end of a failed attempt's log. `at_most_once` says when a call must not run again.
+3. `attempts` records the executor's report, and `retries` decides whether the call runs again. `executors` ends the
+   leases of lost executors. `logs` keeps the end of a failed attempt's log. `at_most_once` says when a call must not
+   run again.
 4. `settling` passes its outcome on to `maps`, `workflows`, `follow_ups`, and the calls that have it as an input.
 5. `archive` moves it out of the state.
 

@@ -12,7 +12,7 @@ peer. So nothing is decided until every member is accounted for, and a failure c
 from msgspec.structs import replace
 
 from tiflow.base.values import parse_address
-from tiflow.sched.actions import attempts, calls
+from tiflow.sched.actions import calls, retries
 from tiflow.sched.actions.lookup import leased_call
 from tiflow.sched.state.calls import Call, Code, Outcome, Phase
 from tiflow.sched.state.cluster import Ending
@@ -71,7 +71,7 @@ def review(state: State, uid: int) -> None:
         excused_failures=max(member.excused_failures for member in members),
         gang_outcome=None,
     )
-    attempts.retry_or_close(state, whole, replace(_outcome_of(cause), rank=cause.position))
+    retries.retry_or_close(state, whole, replace(_outcome_of(cause), rank=cause.position))
 
 
 def _outcome_of(member: Call) -> Outcome:

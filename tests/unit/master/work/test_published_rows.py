@@ -17,9 +17,9 @@ from tiflow.master.work.locations import location_of
 from tiflow.master.work.published import checkpoint_of, take
 from tiflow.rpc.api.published import WatchValues
 from tiflow.sched.actions import archive, submissions
-from tiflow.sched.actions.attempts import LOSSES_MAX
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.repairs import manual_retries
+from tiflow.sched.actions.retries import LOSSES_MAX
 from tiflow.sched.state.calls import Call, CallRequest, Code, Phase
 from tiflow.sched.state.sizes import ROW_BYTES
 from tiflow.security.principal import Principal

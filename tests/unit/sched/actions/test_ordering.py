@@ -5,7 +5,7 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.master.views.jobs import job_state
-from tiflow.sched.actions import attempts, jobs, limits, ordering, workflows
+from tiflow.sched.actions import jobs, limits, ordering, retries, workflows
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.recovery import code, takeover
 from tiflow.sched.actions.repairs import manual_retries
@@ -187,5 +187,5 @@ def test_a_withdrawn_job_that_may_have_begun_on_a_lost_executor_runs_again(clust
 
 def test_retries_are_spread_below_the_longest_backoff() -> None:
     options = CallOptions(backoff_ms=1_000, backoff_max_ms=300_000)
-    waits_ms = [attempts.backoff_ms(Call(uid, CallRequest("f"), 0), options, 20) for uid in range(100)]
+    waits_ms = [retries.backoff_ms(Call(uid, CallRequest("f"), 0), options, 20) for uid in range(100)]
     assert 270_000 <= min(waits_ms) < 280_000 < 295_000 < max(waits_ms) <= 300_000

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Rejected
-from tiflow.sched.actions import attempts, calls, inputs, jobs, published
+from tiflow.sched.actions import attempts, calls, inputs, jobs, published, retries
 from tiflow.sched.actions.busy import holding, spare_quantum
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
@@ -132,7 +132,7 @@ def begin_call(
         end_owned(state, workflow, call)
     elif failure is not None and child is None:
         attempt = replace(attempt, number=floor + 1, workflow_attempt=attempt.number)
-        attempts.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
+        retries.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
     elif workflow.cleanup_from:
         calls.reconsider(state, call)  # only its step shows whether the call is held
 
