@@ -5,6 +5,8 @@
 3. the current context;
 4. `tiflow dev`, or the default address.
 
+Before that, `connect` decides whether to inherit the cluster of an open connection, or to start a local cluster.
+
 Addresses that are passed together with a context select some of its masters. Credentials that are passed as arguments
 are always used. Other credentials come from the context if there is one, and otherwise from the environment, but
 never from both.

@@ -11,7 +11,7 @@ from tiflow.master.api.handlers import Services
 from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
-from tiflow.master.replica.clocks import check_clock_for_restore
+from tiflow.master.replica.clock_skew import check_clock_for_restore
 from tiflow.master.replica.timekeeper import Timekeeper
 from tiflow.sched.actions.admin.cluster import name_history
 from tiflow.sched.actions.recovery import backups

@@ -30,7 +30,7 @@ from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.context import Context
 from tiflow.master.leadership import Leadership
-from tiflow.master.replica.clocks import Clocks
+from tiflow.master.replica.clock_skew import Clocks
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.master.replica.peers_change import check_same_peers

@@ -21,7 +21,7 @@ from msgspec import Raw, Struct, msgpack
 
 from tiflow.base.annotations import signature_of
 from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, has_unsafe_keys
-from tiflow.base.masking import is_secret_name, masked, masked_text
+from tiflow.base.secret_patterns import is_secret_name, masked, masked_text
 from tiflow.base.terminal import size
 from tiflow.base.values import elided
 from tiflow.errors import MASK, escape

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tiflow.base.masking import masked
+from tiflow.base.secret_patterns import masked
 from tiflow.spec.model import JobSpec
 
 

@@ -12,7 +12,7 @@ from tests.support.calls import start_command
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import Unavailable
-from tiflow.master.replica.clocks import Clocks, correction_ms
+from tiflow.master.replica.clock_skew import Clocks, correction_ms
 from tiflow.types import MasterInfo
 
 NewCluster = Callable[..., Cluster]
@@ -171,7 +171,7 @@ async def test_timers_wait_until_a_majority_of_the_clocks_has_reached_the_time(
         return [MasterInfo(clock_at_ms=10**12 + 1_000 * offset_s)]
 
     clocks = Clocks(Mock(now_ms=lambda: 10**12), Mock(term=1, is_leader=False), "2", ["0", "1"], Mock(ask=ask))
-    with patch("tiflow.master.replica.clocks.time", Mock(monotonic=lambda: 0.0)):
+    with patch("tiflow.master.replica.clock_skew.time", Mock(monotonic=lambda: 0.0)):
         await clocks.compare()
 
         assert clocks.is_trusted() is is_trusted
@@ -187,8 +187,8 @@ async def test_clocks_are_read_rarely_until_one_jumps(monkeypatch):
         return [MasterInfo(clock_at_ms=0)]
 
     channels.ask = ask
-    monkeypatch.setattr("tiflow.master.replica.clocks.until_round_s", rounds)
-    monkeypatch.setattr("tiflow.master.replica.clocks.time", Mock(monotonic=lambda: 0.0))
+    monkeypatch.setattr("tiflow.master.replica.clock_skew.until_round_s", rounds)
+    monkeypatch.setattr("tiflow.master.replica.clock_skew.time", Mock(monotonic=lambda: 0.0))
     running = asyncio.create_task(Clocks(own, Mock(term=1, is_leader=True), "m1", ["m2"], channels).run())
 
     found = [await read_in_rounds.get() for _ in range(5)]

@@ -8,7 +8,7 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import fields
 
-from tiflow.base.masking import masked_settings
+from tiflow.base.secret_patterns import masked_settings
 from tiflow.cli.servers.executor import executor
 from tiflow.cli.servers.master import master
 from tiflow.config.executor import ExecutorConfig, load_executor

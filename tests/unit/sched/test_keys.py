@@ -7,7 +7,7 @@ from tests.unit.sched.test_recovery import take_over
 from tests.unit.sched.test_schedules import HOUR_MS, MINUTE_MS, Scheduled
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition
-from tiflow.master.replica.clocks import check_clock_for_restore
+from tiflow.master.replica.clock_skew import check_clock_for_restore
 from tiflow.sched.actions import archive, jobs
 from tiflow.sched.actions.admin.cluster import set_origin
 from tiflow.sched.actions.lookup import key_of

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tiflow.sched.plan.round_robin import RoundRobinTree
+from tiflow.sched.plan.fair_queuing import RoundRobinTree
 from tiflow.sched.state import sorted_set
 from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.sched.state.queues import Queue

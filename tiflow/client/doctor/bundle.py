@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from tiflow.base.masking import masked, masked_text
+from tiflow.base.secret_patterns import masked, masked_text
 from tiflow.client.doctor.facts import Facts, ask, at_once
 from tiflow.errors import MASK, FailedPrecondition, PermissionDenied, TiflowError
 from tiflow.rpc.api.cluster import InspectExecutors, ReportExecutor, ReportMaster

@@ -6,7 +6,7 @@ from typing import TypeAlias, TypeGuard
 
 from msgspec import Raw, Struct
 
-from tiflow.exec.agent.mask import Mask
+from tiflow.exec.agent.output_masking import Mask
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.model import KeptResult, Result, TaskSpec
 

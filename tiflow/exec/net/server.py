@@ -14,7 +14,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base import shared_store
-from tiflow.base.masking import masked_settings
+from tiflow.base.secret_patterns import masked_settings
 from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, redact
 from tiflow.exec.context import ExecutorContext

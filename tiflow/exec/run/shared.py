@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, Stage, call_id
-from tiflow.exec.agent.mask import Mask
+from tiflow.exec.agent.output_masking import Mask
 from tiflow.exec.agent.shared import Death
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import persist

@@ -15,7 +15,7 @@ from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
 from tiflow.exec.agent.devices import Share
-from tiflow.exec.agent.mask import Mask
+from tiflow.exec.agent.output_masking import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, persist
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, is_out_of_room

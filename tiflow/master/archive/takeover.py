@@ -18,7 +18,7 @@ from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, Rejected, Unavailable
 from tiflow.master.archive import rows
-from tiflow.master.replica.clocks import check_clock_for_restore
+from tiflow.master.replica.clock_skew import check_clock_for_restore
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.connection import reader_of

@@ -10,7 +10,7 @@ its listeners what has changed. Followers decide nothing, so their states cannot
 
 The other modules concern the other masters:
 
-    clocks.py         measures how far the masters' clocks differ, and decides whether this one can be trusted
+    clock_skew.py     measures how far the masters' clocks differ, and decides whether this one can be trusted
     timekeeper.py     measures with these clocks how long the cluster has had no leader
     upgrade.py        raises the format of the log once all masters run a release that understands it
     peers_change.py   explains how to add peers to a master that has run alone

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from tiflow.config.master import MasterConfig
-from tiflow.master.replica.clocks import Clocks
+from tiflow.master.replica.clock_skew import Clocks
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.api import Member

@@ -9,7 +9,7 @@ import structlog
 
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import TiflowError
-from tiflow.master.replica.clocks import Clocks
+from tiflow.master.replica.clock_skew import Clocks
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.sched.actions.recovery import outages

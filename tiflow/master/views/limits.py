@@ -13,7 +13,7 @@ from itertools import islice
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from tiflow.base.masking import masked_text
+from tiflow.base.secret_patterns import masked_text
 from tiflow.base.values import show_duration
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import MASK

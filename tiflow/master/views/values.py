@@ -6,7 +6,7 @@ from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.counting import has_more_values
-from tiflow.base.masking import masked_text
+from tiflow.base.secret_patterns import masked_text
 from tiflow.master.views.task_states import last_pages, rows_between
 from tiflow.master.work import payloads, steps
 from tiflow.master.work.outcomes import decode_result

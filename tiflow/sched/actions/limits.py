@@ -16,7 +16,7 @@ from struct import pack, unpack_from
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.base.masking import is_secret_name
+from tiflow.base.secret_patterns import is_secret_name
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.calls import Call, Kind

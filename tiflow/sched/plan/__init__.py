@@ -1,6 +1,6 @@
 """The planner, which decides where and when queued calls run. It sees queues, and never looks behind their heads.
 
-`planner.Planner` runs at the end of each of the leader's transactions. It asks `round_robin` for the next queue (and
+`planner.Planner` runs at the end of each of the leader's transactions. It asks `fair_queuing` for the next queue (and
 `shares` who holds the fewest slots), and passes the queue to `placing.serve`, the only code that places calls:
 
 1. `fit` checks the pauses and quotas of the call at the head of the queue, and `limit_admission` checks its limits.
@@ -13,7 +13,7 @@
 The planner writes to the state as it goes, so it keeps no account of what a plan has taken so far. If a step finds an
 obstacle, `wait_channels` sets the queue aside until that obstacle may have gone.
 
-Only a blocked call enters `reserving`. That module compares the `vacancies` of the executors, preempts
+Only a blocked call enters `reserve_or_preempt`. That module compares the `vacancies` of the executors, preempts
 calls of a lower priority, and makes the `reservations` that keep small calls from overtaking a large call forever.
 `limit_reservations` do the same for a call that needs several limits, or a limit and room, at the same time.
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.plan import fit, shares
 from tiflow.sched.plan.demands import Conditions, Demand, demand_of
-from tiflow.sched.plan.round_robin import RoundRobinTree
+from tiflow.sched.plan.fair_queuing import RoundRobinTree
 from tiflow.sched.plan.wait_channels import Awaited
 from tiflow.sched.state.calls import Allocation, Call
 from tiflow.sched.state.queues import SchedulingClass, sched_class_of

@@ -8,12 +8,12 @@ from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.plan import allocations, placing
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.demands import ROUNDS_MIN, Conditions
+from tiflow.sched.plan.fair_queuing import COMPARED_MAX, Path, RoundRobinTree, WaitChannel
 from tiflow.sched.plan.limit_admission import queue_obstacle
 from tiflow.sched.plan.obstacles import UNLIMITED, Reason
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.recalls import Recalls
-from tiflow.sched.plan.reserving import is_new_and_large, may_preempt, reserve
-from tiflow.sched.plan.round_robin import COMPARED_MAX, Path, RoundRobinTree, WaitChannel
+from tiflow.sched.plan.reserve_or_preempt import is_new_and_large, may_preempt, reserve
 from tiflow.sched.plan.shares import Shares, slots_of
 from tiflow.sched.plan.spares import Spares
 from tiflow.sched.plan.wait_channels import Awaited, Waker, channel_of

@@ -2,7 +2,7 @@
 
 A free slot goes to the project that holds the fewest slots for its weight. Within that project, it goes to the
 function and then to the limit key that hold the fewest. Equals take turns, and so do the scheduling classes of one
-function.
+function. This module counts the slots and chooses the project, and `fair_queuing` chooses within the project.
 """
 
 from tiflow.sched.state.index import Sharer

@@ -15,8 +15,8 @@ from itertools import count
 
 from tiflow.sched.plan import allocations, fit
 from tiflow.sched.plan.demands import Conditions, Demand
+from tiflow.sched.plan.fair_queuing import ChannelGroup, Path, RoundRobinTree, WaitChannel
 from tiflow.sched.plan.obstacles import LIMIT_REASONS, ROOM_REASONS, UNLIMITED, Obstacle, Reason
-from tiflow.sched.plan.round_robin import ChannelGroup, Path, RoundRobinTree, WaitChannel
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis

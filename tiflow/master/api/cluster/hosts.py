@@ -11,7 +11,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.counting import UNSAFE_KEYS, has_unsafe_keys
-from tiflow.base.masking import masked_settings
+from tiflow.base.secret_patterns import masked_settings
 from tiflow.daemon.log import recent_lines
 from tiflow.daemon.pacing import next_slice
 from tiflow.errors import FailedPrecondition, InvalidArgument

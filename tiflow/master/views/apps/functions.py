@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from tiflow.base.masking import masked
+from tiflow.base.secret_patterns import masked
 from tiflow.master.views.error_groups import failed_rows, similar_rows
 from tiflow.master.views.jobs import full_error
 from tiflow.master.work import payloads, steps
