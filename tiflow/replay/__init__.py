@@ -22,6 +22,7 @@ an ordinary call. `tiflow.master.work.step_requests` is the leader's side of the
     handlers   whether unwinding a waiting workflow would run the user's code
     perform    one attempt of a step
     data       the store for large values
-    plain_calls  the check that a step changes nothing that a replay would lose, also outside the cluster
+    local_steps  which options let a step run in the workflow's process
+    lost_changes  the check that a step changes nothing that a replay would lose, also outside the cluster
     specs      the descriptions of steps and of children, which inherit the code and settings of the workflow
 """

@@ -37,9 +37,9 @@ from tiflow.replay import specs
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.history import WorkflowHistory
+from tiflow.replay.local_steps import StepTraits, traits_of
 from tiflow.replay.perform import attempt_of_job, perform, value_of
 from tiflow.replay.requests import RequestFuture
-from tiflow.replay.specs import StepTraits
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import TIMEOUT_NOTE, describe
@@ -153,7 +153,7 @@ class Replay:
 
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
-        master, traits = self._attempt.spec, specs.traits_of(function)
+        master, traits = self._attempt.spec, traits_of(function)
         if traits.options is None or master.recycle_after == 1 or master.ulimits != _UNLIMITED:
             return self.submit_call(function, args, kwargs, is_plain=True).blocking_result()
         spec = self._next(CALL, traits, args, kwargs)
@@ -304,7 +304,7 @@ class Replay:
         options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
         reader = KeyReader(task, options)
         keys = dict(zip(reader.names, reader.keys(args, kwargs), strict=True))
-        traits = specs.traits_of(task)
+        traits = traits_of(task)
         spec = self._next(CALL, traits, args, kwargs)
         if traits.has_files:
             self._check_files(spec, traits)
@@ -486,7 +486,7 @@ class Replay:
 
     def _start_child(self, function: Function, args: Any, kwargs: Any, kind: str = JOB) -> StepFuture:
         """Start another job, once the futures among its arguments have ended."""
-        spec = self._next(kind, specs.traits_of(function), args, kwargs)
+        spec = self._next(kind, traits_of(function), args, kwargs)
         if spec.number not in self.history.steps:
             dumped = self._dump(spec, function, (args, kwargs))
             if dumped is not None and self._wait_for_inputs(spec, dumped[1]):

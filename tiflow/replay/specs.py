@@ -7,62 +7,25 @@ from typing import Any
 from msgspec import Raw
 from msgspec.structs import replace
 
-from tiflow.python import calls, commands, texts
+from tiflow.python import calls, commands
 from tiflow.python.encoding import call_item
 from tiflow.python.identity import identity_of, with_filled_key, with_identity
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.pickling.app_classes import describe_classes
-from tiflow.python.pickling.closures import binds_nothing
 from tiflow.python.runner import Function, callable_of, is_async, options_for
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.specs import dependent_task_spec
 from tiflow.python.workflows import WorkflowItem, dump, job_arguments, name_of, with_items, with_jobs
+from tiflow.replay.local_steps import StepTraits
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import RULES_0_2, Blob, CallDetails, JobSpec, Python, RetryPolicy, TaskSpec, Work
-from tiflow.spec.options import STEP, WORKFLOW, check_options, parsed, plain, retry_policy
+from tiflow.spec.model import RULES_0_2, Blob, CallDetails, JobSpec, Python, TaskSpec, Work
+from tiflow.spec.options import STEP, WORKFLOW, check_options, plain
 from tiflow.spec.steps import ROUND_ARGUMENTS_MAX, Data, RoundArguments
 from tiflow.spec.validate import check_starts_at_once
-
-#: if a task has any option other than these, a plain call of it runs in a separate task
-_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "timeout", "output", "show_values"})
-
-
-class StepTraits:
-    """What all steps that call one task have in common. The task keeps this object for its next call.
-
-    Attributes:
-        options: The checked options if the task may run in the workflow's process, and otherwise None.
-    """
-
-    def __init__(self, task: Function) -> None:
-        self.given = task._explicit_options.copy()
-        self.has_files = bool(self.given.get("inputs") or self.given.get("outputs"))
-        self.function = task.function
-        self.name = name_of(task)
-        self.binds_nothing = binds_nothing(self.function)
-        self.parameters = texts.parameter_names(self.function)
-        self.options: Mapping[str, Any] | None = None
-        self.retry: RetryPolicy | None = None
-        self.timeout_ms = 0
-        options = options_for(task, STEP)
-        self.show_values: bool | None = options.get("show_values")
-        if not (task.is_command or task.is_workflow) and _LOCAL_OPTIONS.issuperset(options):
-            self.options = check_options(options, STEP)
-            if self.options.get("retries"):
-                self.retry = retry_policy(self.options)
-            if "timeout" in self.options:
-                self.timeout_ms = parsed(self.options, "timeout")
-
-
-def traits_of(task: Function) -> StepTraits:
-    traits: StepTraits | None = task._as_step
-    if traits is None or traits.given != task._explicit_options:
-        traits = task._as_step = StepTraits(task)
-    return traits
 
 
 def check_files(attempt: WorkflowAttempt, traits: StepTraits) -> None:

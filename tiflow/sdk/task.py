@@ -76,7 +76,7 @@ class Task(Function, Generic[P, R_co]):
         check_plain_call(self)
         if not in_plain_workflow.get():
             return call_locally(self._run_here, args, kwargs)  # type: ignore[no-any-return]
-        from tiflow.replay.plain_calls import call_without_cluster  # most programs never need it
+        from tiflow.replay.lost_changes import call_without_cluster  # most programs never need it
 
         reset = in_plain_workflow.set(False)
         try:

@@ -201,7 +201,7 @@ class Workflow(Function, Generic[P, T_co]):
 async def _await_without_replay(coroutine: Coroutine[Any, Any, Any]) -> Any:
     import asyncio  # most worker processes never need these
 
-    from tiflow.replay.plain_calls import await_without_cluster
+    from tiflow.replay.lost_changes import await_without_cluster
 
     context = copy_context()
     context.run(awaited_call.set, await_without_cluster)

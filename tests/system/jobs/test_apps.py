@@ -577,7 +577,7 @@ def submitting(): return plain.submit().result(), own.submit().result()
 
 @tiflow.workflow
 def stepping():
-    from tiflow.replay.specs import traits_of
+    from tiflow.replay.local_steps import traits_of
     local = traits_of(plain)  # a step in the workflow's process has no spec of its own
     assert (local.timeout_ms, local.retry.attempts) == (300_000, 4)
     return plain.submit().result(), own.submit().result()

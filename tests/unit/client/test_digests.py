@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 
 from tiflow.exec.data import layout
 from tiflow.python.pickling.digests import Digest, exact_digest, scalars_digest
-from tiflow.replay.plain_calls import ChangeCheck
+from tiflow.replay.lost_changes import ChangeCheck
 from tiflow.sdk.task import FutureList
 
 
