@@ -12,22 +12,20 @@ deletions stay beyond the horizon, because the metadata database may need them a
 import sqlite3
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
-from heapq import merge
-from itertools import chain, islice
-from operator import attrgetter
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from tiflow.errors import Unavailable
 from tiflow.meta import archive_schema
+from tiflow.meta.archive_expiry import Expiry, Keep
 from tiflow.meta.job_records import PAGE_JOBS, Written, decode_blobs, read_records, write_records
-from tiflow.meta.queries import ARCHIVED_JOB, MirrorReader
+from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ArchivedJob, JobRecord
-from tiflow.meta.sql import TERMINAL, SqlConnection, delete_in, names, reason, scalar, select_in, write_rows
+from tiflow.meta.sql import SqlConnection, delete_in, names, reason, scalar, select_in, write_rows
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob, Millis
 
@@ -75,13 +73,6 @@ class Extent(Struct, frozen=True):
         if 0 < self.position < self.horizon:  # this archive has begun to copy an archive with this horizon
             return page.horizon == self.horizon
         return self.position == 0 or page.horizon <= self.position
-
-
-class Keep(Struct, frozen=True):
-    """How long jobs stay in the archive after they end, unless they set their own `keep`."""
-
-    succeeded_ms: Millis
-    failed_ms: Millis  #: also for canceled jobs, which can be retried, too
 
 
 class _Connection(sqlite3.Connection):
@@ -191,7 +182,7 @@ class ArchiveFile:
         below an equal share. Within each class, the job that ended first expires first.
         """
         with self._transaction() as connection, ExitStack() as cursors:
-            expiry = _Expiry(connection, cursors, kept, limit)
+            expiry = Expiry(connection, cursors, kept, limit)
             expiry.add_overdue(now_ms, keep)
             expiry.add_largest(size_bytes_max)
         return list(expiry.chosen.values())
@@ -265,77 +256,6 @@ def _add_to_projects(connection: _Connection, growth: Counter[str]) -> None:
     add = "ON CONFLICT (project) DO UPDATE SET size_bytes = size_bytes + excluded.size_bytes"
     connection.executemany(f"INSERT INTO project_sizes VALUES (?, ?) {add}", growth.items())
     connection.execute("DELETE FROM project_sizes WHERE size_bytes = 0")
-
-
-class _Candidate(NamedTuple):
-    """A job that could expire."""
-
-    job: ArchivedJob
-    project: str
-    code: str
-    ended_at_ms: Millis
-    archived_bytes: int
-
-
-class _Expiry:
-    """Chooses the jobs that expire next. Each query reads one range of an index."""
-
-    def __init__(self, connection: _Connection, cursors: ExitStack, kept: Container[int], limit: int) -> None:
-        self.chosen: dict[int, ArchivedJob] = {}  #: by uid
-        self._connection = connection
-        self._cursors = cursors
-        self._kept = kept
-        self._limit = limit
-        self._sizes = Counter[str](dict(connection.execute("SELECT project, size_bytes FROM project_sizes")))
-        self._users: dict[str, int] = {}  #: by the digest of some code, how many of its jobs are not chosen
-
-    def add_overdue(self, now_ms: Millis, keep: Keep) -> None:
-        order = "kept_until_ms, state, ended_at_ms"
-        queues = [self._candidates("kept_until_ms BETWEEN 1 AND ?", [now_ms], order)]
-        for state in TERMINAL:
-            keep_ms = keep.succeeded_ms if state == "succeeded" else keep.failed_ms
-            is_old = "kept_until_ms = 0 AND state = ? AND ended_at_ms < ?"
-            queues.append(self._candidates(is_old, [state, now_ms - keep_ms], order))
-        for candidate in islice(chain(*queues), self._limit):
-            self._add(candidate)
-
-    def add_largest(self, size_bytes_max: int) -> None:
-        queues: dict[str, Iterator[_Candidate]] = {}
-        while self._sizes and len(self.chosen) < self._limit and self._sizes.total() > size_bytes_max:
-            ((project, _),) = self._sizes.most_common(1)
-            if project not in queues:
-                queues[project] = self._queue_of(project)
-            candidate = next(queues[project], None)
-            if candidate is None:
-                return
-            self._add(candidate)
-
-    def _queue_of(self, project: str) -> Iterator[_Candidate]:
-        canceled, failed, succeeded = (
-            self._candidates("project = ? AND state = ?", [project, state], "ended_at_ms") for state in TERMINAL
-        )
-        return chain(succeeded, merge(canceled, failed, key=attrgetter("ended_at_ms")))
-
-    def _candidates(self, condition: str, parameters: Sequence[Any], order: str) -> Iterator[_Candidate]:
-        columns = f"project, code, ended_at_ms, archived_bytes, {ARCHIVED_JOB}"
-        rows = self._connection.execute(f"SELECT {columns} FROM jobs WHERE {condition} ORDER BY {order}", parameters)
-        self._cursors.enter_context(closing(rows))
-        for project, code, ended_at_ms, archived_bytes, *values in rows:
-            job = ArchivedJob(*values)
-            if job.uid not in self._kept and job.uid not in self.chosen:
-                yield _Candidate(job, project, code, ended_at_ms, archived_bytes)
-
-    def _add(self, candidate: _Candidate) -> None:
-        job, project, code, _, archived_bytes = candidate
-        self.chosen[job.uid] = job
-        self._sizes[project] -= archived_bytes
-        if code not in self._users:
-            query = "SELECT count(*) FROM (SELECT uid FROM jobs WHERE code = ? LIMIT ?)"
-            self._users[code] = scalar(self._connection, query, code, self._limit + 1)
-        self._users[code] -= 1
-        if not self._users[code]:
-            query = "SELECT length(body) FROM job_code WHERE digest = ?"
-            self._sizes[project] -= scalar(self._connection, query, code) or 0
 
 
 def _write_blobs(connection: _Connection, records: Sequence[JobRecord], written: Written) -> None:

@@ -10,7 +10,7 @@ from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
-from tiflow.meta.archive_file import Keep
+from tiflow.meta.archive_expiry import Keep
 from tiflow.raft.node import RaftNode
 from tiflow.raft.storage.snapshot import HEAD, MAGIC
 from tiflow.sched.entries import cluster_of

@@ -18,7 +18,8 @@ from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.work import admission
-from tiflow.meta.archive_file import ArchiveFile, Keep
+from tiflow.meta.archive_expiry import Keep
+from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
 from tiflow.sched.actions import jobs
 from tiflow.sched.leader import ARCHIVE_EVERY_MS, Action, SchedulerLeader

@@ -7,7 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from tiflow.meta import archive_file
-from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent, Keep
+from tiflow.meta.archive_expiry import Keep
+from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_CODE
 from tiflow.meta.tables import JOBS as JOBS_OF_MIRROR

@@ -22,7 +22,7 @@ from tiflow.master.views.jobs import archived_info, job_info
 from tiflow.master.views.results import results_from
 from tiflow.master.work.outcomes import encode_result
 from tiflow.meta import queries
-from tiflow.meta.archive_file import Keep
+from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.tables import PROJECTION, RECEIPTS
 from tiflow.sched.actions import jobs
 from tiflow.sched.actions.admin.projects import set_project

@@ -17,7 +17,8 @@ from tiflow.master.archive.id_filter import IdFilter
 from tiflow.master.replica.ending import ends_work
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
-from tiflow.meta.archive_file import ArchiveFile, Keep
+from tiflow.meta.archive_expiry import Keep
+from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ArchivedJob
 from tiflow.sched.actions.archive import remove_archived

@@ -21,7 +21,8 @@ from tiflow.master.archive.scheduled_backups import ScheduledBackups
 from tiflow.master.blobs import for_backup
 from tiflow.master.blobs.references import References, add_archived
 from tiflow.master.context import Context
-from tiflow.meta.archive_file import ArchiveFile, Keep
+from tiflow.meta.archive_expiry import Keep
+from tiflow.meta.archive_file import ArchiveFile
 from tiflow.raft import backup
 from tiflow.rpc.api.cluster import BackupCluster, ReadArchive
 from tiflow.security.principal import Caller
