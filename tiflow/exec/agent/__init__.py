@@ -19,7 +19,7 @@ Start with `Agent` in `core`. It passes each event to the part that decides, and
     batch_size               how many tasks a process gets at once, from the measured duration of earlier tasks
     probes                   what the agent can ask about its processes during a decision
     report_queue             reports about tasks, kept until the leader has committed them
-    mask                     replaces the values of secrets in output and errors
+    output_masking           replaces the values of secrets in output and errors
 
 Three invariants hold after every event. All slots are empty once all leases have expired. No task starts without a
 free slot, except in the spare process. Each task of a lease is reported as ended once.

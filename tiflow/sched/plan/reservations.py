@@ -1,6 +1,6 @@
 """Room that is held back for a waiting call, and the rules for who must respect it and who may borrow it.
 
-`reserving` makes the reservations, and `fit` applies them. They exist only in the memory of the leader.
+`reserve_or_preempt` makes the reservations, and `fit` applies them. They exist only in the memory of the leader.
 """
 
 from msgspec import Struct
