@@ -1,6 +1,5 @@
 """Chooses the archived jobs that expire, because they are old or because the archive is too large."""
 
-import sqlite3
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 from contextlib import ExitStack, closing
@@ -11,6 +10,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.queries import ARCHIVED_JOB
 from tiflow.meta.records import ArchivedJob
 from tiflow.meta.sql import TERMINAL, scalar
@@ -37,7 +37,7 @@ class _Candidate(NamedTuple):
 class Expiry:
     """Chooses the jobs that expire next. Each query reads one range of an index."""
 
-    def __init__(self, connection: sqlite3.Connection, cursors: ExitStack, kept: Container[int], limit: int) -> None:
+    def __init__(self, connection: ArchiveConnection, cursors: ExitStack, kept: Container[int], limit: int) -> None:
         self.chosen: dict[int, ArchivedJob] = {}  #: by uid
         self._connection = connection
         self._cursors = cursors

@@ -22,6 +22,7 @@ from msgspec.structs import astuple, replace
 from tiflow.errors import Unavailable
 from tiflow.meta import archive_schema
 from tiflow.meta.archive_expiry import Expiry, Keep
+from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.job_records import PAGE_JOBS, Written, decode_blobs, read_records, write_records
 from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ArchivedJob, JobRecord
@@ -75,10 +76,6 @@ class Extent(Struct, frozen=True):
         return self.position == 0 or page.horizon <= self.position
 
 
-class _Connection(sqlite3.Connection):
-    is_sqlite = True
-
-
 class _Sweep(Struct, frozen=True):
     """The changes up to the horizon that may still belong to removed jobs."""
 
@@ -93,7 +90,7 @@ class ArchiveFile:
 
     def __init__(self, directory: Path) -> None:
         self.path = directory.resolve() / FILE_NAME
-        self._idle: list[_Connection] = []  #: open connections that no thread is using
+        self._idle: list[ArchiveConnection] = []  #: open connections that no thread is using
         self._has_tables = False
         self._sweep: _Sweep | None = None  #: a restart leaves the rest to the next move of the horizon
         self.history = MirrorReader(self._reading)
@@ -218,7 +215,7 @@ class ArchiveFile:
             raise Unavailable(f"the database does not answer: {reason(error)}") from error
 
     @contextmanager
-    def _transaction(self, begin: str = "BEGIN") -> Iterator[_Connection]:
+    def _transaction(self, begin: str = "BEGIN") -> Iterator[ArchiveConnection]:
         """Lend a connection to this thread. All its queries see the same version of the file."""
         idle = self._idle
         try:
@@ -236,8 +233,8 @@ class ArchiveFile:
             else:
                 connection.close()
 
-    def _connect(self) -> _Connection:
-        connection = _Connection(self.path, isolation_level=None, check_same_thread=False)
+    def _connect(self) -> ArchiveConnection:
+        connection = ArchiveConnection(self.path, isolation_level=None, check_same_thread=False)
         try:
             connection.execute("PRAGMA journal_mode = WAL")  # readers and the writer do not wait for each other
             connection.execute("PRAGMA synchronous = FULL")
@@ -247,18 +244,18 @@ class ArchiveFile:
         return connection
 
 
-def _extent(connection: _Connection) -> Extent:
+def _extent(connection: ArchiveConnection) -> Extent:
     row = connection.execute(f"SELECT {names(Extent.__struct_fields__)} FROM extent").fetchone()
     return Extent() if row is None else Extent(*row)
 
 
-def _add_to_projects(connection: _Connection, growth: Counter[str]) -> None:
+def _add_to_projects(connection: ArchiveConnection, growth: Counter[str]) -> None:
     add = "ON CONFLICT (project) DO UPDATE SET size_bytes = size_bytes + excluded.size_bytes"
     connection.executemany(f"INSERT INTO project_sizes VALUES (?, ?) {add}", growth.items())
     connection.execute("DELETE FROM project_sizes WHERE size_bytes = 0")
 
 
-def _write_blobs(connection: _Connection, records: Sequence[JobRecord], written: Written) -> None:
+def _write_blobs(connection: ArchiveConnection, records: Sequence[JobRecord], written: Written) -> None:
     delete_in(connection, "job_blobs", "uid", written.replaced)
     rows = []
     for record in {record.uid: record for record in records}.values():
@@ -268,7 +265,7 @@ def _write_blobs(connection: _Connection, records: Sequence[JobRecord], written:
     write_rows(connection, "job_blobs", ("project", "sha256", "size_bytes", "use", "uid", "ended_at_ms"), rows)
 
 
-def _write_code_uses(connection: _Connection, records: Sequence[JobRecord], written: Written) -> None:
+def _write_code_uses(connection: ArchiveConnection, records: Sequence[JobRecord], written: Written) -> None:
     delete_in(connection, "code_uses", "digest", written.dropped_code)
     with_blobs = {record.code.digest for record in records if record.code is not None and record.code.blobs}
     ends_ms: dict[tuple[str, Use], Millis] = {}
@@ -282,12 +279,12 @@ def _write_code_uses(connection: _Connection, records: Sequence[JobRecord], writ
     connection.executemany(f"INSERT INTO code_uses VALUES (?, ?, ?) {keep_latest}", rows)
 
 
-def _last_dropped_deletion(connection: _Connection) -> int:
+def _last_dropped_deletion(connection: ArchiveConnection) -> int:
     query = "SELECT number FROM changes WHERE is_deleted ORDER BY number DESC LIMIT 1 OFFSET ?"
     return scalar(connection, query, DELETIONS_KEPT) or 0
 
 
-def _sweep_changes(connection: _Connection, sweep: _Sweep, count: int) -> _Sweep | None:
+def _sweep_changes(connection: ArchiveConnection, sweep: _Sweep, count: int) -> _Sweep | None:
     """Examine `count` changes, and drop a change if its job was removed. Return the rest of the sweep, if any."""
     query = "SELECT number FROM changes WHERE number > ? ORDER BY number LIMIT 1 OFFSET ?"
     until = min(scalar(connection, query, sweep.after, count - 1) or sweep.horizon, sweep.horizon)
@@ -301,7 +298,9 @@ def _sweep_changes(connection: _Connection, sweep: _Sweep, count: int) -> _Sweep
     return _Sweep(until, sweep.horizon, sweep.last_dropped_deletion)
 
 
-def _read_changes(connection: _Connection, rows: Sequence[tuple[int, int, int]]) -> Iterator[tuple[int, JobRecord]]:
+def _read_changes(
+    connection: ArchiveConnection, rows: Sequence[tuple[int, int, int]]
+) -> Iterator[tuple[int, JobRecord]]:
     """Yield the number and the record for each of these rows of `changes`, until a page is full."""
     records = read_records(connection, [uid for _, uid, _ in rows])
     query = "SELECT uid, sha256, size_bytes, use FROM job_blobs WHERE uid IN {keys}"

@@ -86,6 +86,10 @@ _STATEMENTS: Final = (
 )
 
 
+class ArchiveConnection(sqlite3.Connection):
+    is_sqlite = True
+
+
 def ensure(connection: sqlite3.Connection) -> None:
     """Create the tables in a new file. Call this within a transaction. Raises sqlite3.Error."""
     (version,) = connection.execute("PRAGMA user_version").fetchone()

@@ -14,7 +14,8 @@ from tests.sim.raft.loop import Loop
 from tests.sim.raft.oracle import Violation
 from tiflow.errors import TiflowError, Unavailable
 from tiflow.master.archive.peers import ArchiveReply
-from tiflow.meta.archive_file import ArchiveFile, _Connection
+from tiflow.meta.archive_file import ArchiveFile
+from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.writer import ForeignWriter
 
 CALL_TIMEOUT_S = 2.0
@@ -94,7 +95,7 @@ class MemoryArchive(ArchiveFile):
 
     def _connect(self):
         """Transactions never overlap here, so this connection serves all of them until it is closed."""
-        return _Connection(":memory:", isolation_level=None)
+        return ArchiveConnection(":memory:", isolation_level=None)
 
     def set_aside(self):
         self.written_before, self.written, self.damaged = self.written, 0, False
