@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -232,6 +233,13 @@ def test_the_agent_never_takes_a_mixture_of_two_requests_or_one_request_twice():
     found = {b"".join(state.agent) for state in interleavings(worker, agent, nothing)}
 
     assert found == {b"", b"aaaa", b"bbbb", b"aaaabbbb"}
+
+
+def test_a_position_that_changes_all_the_time_does_not_hang_the_agent():
+    memory = MagicMock()
+    memory._words.__getitem__.side_effect = range(1_000)  # an endless loop fails when these values run out
+
+    assert SharedMemory.position(memory).batch_number == 0
 
 
 def test_a_task_is_charged_neither_for_the_previous_task_nor_for_its_loading(monkeypatch):
