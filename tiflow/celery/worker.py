@@ -7,15 +7,19 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from functools import wraps
 from typing import Any
 
 from celery import signals
 from celery.app import trace
 from celery.app.utils import find_app
+from celery.exceptions import Retry
 from celery.utils.log import LoggingProxy, get_logger
 
 from tiflow.celery.broker import Broker, broker_for
+from tiflow.errors import TaskStopped
 from tiflow.python import middleware, running
+from tiflow.sdk.current import current
 
 
 class CeleryWorker:
@@ -84,9 +88,44 @@ class CeleryWorker:
         self.prepare_process()
         task = self.app.tasks[name]
         if name not in self._traced:
+            _keep_stops(task)
             task.__trace__ = trace.build_tracer(name, task, self.app.loader, self.hostname, app=self.app)
             self._traced.add(name)
         return task
+
+
+def _keep_stops(task: Any) -> None:
+    """Raise TaskStopped again if the task's code has swallowed it, for example with a bare `except:`.
+
+    A stopped attempt either runs again or is recorded by `aborts`, so the tracer must not see an outcome. The tracer
+    would store that outcome, and send the successors or the error callbacks.
+    """
+    owner, name = task, "run"
+    if trace.task_has_custom(task, "__call__"):
+        owner, name = type(task), "__call__"
+    function = getattr(owner, name)
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if task.request.called_directly or task.request.is_eager:  # this may be the cleanup of a stopped task
+            return function(*args, **kwargs)
+        try:
+            value = function(*args, **kwargs)
+        except Retry:  # the retry has been sent, and takes the place of this attempt
+            raise
+        except Exception:
+            _raise_if_stopped()
+            raise
+        _raise_if_stopped()
+        return value
+
+    setattr(owner, name, call)
+
+
+def _raise_if_stopped() -> None:
+    reason = current().stop_reason
+    if reason is not None:
+        raise TaskStopped(reason)
 
 
 def report_failure(task: str, error: BaseException, job_id: str) -> None:

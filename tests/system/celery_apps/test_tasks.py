@@ -142,6 +142,20 @@ def test_time_limits(shop):
     assert shop.notes(result.id).count("task_failure") == 1
 
 
+@pytest.mark.parametrize(("task", "how"), [("careless", "return"), ("careless", "raise"), ("careless_base", "never")])
+def test_a_task_that_swallows_its_hard_time_limit_only_fails(shop, task, how):
+    key = f"after-{task}-{how}"
+    callbacks = {"link": shop.s("record", key), "link_error": shop.s("record_error")}
+    result = shop.s(task, how).apply_async(time_limit=1, **callbacks)
+
+    eventually(lambda: shop.notes(f"errors-{result.id}"), WAIT_S)
+    shop.settle()
+
+    assert (shop.notes(key), shop.notes(f"errors-{result.id}")) == ([], ["TimeLimitExceeded"])
+    with pytest.raises(TimeLimitExceeded):
+        result.get(WAIT_S)
+
+
 @pytest.mark.parametrize(("task", "how"), [("early", "kill"), ("early", "exit"), ("late", "kill")])
 def test_a_lost_process_is_a_failure_that_can_be_retried(shop, task, how):
     result = shop.s(task, how).delay()

@@ -130,6 +130,26 @@ def blocked(gate):
     return gate
 
 
+@app.task
+def careless(how):
+    with suppress(BaseException):
+        wait_for("never")
+    if how == "raise":
+        raise ValueError("no answer")
+    return "fallback"
+
+
+class Careless(Task):
+    def __call__(self, *args, **kwargs):
+        with suppress(BaseException):
+            return super().__call__(*args, **kwargs)
+
+
+@app.task(base=Careless)
+def careless_base(gate):
+    wait_for(gate)
+
+
 def fail_once(self, how):
     if note(f"runs-{self.request.id}", self.request.delivery_info["redelivered"]) > 1:
         return "recovered"
