@@ -28,6 +28,7 @@ from tiflow.outbox.writing import default_keep_ms, eager_tasks, is_eager, now_ms
 from tiflow.python import runner
 from tiflow.rpc.api.starts import Start, StartAnswer
 from tiflow.spec import names
+from tiflow.spec.keys import derive_key, keyed_token
 
 _Outcomes: TypeAlias = dict[str, Exception | None]  #: by the id of the row; None means that the job exists
 
@@ -137,8 +138,10 @@ class Delivery:
 def _adapt(job: NewJob, loaded: _Loaded, outcomes: _Outcomes) -> None:
     """Record the answer to a job. Also detach the job from the running task, whose priority it would inherit."""
     request, row = job.request, loaded.row
+    # The row is the idempotency key of its start, so the masters recognize a repeat even if the job was deleted.
+    token = keyed_token(derive_key("outbox", row.id))
 
-    def detached_request(id: str, token: str, at_ms: int) -> Start:
+    def detached_request(id: str, _batch_token: str, at_ms: int) -> Start:
         return replace(request(id, token, at_ms), waiter=None, waited_ms=loaded.waited_ms)
 
     def record(answer: StartAnswer) -> bool:

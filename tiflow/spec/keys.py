@@ -32,6 +32,11 @@ def derive_key(above: str, *path: str | int) -> str:
     return sha256(msgpack.encode((above, *path))).hexdigest()[:KEY_CHARS]
 
 
+def keyed_token(key: str, digest: int = 0) -> str:
+    """Return the token of a start that has an idempotency key of KEY_CHARS hexadecimal digits."""
+    return f"{key}={digest}"
+
+
 def item_key(item: bytes | Raw) -> str:
     """Return the identifier of an encoded item. The item's task receives it in TIFLOW_ITEM_KEY."""
     return sha256(item).hexdigest()[:KEY_CHARS]

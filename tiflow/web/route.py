@@ -32,6 +32,7 @@ from tiflow.rpc.api.starts import StartCall, SubmitJob
 from tiflow.rpc.api.workflows import SendSignal
 from tiflow.security.principal import UNVERIFIED, Caller
 from tiflow.security.rights import RIGHTS
+from tiflow.spec.keys import keyed_token
 from tiflow.web.errors import TooLarge, error_response, request_id
 from tiflow.web.server import ABORT_AFTER, REQUEST_S
 
@@ -167,7 +168,7 @@ class RouteRequest(Struct):
         caller sent, without defaults that a deploy could change. See `master.work.admission.token_of`."""
         if not self.key:
             return self.token()
-        return f"{self.token()}={int(_digest(content)[:12], 16)}"
+        return keyed_token(self.token(), int(_digest(content)[:12], 16))
 
     def page_token(self, position: object) -> str:
         return urlsafe_b64encode(json.encode([self._filters(), position])).decode().rstrip("=")

@@ -137,6 +137,22 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
     assert [app.job(id).result() for id in ("expired", "delayed")] == [1, 1]
 
 
+def test_a_row_that_outlives_its_job_does_not_start_again(app):
+    app.write('commit(measure.options(id="deleted"), "a", crash=True)')
+    app.sql("CREATE TRIGGER stuck BEFORE DELETE ON tiflow_outbox BEGIN SELECT RAISE(ABORT, 'is down'); END")
+    with pytest.raises(Exception, match="is down"):
+        app.run("tiflow_outbox_retry")
+    app.sql("DROP TRIGGER stuck")
+    assert app.job("deleted").result() == 1
+    app.job("deleted").delete()
+
+    assert app.run("tiflow_outbox_retry") == 1
+
+    assert app.sql("SELECT id FROM tiflow_outbox") == []
+    with pytest.raises(tiflow.errors.NotFound):
+        app.job("deleted").info()
+
+
 def test_a_deploy_refuses_a_short_default_keep(app, tmp_path):
     root = write_app(tmp_path, DATABASE.format(path=app.path), settings='defaults = { keep = "1h" }')
 
