@@ -167,6 +167,20 @@ def test_only_the_withdrawn_items_of_a_lease_are_canceled(cluster: Viewed):
     assert (cluster.info(uid).tasks.succeeded, cluster.info(uid).tasks.canceled) == (3, 1)
 
 
+def test_a_call_does_not_fail_for_the_losses_of_the_call_ahead(cluster: Viewed):
+    culprit, waiting = prefetch(cluster)
+
+    for _ in range(attempts.LOSSES_MAX):
+        cluster.advance(attempts.AVOID_MS)
+        cluster.lose()
+        cluster.join()
+        if [call.uid for call in cluster.running()] == [waiting]:
+            cluster.report(waiting, run_us=1_000)
+
+    assert (cluster[culprit].phase, cluster[waiting].phase) == (Phase.FAILED, Phase.SUCCEEDED)
+    assert len(cluster[waiting].lost_on) == 2
+
+
 def test_a_call_with_a_unique_key_is_not_prefetched(cluster: Viewed):
     cluster.commit(cluster.starting(), cluster.starting(), cluster.starting(unique="key"))
     cluster.settle()
