@@ -4,6 +4,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.system.metadata.masters import Master
 from tiflow.master.archive import backup as backup_file
@@ -63,3 +64,24 @@ def test_a_restore_names_what_it_would_lose(master: Master, tmp_path: Path):
     restored = backup_file.restore([path], tmp_path / "new/raft", name="m:1", members=MEMBERS, allow_loss=True)
 
     assert restored.state.cluster_row.histories[-1].lacks_jobs
+
+
+@pytest.mark.parametrize("has_online_backup", [False, True])
+@pytest.mark.parametrize(("survivors", "lacks_writes"), [(1, True), (2, False)])
+def test_only_offline_backups_of_a_majority_contain_all_writes(
+    tmp_path: Path, survivors: int, lacks_writes: bool, has_online_backup: bool
+):
+    members = "m:1", "m:2", "m:3"
+    state = b"".join(Master(tmp_path / "master").machine.snapshot())
+    times = {"term": 1, "last_term": 1, "last_index": 9}
+    last = backup.Backup(cluster_id="c", member="m:3", members=members, may_vote=True, state=state, **times)
+    backups = [replace(last, member=member) for member in members[:survivors]]
+    if has_online_backup:
+        backups.append(replace(last, last_index=5, online=True))
+    paths = [tmp_path / saved.member for saved in backups]
+    for saved, path in zip(backups, paths, strict=True):
+        path.write_bytes(backup.encode(saved))
+
+    restored = backup_file.restore(paths, tmp_path / "new/raft", name="m:1", members=MEMBERS, allow_loss=True)
+
+    assert restored.state.cluster_row.histories[-1].lacks_writes is lacks_writes

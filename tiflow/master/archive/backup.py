@@ -317,7 +317,7 @@ def restore(
             _check_no_loss(newest.path, backups, findings)
         key_files = _key_files(keys, data_dir) if keys else {}
         state = newest.machine.state
-        lacks_writes = chosen.online or not _covers_majority(backups)
+        lacks_writes = chosen.online or not _have_stopped_majority(backups)
         _begin_history(state, chosen.cluster_id, lacks_jobs=newest.missing_changes > 0, lacks_writes=lacks_writes)
         chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
@@ -331,9 +331,10 @@ def restore(
     return Restored(identity, chosen, state, findings)
 
 
-def _covers_majority(backups: Sequence[Backup]) -> bool:
+def _have_stopped_majority(backups: Sequence[Backup]) -> bool:
+    """Whether most masters have an offline backup. An online backup says nothing about the writes after it."""
     try:
-        backup.newest(backups)
+        backup.newest([one for one in backups if not one.online])
     except FailedPrecondition:
         return False
     return True
