@@ -12,6 +12,7 @@ from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.views.jobs import full_error
 from tiflow.master.work.outcomes import cause_text
 from tiflow.sched.actions import executors
+from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.recovery import backups
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code, Phase
@@ -136,6 +137,19 @@ def test_a_recovery_fails_the_jobs_that_may_have_run(cluster: Cluster, recover, 
     recovered.run(manual_retries.retry, recovered.id_of(waiting), waiting, "token")
     recovered.drain_work()
     assert recovered[waiting].phase is Phase.SUCCEEDED
+
+
+@pytest.mark.parametrize("recover", [take_over, restore_backup])
+def test_the_search_for_the_failures_of_a_recovery_finds_their_dependents(cluster: Cluster, recover) -> None:
+    cluster.start("plain")  # occupies the only slot
+    chain = [cluster.start()]
+    for _ in range(2):
+        chain.append(cluster.start("plain", InputSource(chain[-1])))
+
+    recovered = recover(cluster)
+
+    for uid in chain:
+        assert "restored or rebuilt" in full_error(recovered.state, recovered[uid])
 
 
 def test_a_lease_from_a_backup_is_not_granted_again(cluster: Cluster) -> None:

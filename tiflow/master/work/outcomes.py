@@ -253,9 +253,9 @@ def _losses_text(state: State, executors: Sequence[str]) -> str:
 def _not_repeated_text(outcome: Outcome) -> str:
     if outcome.caused_by is Code.SUCCEEDED:
         return "its result was lost with its executor, and the task does not run again (at_most_once)"
-    cause = "the cluster was restored or rebuilt"
-    if outcome.caused_by is not None:
-        cause = outcome.message or _SENTENCES[outcome.caused_by]
+    cause = outcome.message
+    if not cause and outcome.caused_by is not None:
+        cause = _SENTENCES[outcome.caused_by]
     return f"{cause}; the task may have run, so it does not run again (at_most_once)"
 
 

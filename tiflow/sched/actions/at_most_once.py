@@ -18,6 +18,8 @@ _REPEATABLE = frozenset(
 )
 #: replaces the success of a submitted call whose result is lost
 LOST_RESULT = Outcome(Code.NOT_REPEATED, caused_by=Code.SUCCEEDED)
+#: Dependent jobs inherit the message, so the operator's search for it finds all jobs that need a retry.
+_LOST_WRITES = Outcome(Code.NOT_REPEATED, message="the cluster was restored or rebuilt")
 
 
 def after_attempt(outcome: Outcome) -> Outcome | None:
@@ -38,5 +40,5 @@ def after_lost_writes(call: Call, declared: CallOptions, wall_ms: Millis) -> Out
     if call.request.overrides is not None:
         options = overridden(declared, call.request.overrides)
     if options.at_most_once and call.start_at_ms <= wall_ms:
-        return Outcome(Code.NOT_REPEATED)
+        return _LOST_WRITES
     return None
