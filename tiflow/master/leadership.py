@@ -5,6 +5,7 @@ import contextlib
 
 import structlog
 
+from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.api.handlers import Services
@@ -88,7 +89,10 @@ class Leadership:
 
     async def _finish_restore(self) -> None:
         state, proposer = self._context.state, self._context.proposer
-        uids = backups.calls_in_doubt(state)
+        in_doubt = backups.calls_in_doubt(state)
+        uids = [uid async for uid in in_slices(in_doubt) if backups.is_unrepeatable(state, uid)]
+        if uids:  # a large backlog takes minutes, during which the cluster serves no requests
+            log.info("failing_unrepeatable_calls", count=len(uids))
         size = state.bounds.slice_rows
         for start in range(0, len(uids), size):
             await proposer.propose_internal(backups.fail_unrepeatable, uids[start : start + size])

@@ -152,6 +152,14 @@ def test_the_search_for_the_failures_of_a_recovery_finds_their_dependents(cluste
         assert "restored or rebuilt" in full_error(recovered.state, recovered[uid])
 
 
+def test_a_restore_spends_no_log_entries_on_other_calls(cluster: Cluster) -> None:
+    cluster.report(cluster.start())
+    _running, _plain, waiting = cluster.start(), cluster.start("plain"), cluster.start()
+    by_caller = cluster.start("plain", overrides=own(at_most_once=True))
+
+    assert {uid for uid in cluster.state.calls if backups.is_unrepeatable(cluster.state, uid)} == {waiting, by_caller}
+
+
 def test_a_lease_from_a_backup_is_not_granted_again(cluster: Cluster) -> None:
     uid = cluster.start()
     histories = (History("restored", first_fence=cluster.state.next_uid),)

@@ -20,13 +20,21 @@ def calls_in_doubt(state: State) -> list[int]:
     return [uid for uid in sorted(state.calls) if uid <= history.after]
 
 
+def is_unrepeatable(state: State, uid: int) -> bool:
+    """Whether a call is waiting, and has `at_most_once`. Only such calls are worth an entry in the log."""
+    call = state.calls.get(uid)
+    if call is None or call.kind not in (Kind.CALL, Kind.MAP):  # items stop with their map
+        return False
+    if call.lease is not None:  # its executor may still report the outcome; otherwise the attempt is lost
+        return False
+    return call.outcome is None and options_of(state, call).at_most_once
+
+
 def fail_unrepeatable(state: State, uids: Iterable[int]) -> None:
     for uid in uids:
-        call = state.calls.get(uid)
-        if call is None or call.kind not in (Kind.CALL, Kind.MAP):  # items stop with their map
+        if not is_unrepeatable(state, uid):
             continue
-        if call.lease is not None:  # its executor may still report the outcome; otherwise the attempt is lost
-            continue
+        call = state.calls[uid]
         failure = at_most_once.after_lost_writes(call, options_of(state, call), state.clock.wall_ms)
         if failure is not None:
             calls.stop(state, call, failure)
