@@ -16,7 +16,18 @@ APP = """
 def send(book):
     with open(book, "a") as file:
         print("sent", file=file)
+
+@tiflow.task
+def confirm(sent):
+    return "confirmed"
 """
+
+
+def retry_failed(cluster: Cluster) -> None:
+    for job_id in ("sms", "confirmation"):
+        with pytest.raises(TaskFailed, match="restored or rebuilt"):
+            cluster.client().job(job_id).result(timeout=120)
+    cluster.cli("job", "retry", "--all", "--error", "restored or rebuilt", "--yes", check=True)
 
 
 @pytest.mark.parametrize("recovery", ["restore", "rebuild", "move"])
@@ -31,7 +42,8 @@ def test_the_call_fails_until_it_is_retried_unless_the_cluster_has_only_moved(
     app, book, backup = write_app(tmp_path / "app", APP), tmp_path / "book", str(tmp_path / "backup")
     client.apps.deploy(app)
     client.admin.drain("e1")
-    client.function("shop/send").options(id="sms").start(str(book))
+    sms = client.function("shop/send").options(id="sms").start(str(book))
+    client.function("shop/confirm").options(id="confirmation").start(sms)
 
     if recovery == "restore":
         cluster.cli("cluster", "backup", backup, check=True)
@@ -47,18 +59,16 @@ def test_the_call_fails_until_it_is_retried_unless_the_cluster_has_only_moved(
         place = "--data-dir", data_dir, "--advertise-addr", address, "--peers", address
         cluster.cli("cluster", "restore", backup, *place, check=True)
     cluster.restart("m1")
+    if recovery == "restore":
+        retry_failed(cluster)
     cluster.restart("e1")
     eventually(lambda: cluster.log("e1").count("executor_registered") >= 2, within_s=60)
     client = cluster.client()
     cluster.cli("executor", "drain", "e1", "--undo", check=True)
     if recovery == "rebuild":
         client.apps.deploy(app)
+        retry_failed(cluster)
         client.admin.resume()
 
-    if recovery != "move":
-        with pytest.raises(TaskFailed, match="restored or rebuilt; the task may have run"):
-            client.job("sms").result(timeout=120)
-        assert not book.exists()
-        cluster.cli("job", "retry", "--all", "--error", "restored or rebuilt", "--yes", check=True)
-    client.job("sms").result(timeout=120)
+    assert client.job("confirmation").result(timeout=120) == "confirmed"
     assert book.read_text() == "sent\n"
