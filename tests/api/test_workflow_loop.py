@@ -150,6 +150,65 @@ def test_each_replay_visits_a_set_of_gathers_in_the_same_order(tiflow_eager: Eag
     assert job.result() == job.get("tickets")
 
 
+async def in_anyio_group(function, count: int) -> None:
+    async with anyio.create_task_group() as group:
+        for number in range(count):
+            group.start_soon(function, number)
+
+
+@pytest.mark.parametrize("shape", ["await", "anyio group", "asyncio group"])
+def test_a_scope_of_anyio_waits_for_the_work_that_it_has_canceled(tiflow_eager: EagerClient, shape: str):
+    @tiflow.workflow
+    async def hold():
+        try:
+            await tiflow.signal("never")
+        finally:
+            await asyncio.sleep(10)
+
+    async def book(_number=0):
+        await hold.submit()
+
+    @tiflow.workflow
+    async def flow():
+        with anyio.move_on_after(1):
+            try:
+                if shape == "await":
+                    await book()
+                elif shape == "anyio group":
+                    await in_anyio_group(book, 3)
+                else:
+                    async with asyncio.TaskGroup() as group:
+                        group.create_task(book())
+            finally:
+                await asyncio.sleep(100)  # the scope cancels this wait too
+        return await same(round(now()))
+
+    assert flow.start().result() == 11
+
+
+def test_each_replay_cancels_the_scopes_of_anyio_in_the_same_order(tiflow_eager: EagerClient):
+    @tiflow.workflow
+    async def flow():
+        tickets = {}
+
+        async def wait(number):
+            try:
+                with anyio.CancelScope():
+                    await asyncio.Event().wait()
+            finally:
+                tickets[number] = tiflow.uuid()
+
+        with anyio.move_on_after(1):
+            await in_anyio_group(wait, 12)
+        tiflow.publish("tickets", str(tickets))
+        await asyncio.sleep(3)
+        return str(tickets)
+
+    job = flow.start()
+
+    assert job.result() == job.get("tickets")
+
+
 def test_aclosing_closes_a_generator_right_after_a_break(tiflow_eager: EagerClient):
     async def pages(events):
         try:

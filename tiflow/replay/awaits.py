@@ -257,8 +257,8 @@ class Awaits:
         if not self._is_call_or_child(future):
             return
         self._request_stop(future)
-        while future.number in self._stopping:
-            stopped = self._loop.create_future()
+        if future.number in self._stopping:
+            stopped = self._loop.create_uncancelable_future()
             self._stopping[future.number].append(stopped)
             with suppress(asyncio.CancelledError):  # a second cancellation cannot make the step stop sooner
                 await stopped
@@ -413,8 +413,7 @@ class Awaits:
                 return
             for number in sorted(numbers, key=self._waiter.has_failed_cleanup, reverse=True):
                 for stopped in self._stopping.pop(number):
-                    if not stopped.done():
-                        stopped.set_result(None)
+                    stopped.set_result(None)
 
         for future in sorted(futures, key=hash, reverse=True):
             self._match_cancel_of_0_1(future.number)

@@ -11,7 +11,7 @@ import itertools
 import logging
 import sys
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import closing, suppress
 from contextvars import Context, copy_context
@@ -21,7 +21,7 @@ from typing import Any, Never
 from tiflow.errors import FailedPrecondition
 from tiflow.python.raised import has_context
 from tiflow.python.running import Leaving
-from tiflow.replay import anyio_threads, gathers
+from tiflow.replay import anyio_scopes, anyio_threads, gathers
 
 THROWS_MAX = 100  #: each `async with TaskGroup()` around a wait needs one more exception to unwind
 
@@ -75,6 +75,13 @@ class _Future(asyncio.Future[Any]):
 
     def __hash__(self) -> int:
         return self._serial
+
+
+class _UncancelableFuture(_Future):
+    """A task that is canceled while it awaits this future sleeps on, and receives `CancelledError` afterwards."""
+
+    def cancel(self, msg: Any = None) -> bool:
+        return False
 
 
 class LoopTask(asyncio.Task[Any]):
@@ -192,6 +199,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.when_stopped: Callable[[], asyncio.Future[None] | None] = lambda: None
         self.serials = itertools.count(1)
         self.gather_serials = itertools.count(1)  #: see `gathers`; counted apart, so that runs of 0.1 still replay
+        self.scope_serials = itertools.count(1)  #: see `anyio_scopes`
         self.new_timers: list[LoopTimer] = []  #: those that have no step yet
         # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.
         self.tasks: dict[LoopTask, None] = {}  #: those that have not ended, oldest first
@@ -205,7 +213,11 @@ class EventLoop(asyncio.AbstractEventLoop):
         self._started_early: dict[object, LoopTask] = {}  #: by coroutine; see `_start_in_order`
         self._note_caller, self._check, self._on_failure = note_caller, check, on_failure
         self._thread = threading.get_ident()
-        self._is_closed = self._knows_anyio = False
+        self._is_closed = False
+        self._scope_class: type | None = None  #: anyio's `CancelScope`, once the user's code has imported anyio
+        self._polls = Counter[object]()  #: by scope, how often it has polled in this call of `run_ready`
+        self._postponed_polls: list[Handle] = []  #: the polls that this call of `run_ready` has postponed
+        self._resumable_polls: list[Handle] = []  #: the polls of earlier calls, which run once a task wakes up
 
     # ---- for `awaits`
 
@@ -218,10 +230,14 @@ class EventLoop(asyncio.AbstractEventLoop):
         outer, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         asyncio._set_running_loop(self)
         sys.set_asyncgen_hooks(self.generators.append, lambda _: None)  # type: ignore[arg-type]
+        if self._polls:
+            self._resumable_polls += self._postponed_polls
+            self._postponed_polls.clear()
+            self._polls.clear()
         try:
             while self._ready:
-                if not self._knows_anyio and "anyio" in sys.modules:
-                    self._refuse_threads_of_anyio()
+                if self._scope_class is None and "anyio" in sys.modules:
+                    self._adapt_anyio()
                 self._ready.popleft().run()
                 self._check()
         finally:
@@ -240,19 +256,23 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.spared = None
         return canceled
 
-    def _refuse_threads_of_anyio(self) -> None:
+    def _adapt_anyio(self) -> None:
         """anyio must be called in a task. That task runs at once and has no serial, because a replay must not depend
         on the modules that its process has imported."""
-        self._knows_anyio = True
         task = asyncio.Task(anyio_threads.refuse(EventLoop), loop=self)
         self._ready.pop().run()
         self.awaits_thread = task.result()
+        self._scope_class = anyio_scopes.adapt()
 
     def raise_failed_cleanup(self) -> None:
         """Raise the exception of a branch that has failed in its cleanup. A canceled `gather` would drop it."""
         for task in self._failed_cleanups:
             if not task.is_awaited:
                 task.result()
+
+    def create_uncancelable_future(self) -> asyncio.Future[Any]:
+        _note_wait(self)
+        return _UncancelableFuture(self)
 
     def note_line(self) -> str:
         """Return FILE:LINE of the user's code that is running, or else of the code that created the running task."""
@@ -277,10 +297,16 @@ class EventLoop(asyncio.AbstractEventLoop):
     # ---- for asyncio
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
-        if isinstance(getattr(callback, "__self__", None), asyncio.Timeout):
+        owner = getattr(callback, "__self__", None)
+        if isinstance(owner, asyncio.Timeout):
             # A timeout of zero must be a step too, so that a signal that has already arrived is in time.
             return self.call_later(0, callback, *args, context=context)
         handle = Handle(callback, args, context)
+        if self._scope_class is not None and isinstance(owner, self._scope_class):
+            self._polls[owner] += 1
+            if self._polls[owner] > anyio_scopes.POLLS_MAX:
+                self._postponed_polls.append(handle)
+                return handle
         if args and type(args[0]) is gathers.GatherFuture and gathers.was_canceled(args[0]):
             # A `gather` ends with its first branch, which may have been waiting for a semaphore instead of a step.
             stopped = self.when_stopped()
@@ -288,6 +314,9 @@ class EventLoop(asyncio.AbstractEventLoop):
                 stopped.add_done_callback(lambda _: handle.run())
                 return handle
         self._ready.append(handle)
+        if self._resumable_polls and isinstance(owner, asyncio.Task):
+            self._ready.extend(self._resumable_polls)
+            self._resumable_polls.clear()
         return handle
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:
