@@ -85,6 +85,17 @@ def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work
     assert (reports(agent), agent.leases.has(1)) == ([("succeeded", 1, 0, 1)], False)
 
 
+def test_a_failure_keeps_its_step_and_exit_code_while_its_exception_is_replicated():
+    agent, exception = leased(), KeptResult(9_999, "sha", is_blob=True)
+    (run,) = agent.assign([assignment(1, 1)], 0.0)
+    agent.failed(run.slot, run.number, "error", False, 1, 0.0, exception=exception, exit_code=EXECUTOR_FAULT, step=3)
+
+    agent.replicated(1, exception)
+
+    (report,) = agent.report_queue.take().reports
+    assert (report.step, report.exit_code) == (3, EXECUTOR_FAULT)
+
+
 def test_with_at_most_once_a_failed_replication_is_not_the_tasks_own_failure():
     agent = leased()
     (run,) = agent.assign([Assignment(1, "j", 1, TaskSpec(PYTHON, 1, at_most_once=True), 0, 1, 1)], 0.0)

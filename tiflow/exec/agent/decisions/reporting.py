@@ -69,7 +69,7 @@ class Reporting:
         end, lease.replicating = lease.replicating, None
         index = lease.assignment.start
         if end.error:
-            self._enqueue(fence, index, index + 1, replace(end, exception=result, exit_code=0, step=0))
+            self._enqueue(fence, index, index + 1, replace(end, exception=result))
         elif result is not None:
             self._queue.succeeded(fence, index, [result], end.run_us, **end.used)
         else:
