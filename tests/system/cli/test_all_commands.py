@@ -9,7 +9,6 @@ import yaml
 
 from tests.api.test_all_commands import COMMANDS, name_of
 from tests.api.test_all_commands import run as run
-from tests.support import commands
 from tests.support.cluster import Cluster
 from tests.support.commands import prepared
 
@@ -46,7 +45,8 @@ def test_everyday_commands_use_the_words_of_users(new_cluster, run, tmp_path, mo
 
 
 def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, monkeypatch: pytest.MonkeyPatch):
-    cluster: Cluster = new_cluster(commands.new_cluster(tmp_path, tls=True))
+    signing = {"security": {"ca-key-path": f"{tmp_path}/certificates/ca-key.pem"}}
+    cluster: Cluster = new_cluster(Cluster(executors=1, slots=4, tls=True, data_dir=tmp_path, master_config=signing))
     monkeypatch.chdir(cluster.directory)
     # `doctor` must not judge the speed of this machine
     for limit in ("CONTACT_S", "ANSWER_S"):

@@ -1,4 +1,4 @@
-"""The memory that the agent shares with a worker process, and what that process measures."""
+"""What a worker process measures, and when it asks to be replaced."""
 
 import pytest
 
