@@ -21,7 +21,7 @@ from tiflow.meta.job_records import JOB_COLUMNS
 from tiflow.meta.sql import marks
 from tiflow.raft import backup
 from tiflow.sched.actions import archive
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.machine import ArchiveUpdate, Machine, rows_of_job
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import ArchiveChange, Receipt

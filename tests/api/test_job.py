@@ -38,7 +38,9 @@ OPERATIONS: list[Callable[[tiflow.Job[Any]], object]] = [
 
 @pytest.fixture
 def client(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[tiflow.Client]:
-    monkeypatch.setattr("tiflow.rpc.patience.ANSWER_S", 60)  # even a short wait must get a busy master's answer
+    monkeypatch.setattr(
+        "tiflow.rpc.request_timeouts.ANSWER_S", 60
+    )  # even a short wait must get a busy master's answer
     with cluster.client() as client:
         yield client
 

@@ -13,7 +13,7 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
 from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.rpc.channel import ReplyStream
-from tiflow.security.signed import claim_of
+from tiflow.security.task_tokens_and_tickets import claim_of
 
 
 @pytest.mark.tier(2)

@@ -38,7 +38,7 @@ def test_arithmetic_with_the_placeholder_for_the_scheduled_time_names_the_remedy
 
 
 def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_path: Path, monkeypatch):
-    monkeypatch.setattr("tiflow.client.connect._is_dev_running", lambda: False)  # the developer may run one
+    monkeypatch.setattr("tiflow.client.cluster_choice.is_dev_running", lambda: False)  # the developer may run one
     assert (add(1, more=2), add.__name__, list(inspect.signature(add).parameters)) == (3, "add", ["numbers", "more"])
     assert inspect.iscoroutinefunction(fail)
     with pytest.raises(ConnectionError):

@@ -16,9 +16,9 @@ from tiflow.master.replica.proposer import Proposer
 from tiflow.master.sessions.session import Session
 from tiflow.master.work import admission
 from tiflow.raft.api import Member
-from tiflow.raft.storage.disk import DiskSpace
+from tiflow.raft.storage.disk_space import DiskSpace
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
 from tiflow.security.principal import STRANGER, Caller

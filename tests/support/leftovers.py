@@ -4,7 +4,7 @@ import json
 import time
 from pathlib import Path
 
-from tiflow.exec.data.location import location
+from tiflow.exec.data.copy_detection import location
 from tiflow.exec.linux import capacity, cgroups
 
 REMOVE_S_MAX = 30.0  #: time limit; on a busy machine the kernel needs a while to end killed processes

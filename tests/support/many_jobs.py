@@ -4,7 +4,7 @@ import gc
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import results
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.machine import Applied, Machine
 from tiflow.sched.state.calls import Code, Outcome, PastAttempt

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 import tiflow
 from tests.support.apps import write_app
 from tiflow.master.monitoring.durations import add_duration
-from tiflow.master.monitoring.stats import HOUR_MS, MINUTE_MS, SCALES, Period, store_period
-from tiflow.sched.actions import templates
+from tiflow.master.monitoring.function_stats import HOUR_MS, MINUTE_MS, SCALES, Period, store_period
+from tiflow.sched.actions import app_versions
 from tiflow.sched.state.state import State
 
 DEPLOYED_HOURS_AGO = (8 * 24, 5 * 24, 3 * 24 + 5, 20)
@@ -58,7 +58,7 @@ def simulate(client: tiflow.Client, directory: Path) -> list[str]:
 
 def install() -> None:
     """Runs inside a master: lets each resume of the app write the past of a function that has none."""
-    set_paused = templates.set_paused
+    set_paused = app_versions.set_paused
 
     def set_paused_and_simulate(state: State, name: str, *, is_paused: bool) -> None:
         set_paused(state, name, is_paused=is_paused)
@@ -66,7 +66,7 @@ def install() -> None:
         if name == "store" and missing:
             _write_past(state, missing[0], _backdate_deploys(state))
 
-    templates.set_paused = set_paused_and_simulate
+    app_versions.set_paused = set_paused_and_simulate
 
 
 def _backdate_deploys(state: State) -> list[int]:

@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 ONLY_NAMED = {
     "client/apps/celery_settings.py": {"celery"},  # tells workers what to import
     "python/raised.py": {"celery", "django", "exec", "replay", "sdk", "testing"},  # hides frames in tracebacks
-    "python/texts.py": {"client"},  # compares the name of a class
+    "python/previews.py": {"client"},  # compares the name of a class
     "spec/deployed/apps.py": {"python"},  # the function of a job
     "web/engine.py": {"fake"},  # the function of a job
 }

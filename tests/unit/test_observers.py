@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from structlog.testing import capture_logs
 
-from tiflow.exec.run import sampler
+from tiflow.exec.run import usage_sampler
 from tiflow.master.server import metrics
-from tiflow.security import expiry
+from tiflow.security import certificate_expiry
 
 TWO_BUGS_AND_THE_END = (KeyError("a bug"), KeyError("a bug"), asyncio.CancelledError)
 
@@ -32,16 +32,16 @@ async def test_a_master_goes_on_if_it_cannot_index_a_job(monkeypatch: pytest.Mon
 
 
 async def test_a_process_goes_on_if_it_cannot_check_its_certificate(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(expiry, "CHECK_S", 0.0)
+    monkeypatch.setattr(certificate_expiry, "CHECK_S", 0.0)
 
-    await check_goes_on(expiry.warn(Mock(expires_soon=Mock(side_effect=TWO_BUGS_AND_THE_END))))
+    await check_goes_on(certificate_expiry.warn(Mock(expires_soon=Mock(side_effect=TWO_BUGS_AND_THE_END))))
 
 
 async def test_an_executor_goes_on_if_it_cannot_measure_its_usage(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(sampler, "SAMPLE_S", 0.0)
+    monkeypatch.setattr(usage_sampler, "SAMPLE_S", 0.0)
     context = Mock()
     context.agent.report_queue.totals = {}
     context.usage.newest = None
     runner = Mock(running_tasks=Mock(side_effect=TWO_BUGS_AND_THE_END))
 
-    await check_goes_on(sampler.Sampler(context, runner).run())
+    await check_goes_on(usage_sampler.Sampler(context, runner).run())

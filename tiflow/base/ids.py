@@ -42,8 +42,8 @@ def _time_ms(time_chars: str) -> int:
 class SubmissionTokens:
     """Its `with` block receives the tokens of submissions, which may be repeated until the block ends. Thread-safe.
 
-    Masters store only the newest submission of each client (`sched.actions.jobs.Token`). Concurrent submissions
-    therefore use different client names, and later submissions reuse those names.
+    Masters store only the newest submission of each client (`sched.actions.duplicates.repeated_starts.Token`).
+    Concurrent submissions therefore use different client names, and later submissions reuse those names.
     """
 
     def __init__(self, count: int) -> None:

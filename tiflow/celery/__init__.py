@@ -5,14 +5,14 @@ classes are Celery's own code. This package replaces the broker, the worker's pr
 Celery task is a function of the app, and each message is a job.
 
 In a process that sends tasks, `transport` is the kombu transport behind ``tiflow://APP``. It passes tasks to
-`sending`, and remote commands to `control`. `broker` holds the connection and the app's `catalog`, from which a
-sender learns the deployed tasks and the options of their queues. `messages` encodes the argument of a job, and
+`sending`, and remote commands to `remote_control`. `broker` holds the connection and the app's `catalog`, from which
+a sender learns the deployed tasks and the options of their queues. `messages` encodes the argument of a job, and
 `previews` makes it readable.
 
 In a worker process, importing `functions` loads the application (`worker`), and defines the functions of its tasks
 and of its schedules (`beat`, `beat_schedules`). `attempts` gives each message to Celery's `Request`, which runs it in
 `pool`. If a job ends where Celery cannot see it, as after a crash, `aborts` tells Celery in a job of its own. During
-a deploy, `checks` names what cannot work.
+a deploy, `deploy_checks` names what cannot work.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

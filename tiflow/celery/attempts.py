@@ -13,7 +13,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker import state, strategy
 from kombu.serialization import prepare_accept_content
 
-from tiflow.celery import control, sending
+from tiflow.celery import remote_control, sending
 from tiflow.celery.messages import Message
 from tiflow.celery.pool import InlinePool
 from tiflow.celery.previews import result_preview
@@ -45,7 +45,7 @@ def _run(worker: CeleryWorker, message: Message) -> str:
     with delivered(worker, message, attempt.job_id, is_repeat=is_repeat) as (request, origin):
         _log_received(request)
         may_be_revoked = message.may_be_revoked or is_repeat
-        if may_be_revoked and worker.broker.has_job(control.revocation_id(worker.broker, message.id)):
+        if may_be_revoked and worker.broker.has_job(remote_control.revocation_id(worker.broker, message.id)):
             state.revoked.add(request.id)
         if request.revoked():
             _fail_quietly(TaskRevokedError("expired" if request.maybe_expire() else "revoked"))

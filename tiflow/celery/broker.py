@@ -15,7 +15,7 @@ from tiflow.celery.catalog import Catalog
 from tiflow.client.by_name import NamedFunction
 from tiflow.client.client import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
-from tiflow.python.texts import Described
+from tiflow.python.previews import Described
 from tiflow.rpc.api.apps import GetCatalog
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import check_app_name

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from tiflow.celery.messages import safe_name
 from tiflow.client.apps.celery_settings import CelerySettings
-from tiflow.python.texts import parameter_names
+from tiflow.python.previews import parameter_names
 from tiflow.spec.deployed.apps import FUNCTION_NAME_CHARS_MAX
 
 _PRIORITY, _PRIORITY_MAX = 50, 100  #: the default and the maximum of the option `priority`

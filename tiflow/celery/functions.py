@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import json, msgpack
 
-from tiflow.celery import aborts, attempts, beat, checks, control
+from tiflow.celery import aborts, attempts, beat, deploy_checks, remote_control
 from tiflow.celery.catalog import build_catalog, function_name, rate_limit_of
 from tiflow.celery.messages import digest
 from tiflow.celery.worker import CeleryWorker
@@ -25,11 +25,11 @@ _REVOCATIONS_KEPT = "7d"
 
 def tiflow_describe() -> Integration:
     """See `Integration`."""
-    refusals = list(checks.refusals(_worker.app, _settings))
+    refusals = list(deploy_checks.refusals(_worker.app, _settings))
     if refusals:
         raise InvalidArgument(". ".join(refusals))
     catalog = build_catalog(_worker.app_name, _worker.app, _settings)
-    return Integration(msgpack.encode(catalog), tuple(checks.warnings(_worker.app, _settings, catalog)))
+    return Integration(msgpack.encode(catalog), tuple(deploy_checks.warnings(_worker.app, _settings, catalog)))
 
 
 def _define_all() -> None:
@@ -42,7 +42,7 @@ def _define_all() -> None:
         aborts.record_revocation(_worker, celery_id)
 
     on_abort = _define("tiflow_celery_abort", record_abort, **_BOOKKEEPING)
-    _define(control.REVOKE, revoke, keep=_REVOCATIONS_KEPT, **_BOOKKEEPING)
+    _define(remote_control.REVOKE, revoke, keep=_REVOCATIONS_KEPT, **_BOOKKEEPING)
     for celery_task in _worker.app.tasks.values():
         _define_task(celery_task, on_abort)
     if _settings.beat:
@@ -89,7 +89,7 @@ def _define(name: str, function: Callable[..., Any], **options: Any) -> object:
 
 
 if CELERY_VARIABLE in os.environ:
-    checks.check_version()
+    deploy_checks.check_version()
     middleware.installing_modules[__name__] = None  # native tasks need the application too, to send Celery tasks
     _settings = json.decode(os.environ[CELERY_VARIABLE], type=CelerySettings)
     _worker = CeleryWorker(os.environ[APP_VARIABLE], _settings.target)

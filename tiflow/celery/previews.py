@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tiflow.python.texts import Described, Summarized, describe_arguments, value_text
+from tiflow.python.previews import Described, Summarized, describe_arguments, value_text
 
 _TOKEN = re.compile(
     r"""

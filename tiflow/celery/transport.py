@@ -10,7 +10,7 @@ from kombu.transport import memory, virtual
 from kombu.utils.encoding import str_to_bytes
 
 import tiflow
-from tiflow.celery import control, sending
+from tiflow.celery import remote_control, sending
 from tiflow.celery.broker import Broker, broker_for
 from tiflow.celery.messages import QUEUE_LABEL, Message
 from tiflow.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
@@ -99,7 +99,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         content_type = raw["content-type"]
         command = serialization.loads(raw["body"], content_type, raw["content-encoding"], accept={content_type})
         producer = Producer(self, serializer=serialization.registry.type_to_name[content_type])
-        for reply in control.perform(self.broker, command):
+        for reply in remote_control.perform(self.broker, command):
             producer.publish(reply, headers={"ticket": command["ticket"]}, **command["reply_to"])
 
 

@@ -20,7 +20,7 @@ from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unauthentic
 from tiflow.python import progress, running
 from tiflow.rpc.api.published import GetCheckpoint, Publish
 from tiflow.rpc.api.request import Request
-from tiflow.rpc.patience import UNLIMITED
+from tiflow.rpc.request_timeouts import UNLIMITED
 from tiflow.spec.published import BATCH_VALUES_MAX, Author, ValueBatch, outdated
 
 PAUSE_S = 0.1  #: between two batches of an attempt

@@ -23,6 +23,7 @@ from tiflow.python.encoding import call_item, json_item, plain_arguments
 from tiflow.python.many import rows_of
 from tiflow.python.pickling import pickler
 from tiflow.python.pickling.app_classes import describe_classes
+from tiflow.python.previews import Described, describe_arguments
 from tiflow.python.runner import (
     Arguments,
     Function,
@@ -32,7 +33,6 @@ from tiflow.python.runner import (
     options_for,
     start_in_thread,
 )
-from tiflow.python.texts import Described, describe_arguments
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
 from tiflow.rpc.api.starts import StartCall
 from tiflow.spec import names

@@ -1,25 +1,21 @@
 """`tiflow.connect`, and the default client for calls."""
 
-import os
-import socket
 import sys
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import timedelta
 from functools import cache
 from typing import Any, TypeVar, cast
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import parse_address
+from tiflow.client import cluster_choice
 from tiflow.client.client import Client
 from tiflow.client.connection import current_connection, oldest_connection
-from tiflow.client.contexts import ClientContext, read_config
 from tiflow.client.job import Job
 from tiflow.client.local_cluster import LocalCluster
 from tiflow.client.results import JobReader
 from tiflow.client.shipping.refs import Ref
 from tiflow.client.submission import check_imported
-from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.runner import refuse_in_workflow
@@ -29,8 +25,6 @@ from tiflow.rpc.to_masters import TIMEOUT_S
 
 T = TypeVar("T")
 
-CONNECT_S = 1.0
-_IDENTITY = ("token", "cert_path", "key_path")
 
 _automatic: dict[object, Client] = {}  #: automatically connected clients, by the task in which a call connected them
 substitute: Client | None = None  #: in `tiflow.testing.eager`: the client that all code gets instead of its own
@@ -99,12 +93,9 @@ def connect(
         raise InvalidArgument(f"local = True: starts a new cluster, so remove {' and '.join(named)}")
     outer = current_connection(is_for_call=False)
     if outer is not None and address is None and context is None and not local:
-        inherited = outer._named
-        if token or cert_path:  # the new identity replaces the whole old one
-            inherited = {key: value for key, value in inherited.items() if key not in _IDENTITY}
-        named = inherited | named
+        named = cluster_choice.inherit(outer._named, named)
     cluster = None
-    if local or (local is None and not (named or _is_configured() or _is_dev_running())):
+    if cluster_choice.needs_local_cluster(named, local=local):
         check_imported()
         cluster = LocalCluster()
         named = {"address": cluster.address}
@@ -175,11 +166,11 @@ def current_client() -> Client:
     if client is not None and not client._is_closed:
         return client
     check_imported()
-    if not _is_configured():
+    if not cluster_choice.is_configured():
         connection = oldest_connection()
         if connection is not None:
             return cast("Client", connection)
-        if not _is_dev_running():
+        if not cluster_choice.is_dev_running():
             raise FailedPrecondition(
                 "no cluster is configured; run `tiflow dev`, set TIFLOW_MASTER_ADDRS or a context, or call "
                 "tiflow.connect() first. Only tiflow.connect() starts a local cluster. In unit tests, use "
@@ -217,18 +208,3 @@ def job(id: str) -> Job[Any]:
 def put(value: T, *, project: str = "") -> Ref[T]:
     """Store a value in the current cluster, as `Client.put` does."""
     return current_client().put(value, project=project)
-
-
-def _is_configured() -> bool:
-    """Whether the user has chosen a cluster. Starting a local cluster would hide that the chosen one is down."""
-    if any(name in os.environ for name in (*CLUSTER_VARIABLES, *CREDENTIAL_VARIABLES)):
-        return True
-    return bool(read_config().current_context)
-
-
-def _is_dev_running() -> bool:
-    """Whether something listens at the addresses that clients use by default."""
-    for address in choose(ClientContext(()))[1].master_addrs:
-        with suppress(OSError), socket.create_connection(parse_address(address, "address"), CONNECT_S):
-            return True
-    return False

@@ -25,18 +25,18 @@ from tiflow.base.startup import if_imported
 from tiflow.base.systems import after_fork
 from tiflow.base.task_variables import MASTERS_FILE, NO_NETWORK
 from tiflow.base.values import parse_addresses, parse_duration_ms
+from tiflow.client.cluster_choice import choose, is_in_task
 from tiflow.client.contexts import ClientContext
-from tiflow.client.fetch import Fetcher
 from tiflow.client.job_waiter import JobWaiter
+from tiflow.client.large_results import Fetcher
 from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.start_streams import StartStreams
-from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
 from tiflow.python.runner import serves_coroutine
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import Patience, Wait
+from tiflow.rpc.request_timeouts import Patience, Wait
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls

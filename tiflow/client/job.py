@@ -19,9 +19,9 @@ from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
 from tiflow.client.logs import LogChunk, read_logs
-from tiflow.client.messages import Message
 from tiflow.client.published import PublishedValue, ValueReader
 from tiflow.client.results import JobReader, Result, Results
+from tiflow.client.signals import Message
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import HasFuture, JobFuture
@@ -48,7 +48,7 @@ from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.request import WAIT_MS_MAX, Request
 from tiflow.rpc.api.workflows import ListSteps
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.spec import names
 from tiflow.spec.arguments import decode_arguments

@@ -14,7 +14,7 @@ from tiflow.python.future import JobFuture
 from tiflow.rpc.api.jobs import WAITED_JOBS_MAX, GetResults, WaitJobs
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.records import JobInfo
 

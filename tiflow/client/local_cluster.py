@@ -8,8 +8,8 @@ import tempfile
 import time
 
 from tiflow.base.systems import require_full_package, require_linux
+from tiflow.client.cluster_choice import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES
 from tiflow.client.job_list import LIST_MAX, find_jobs
-from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES
 from tiflow.errors import FailedPrecondition, NotFound, TiflowError
 from tiflow.rpc.api.jobs import GetJob
 from tiflow.rpc.to_masters import MasterChannel

@@ -24,7 +24,7 @@ from tiflow.rpc.executor_calls import (
     why_no_output,
 )
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.rpc.to_executors import CanceledByCaller, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.records import TaskInfo

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.client.fetch import Fetcher, StoredResult
+from tiflow.client.large_results import Fetcher, StoredResult
 from tiflow.errors import RemoteError
 from tiflow.spec.model import KeptResult, decode_exception, decode_results
 from tiflow.views.records import EndedTasks, JobUpdate

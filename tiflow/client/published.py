@@ -14,7 +14,7 @@ from tiflow.python.runner import refuse_in_workflow
 from tiflow.python.running import check_may_block
 from tiflow.rpc.api.published import WatchValues
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.spec.model import Millis
 from tiflow.spec.published import NEWEST, StoredValue, ValuePage, never_published
 from tiflow.spec.steps import WAIT_MS_MAX

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
 from tiflow.base.startup import Deferred
 from tiflow.base.threads import OwnThread
 from tiflow.client.connection import Connection
-from tiflow.client.fetch import StoredResult
 from tiflow.client.job_list import LIST_MAX
+from tiflow.client.large_results import StoredResult
 from tiflow.client.outcomes import FETCH_THREADS, TaskOutcome
 from tiflow.client.threads import WAIT_S_MAX, OnDemandThreads, resolve
 from tiflow.errors import CallCanceled, NotFound, TaskFailed, Unavailable
@@ -27,7 +27,7 @@ from tiflow.python.running import check_may_block
 from tiflow.rpc.api.attempts import ListTasks
 from tiflow.rpc.api.jobs import WatchJob
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.spec.failures import describe_with_notes
 from tiflow.views.records import JobInfo, JobUpdate
 

@@ -24,7 +24,7 @@ from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.start_batches import Batch, NewJob, start_one
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
-from tiflow.python import commands, running, texts
+from tiflow.python import commands, previews, running
 from tiflow.python.identity import NEED_IDENTITY, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import Function, options_for
@@ -34,7 +34,7 @@ from tiflow.rpc.api.jobs import CheckJob, CloneJob, GetJob
 from tiflow.rpc.api.request import CallingTask, Request
 from tiflow.rpc.api.starts import Start, StartAnswer, StartCall, SubmitJob
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.spec import job_file
 from tiflow.spec.data import sources
 from tiflow.spec.data.items import items_count, items_encode, job_item, job_text
@@ -130,11 +130,11 @@ def _add_python(
         work = with_identity(work, function, given)
     job = PythonJob(work, blocks, attachments, given, traveling(given, of_caller))
     if call is None:
-        spec = replace(job.spec(keys, is_call=False), parameters=texts.parameter_names(function))
+        spec = replace(job.spec(keys, is_call=False), parameters=previews.parameter_names(function))
         add_spec(batch, spec, upload)
         return
     if given.get("show_values", True):
-        job.preview = texts.arguments_text(function, *call)
+        job.preview = previews.arguments_text(function, *call)
     has_cron = "cron" in getattr(function, "_explicit_options", ())
     add_single(batch, job, upload, keys, has_cron=has_cron)
 
@@ -271,7 +271,7 @@ def add_command(batch: Batch, task: Function, args: Sequence[Any], kwargs: Mappi
     jobs = _JobsInItems(batch.client, task)
     items = [commands.plain_item(item, partial(jobs.value_of, None)) for item in args]
     input_jobs = jobs.attachments.input_jobs()
-    preview = texts.arguments_text(task, args if input_jobs else items, {})
+    preview = previews.arguments_text(task, args if input_jobs else items, {})
     _add_command(batch, task, 1, items_encode(items), input_jobs, arguments=preview)
 
 

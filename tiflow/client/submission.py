@@ -18,12 +18,12 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.python import calls, running, texts
+from tiflow.python import calls, previews, running
 from tiflow.python.encoding import call_item, encode_plain, plain_arguments
 from tiflow.python.pickling import culprits, pickler, versions
 from tiflow.python.specs import current_directory
 from tiflow.rpc.api.executors import ListExecutors
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
@@ -82,7 +82,7 @@ def _warn_once_about_script(argv: tuple[str, ...]) -> None:
     logging.getLogger(__name__).warning(
         "{item} is part of a script in the command `%s`, so tasks fail if their item has spaces or special "
         "characters; %s",
-        texts.command_text(argv),
+        previews.command_text(argv),
         placeholders.REMEDY,
     )
 
@@ -166,7 +166,7 @@ def encode_items(
         data = _plain_item(item)
         if data is None or len(data) > ITEM_BYTES_MAX:
             by_value, dumped = True, attachments.encode(pickle_item(item, index, function, pickled, packer), index)
-            data = msgpack.encode(call_item(0, dumped, texts.describe_arguments(*_arguments_in(item))))
+            data = msgpack.encode(call_item(0, dumped, previews.describe_arguments(*_arguments_in(item))))
         return Raw(data)
 
     # Items of a list are encoded in blocks, which is faster. A generator may change an item after it has yielded it.

@@ -23,9 +23,9 @@ from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.attempts import AttemptStore
-from tiflow.exec.data.disk import DiskMonitor
-from tiflow.exec.data.location import installation, location
-from tiflow.exec.data.stored_logs import COPIERS
+from tiflow.exec.data.copy_detection import installation, location
+from tiflow.exec.data.disk_monitor import DiskMonitor
+from tiflow.exec.data.shared_store_logs import COPIERS
 from tiflow.exec.data.task_logs import KEPT_BYTES_MAX, TaskLogs
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.gpus import Gpus
@@ -35,8 +35,8 @@ from tiflow.exec.net.server import Server
 from tiflow.exec.net.session import LeaderSession
 from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.run.runner import AgentRunner
-from tiflow.exec.run.sampler import Sampler
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
+from tiflow.exec.run.usage_sampler import Sampler
 from tiflow.exec.sandboxes.confinement import Confinement
 from tiflow.exec.sandboxes.pool import SandboxPool
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
@@ -47,10 +47,10 @@ from tiflow.rpc.options import RESERVED_ADDRESS, SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
 from tiflow.rpc.to_peers import Channels, Masters
-from tiflow.security import expiry
+from tiflow.security import certificate_expiry
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import EXECUTOR
-from tiflow.security.signed import KEY_BYTES
+from tiflow.security.task_tokens_and_tickets import KEY_BYTES
 from tiflow.security.tls import Credentials, Tls, add_port
 from tiflow.spec.data.blobs import PART_BYTES
 from tiflow.spec.model import AMOUNT_MAX, BLOCKED_MAX, CONTAINERS_LABEL
@@ -195,7 +195,7 @@ class ExecutorProcess:
         context.tasks.spawn(self._runner.shares.run(context.agent.leases.assignments))
         context.tasks.spawn(LimitEnforcer(context, self._runner).run())
         context.tasks.spawn(Sampler(context, self._runner).run())
-        context.tasks.spawn(expiry.warn(self._startup.tls, self._session.note_certificate))
+        context.tasks.spawn(certificate_expiry.warn(self._startup.tls, self._session.note_certificate))
         context.tasks.spawn(self._blobs.holder.run())
         context.tasks.spawn(context.sandboxes.keep_published())
         for _ in range(COPIERS):

@@ -28,7 +28,7 @@ from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data
 from tiflow.daemon import eventloop
 from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.data.location import location
+from tiflow.exec.data.copy_detection import location
 from tiflow.exec.dev.protocol import DevSettings
 from tiflow.exec.dev.variables import developer_variables
 from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user

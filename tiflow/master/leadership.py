@@ -18,7 +18,7 @@ from tiflow.sched.actions.admin.cluster import name_history
 from tiflow.sched.actions.recovery import backups
 from tiflow.sched.actions.recovery.outages import Gap
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import FENCES_PER_MS
+from tiflow.spec.idempotency_keys import FENCES_PER_MS
 
 LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds
 TRANSFER_S_MAX = 2.0

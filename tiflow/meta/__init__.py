@@ -15,7 +15,7 @@ plain `sql`, which `connection` adapts to the mirror, so that a master without a
 Only the leader writes to the mirror: the `projector` asks its source what has changed, and `writer` stores these
 changes together with the new position in one transaction. Scheduling never waits for the mirror.
 
-After a cluster has lost all its disks, `takeover` finds the unfinished jobs in the mirror and assigns the database to
+After a cluster has lost all its disks, `rebuild` finds the unfinished jobs in the mirror and assigns the database to
 the new cluster. `schema` creates and migrates the tables of the mirror with the scripts in `migrations`.
 
 This package knows nothing about Raft or requests; `tiflow.master.archive` connects it to them. Except for the

@@ -28,7 +28,7 @@ from tiflow.outbox.writing import default_keep_ms, eager_tasks, is_eager, now_ms
 from tiflow.python import runner
 from tiflow.rpc.api.starts import Start, StartAnswer
 from tiflow.spec import names
-from tiflow.spec.keys import derive_key, keyed_token
+from tiflow.spec.idempotency_keys import derive_key, keyed_token
 
 _Outcomes: TypeAlias = dict[str, Exception | None]  #: by the id of the row; None means that the job exists
 

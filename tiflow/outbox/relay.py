@@ -154,9 +154,9 @@ def deliver_eagerly(table: Table, ids: Sequence[str], keys: Keys) -> None:
 
 
 def _default_client() -> "Client":
-    from tiflow.client import connect, target
+    from tiflow.client import cluster_choice, connect
 
-    if target.is_in_task():  # a task's own client would be closed while the thread is using it
+    if cluster_choice.is_in_task():  # a task's own client would be closed while the thread is using it
         return connect.client_of_worker()
     return connect.current_client()
 

@@ -19,7 +19,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import json_copy, texts
+from tiflow.python import json_copy, previews
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
 from tiflow.python.pickling import culprits, pickler, singletons, versions
 from tiflow.python.pickling.constant_functions import FunctionSnapshot, snapshot_of
@@ -213,10 +213,10 @@ def encode(value: object, *, is_readable: bool = True, has_text: bool = True) ->
     a plain value is pickled too if its text would reveal one of the task's secrets.
     """
 
-    may_show_secret = has_text and texts.mask_secrets is not None
+    may_show_secret = has_text and previews.mask_secrets is not None
 
     def shows_secret(plain: bytes) -> bool:
-        return len(plain) <= texts.DECODED_BYTES_MAX and texts.has_secret(value)
+        return len(plain) <= previews.DECODED_BYTES_MAX and previews.has_secret(value)
 
     if is_readable or type(value) in _SIMPLE:
         plain = encode_plain(value)
@@ -268,7 +268,7 @@ def with_encoded_signal(options: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _fitting_text(value: object, pickled: Pickled) -> str:
     """Describe a result. A small result is replicated in the log, and its text must not make it too big for that."""
-    text = texts.value_text(value)
+    text = previews.value_text(value)
     if len(pickled.pickle) > RESULT_INLINE_BYTES_MAX:
         return text
     size_bytes = len(msgpack.encode(msgpack.Ext(PICKLED, msgpack.encode(pickled))))

@@ -52,7 +52,7 @@ _decode_pickled = msgpack.Decoder(Pickled).decode  # created now rather than at 
 
 
 def call_item(position: int, pickled: bytes, described: Sequence[tuple[str, str]] = ()) -> msgpack.Ext:
-    """Return the item of a call with pickled arguments. `described`: see `texts.describe_arguments`."""
+    """Return the item of a call with pickled arguments. `described`: see `previews.describe_arguments`."""
     texts = _encode(described) if described else b""
     return msgpack.Ext(CALL, (position << 16 | len(texts)).to_bytes(_HEAD_BYTES) + texts + pickled)
 

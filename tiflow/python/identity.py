@@ -17,7 +17,7 @@ from tiflow.python.runner import WRAPPERS_MAX, Function, layers, plain_parameter
 from tiflow.spec.deployed.call_options import call_keys
 from tiflow.spec.deployed.signatures import KEYWORD_ONLY, POSITIONAL_ONLY, VAR_POSITIONAL, Parameter
 from tiflow.spec.deployed.unique_keys import DIRECT, FORWARDED, REARRANGED, KeyPattern
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import Files, Python
 
 F = TypeVar("F", bound=Function)

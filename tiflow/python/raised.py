@@ -17,7 +17,7 @@ from msgspec import Struct, msgpack
 
 from tiflow.base.startup import if_imported
 from tiflow.errors import RemoteError, TaskStopped, redact
-from tiflow.python import hints
+from tiflow.python import error_hints
 from tiflow.python.encoding import RAISED
 from tiflow.spec.failures import cut, describe, describe_with_notes, retry_after_ms
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TRACEBACK_CHARS_MAX
@@ -69,12 +69,12 @@ class Raised(Struct, array_like=True, frozen=True):
     trace: str = ""
     pickles: tuple[bytes, ...] = ()  #: the exception, followed by its causes, as far as they can be pickled
     retry_after_ms: int = 0  #: the delay that a `Retry` asks for; 0 if the backoff applies
-    arguments: str = ""  #: after the last attempt of a started call, see `texts.long_arguments_text`
+    arguments: str = ""  #: after the last attempt of a started call, see `previews.long_arguments_text`
 
     @classmethod
     def capture(cls, error: BaseException, mask: Mask | None = None) -> "Raised":
         """Record an exception. Attributes that cannot be pickled become None."""
-        hints.add_note(error)
+        error_hints.add_note(error)
         description = describe_with_notes(error)
         trace = user_traceback(error, mask)
         pickles: list[bytes] = []

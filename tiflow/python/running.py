@@ -96,7 +96,7 @@ class WorkflowAttempt(NamedTuple):
     number: int
     failures: int  #: earlier attempts that have failed
     job_key: str  #: identifies the job, also after a restore
-    fence: int  #: see `tiflow.spec.keys`
+    fence: int  #: see `tiflow.spec.idempotency_keys`
     project: str = ""
     blob_dir: str = ""
     mask: Callable[[str], str] | None = None  #: hides secrets in a text

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeGuard
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.python.encoding import plain_arguments
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import packing, pickler
@@ -203,5 +203,5 @@ def with_arguments(spec: JobSpec, workflow: Function, args: Sequence[Any], kwarg
     Raises InvalidArgument."""
     limits = {"limit": plain(workflow._explicit_options.get("limit", []))}
     keys = KeyReader(workflow, limits).keys(args, kwargs)
-    text = texts.arguments_text(workflow.function, args, kwargs) if spec.task.show_values else ""
+    text = previews.arguments_text(workflow.function, args, kwargs) if spec.task.show_values else ""
     return replace(spec, task=with_keys(spec.task, [keys]), arguments=text)

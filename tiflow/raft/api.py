@@ -7,7 +7,7 @@ from typing import Any, Protocol
 import grpc
 from msgspec import Struct
 
-from tiflow.raft.storage.disk import DiskSpace
+from tiflow.raft.storage.disk_space import DiskSpace
 
 
 class StateMachine(Protocol):

@@ -24,12 +24,12 @@ from tiflow.raft.api import ExternalState, Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.consensus.core import Core
 from tiflow.raft.consensus.library import Fatal, Peer, RaftLimits, RaftTiming, now_s
-from tiflow.raft.network import copies
+from tiflow.raft.network import clone_detection
 from tiflow.raft.network.handlers import RaftHandlers
 from tiflow.raft.network.handshake import Greeting, other_peers
 from tiflow.raft.network.transport import PeerTransport, RaftServicer
 from tiflow.raft.storage import roster
-from tiflow.raft.storage.disk import DiskGuard
+from tiflow.raft.storage.disk_space import DiskGuard
 from tiflow.raft.storage.identity import (
     FILE_NAME,
     DirectoryLock,
@@ -93,7 +93,7 @@ class RaftDriver:
         self._proposal: roster.Roster = {}  # the roster that this member proposes, until it has joined
         self._formats = {config.name: config.format}  # each member's command format, from its last Hello
         self._servicer = RaftServicer()
-        self._process = copies.this_process(config.listen_address or self._members[config.name].address)
+        self._process = clone_detection.this_process(config.listen_address or self._members[config.name].address)
         self._ticked_at = float("-inf")
         self._identity: Identity | None = None
         self._tick_due = False
@@ -160,9 +160,9 @@ class RaftDriver:
         if identity is None:
             return
         member = self._members[self._config.name]
-        found = await copies.identify(member, self._security, ADDRESS_TIMEOUT_S)
+        found = await clone_detection.identify(member, self._security, ADDRESS_TIMEOUT_S)
         if found is not None and found.cluster_id == identity.cluster_id and found.process.id != self._process.id:
-            raise FailedPrecondition(copies.runs_twice(member, found.process, self._process))
+            raise FailedPrecondition(clone_detection.runs_twice(member, found.process, self._process))
 
     async def watch_address(self) -> None:
         """Raise FailedPrecondition as soon as another process has taken this member's place, at any address."""
@@ -176,7 +176,7 @@ class RaftDriver:
         for name, member in self._members.items():
             if name == self._config.name or self._transport.connected(name):
                 continue
-            found = await copies.identify(member, self._security, ADDRESS_TIMEOUT_S)
+            found = await clone_detection.identify(member, self._security, ADDRESS_TIMEOUT_S)
             if found is None:
                 continue
             # a restore can keep the cluster id, but it restarts the numbering of generations

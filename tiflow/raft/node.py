@@ -32,7 +32,7 @@ from tiflow.raft.config import RaftConfig
 from tiflow.raft.consensus.core import ProposalFailure
 from tiflow.raft.consensus.library import CANDIDATE, LEADER, Peer, now_s
 from tiflow.raft.driver import RaftDriver
-from tiflow.raft.storage.disk import DiskSpace
+from tiflow.raft.storage.disk_space import DiskSpace
 from tiflow.raft.storage.wal import ENTRY_BYTES_MAX
 
 __all__ = ["RaftConfig", "RaftNode", "ReadStart"]

@@ -27,10 +27,10 @@ from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
 from tiflow.python.workflows import SavedValue
 from tiflow.replay import handlers
+from tiflow.replay.async_mistakes import UnawaitedCalls, check_function, first_in
 from tiflow.replay.clock import Clock
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
 from tiflow.replay.loop import EventLoop, LoopTask, LoopTimer
-from tiflow.replay.mistakes import UnawaitedCalls, check_function, first_in
 from tiflow.replay.replay import Replay
 from tiflow.spec.steps import CALL, CANCEL, FORCE, JOB, JOB_CANCELED, SLEEP, TIMEOUT, WAIT_MS_MAX
 

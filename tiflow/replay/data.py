@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
 from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.python.pickling import packing
 from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.raised import Raised
@@ -58,12 +58,12 @@ class WorkerStore:
 
     def success(self, encoded: bytes) -> StepOutcome:
         data = self.keep(encoded)
-        text = texts.result_text(encoded) if isinstance(data, Blob) else ""
+        text = previews.result_text(encoded) if isinstance(data, Blob) else ""
         return StepOutcome(data, text=text)
 
     def failure(self, raised: Raised) -> StepOutcome:
         data = self.keep(raised.encode())
-        text = texts.printable_traceback(raised.trace) if isinstance(data, Blob) else ""
+        text = previews.printable_traceback(raised.trace) if isinstance(data, Blob) else ""
         return StepOutcome(data, raised.description, text)
 
     def _with_retries(self, action: Callable[[], T]) -> T:

@@ -15,7 +15,7 @@ from msgspec import convert, msgpack
 from tiflow.base.annotations import signature_of
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
-from tiflow.python import calls, hints, middleware, progress, running
+from tiflow.python import calls, error_hints, middleware, progress, running
 from tiflow.python.pickling import input_jobs, packing
 from tiflow.python.pickling.stored_arguments import load_call
 from tiflow.python.raised import CallFailed, Raised, is_remote
@@ -23,11 +23,11 @@ from tiflow.python.runner import layers, name_of, workflow_runner
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import events, handlers
-from tiflow.replay.check import CheckedHistory
 from tiflow.replay.data import WorkerStore, read_input_job, transferring
 from tiflow.replay.history import WorkflowHistory, ask
 from tiflow.replay.perform import attempt_of_job, perform, run
 from tiflow.replay.replay import Replay
+from tiflow.replay.upgrade_check import CheckedHistory
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, CheckedRun, Python
@@ -138,7 +138,7 @@ def _loading_arguments() -> Iterator[None]:
             yield
     except (AttributeError, ImportError) as error:
         if is_app:
-            error.add_note(f"tiflow: the arguments cannot be loaded here; {hints.for_load(error)}")
+            error.add_note(f"tiflow: the arguments cannot be loaded here; {error_hints.for_load(error)}")
         raise
     finally:
         workflow_runner.reset(reset)

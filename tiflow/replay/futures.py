@@ -13,9 +13,9 @@ from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, HasFuture, timed_out
 from tiflow.python.pickling.digests import scalars_digest
+from tiflow.python.previews import Summarized
 from tiflow.python.runner import Converter, wait_ms
 from tiflow.python.signals import Signal, checked_name
-from tiflow.python.texts import Summarized
 from tiflow.python.workflows import StepInput
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.history import WorkflowHistory

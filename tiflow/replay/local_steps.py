@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.python.pickling.closures import binds_nothing
 from tiflow.python.runner import Function, options_for
 from tiflow.python.workflows import name_of
@@ -27,7 +27,7 @@ class StepTraits:
         self.function = task.function
         self.name = name_of(task)
         self.binds_nothing = binds_nothing(self.function)
-        self.parameters = texts.parameter_names(self.function)
+        self.parameters = previews.parameter_names(self.function)
         self.options: Mapping[str, Any] | None = None
         self.retry: RetryPolicy | None = None
         self.timeout_ms = 0

@@ -13,7 +13,7 @@ from tiflow.python.running import AttemptRecord, WorkflowAttempt, WorkflowHost
 from tiflow.python.scheduled import scheduled_at
 from tiflow.replay import data
 from tiflow.replay.lost_changes import ChangeCheck
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, RetryPolicy
 from tiflow.spec.names import key_of
 from tiflow.spec.steps import RecordedStep, StepOutcome, outcome_if_skipped

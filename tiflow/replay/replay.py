@@ -13,7 +13,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, InvalidArgument, TaskStopped
-from tiflow.python import commands, middleware, progress, running, texts, workflows
+from tiflow.python import commands, middleware, previews, progress, running, workflows
 from tiflow.python.calls import encode
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
@@ -342,7 +342,7 @@ class Replay:
         if spec.number in history.steps or not show_values:
             return spec
         return replace(
-            spec, arguments=texts.join_arguments(traits.parameters, texts.describe_arguments(args, kwargs))
+            spec, arguments=previews.join_arguments(traits.parameters, previews.describe_arguments(args, kwargs))
         )
 
     def _next_with_objects(self, kind: str, name: str, values: list[Any], given: Arguments) -> StepSpec:

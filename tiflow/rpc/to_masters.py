@@ -3,7 +3,7 @@
 The masters recognize a repeated request, so a call with an unknown outcome is repeated. A master that
 is not the leader returns the leader's address (NotLeader), which is tried next. A follower can also forward calls to
 the leader. Forwarding takes time, so a client that makes many calls looks for the leader in the background.
-`patience` decides how long a call is repeated.
+`request_timeouts` decides how long a call is repeated.
 """
 
 import logging
@@ -40,7 +40,7 @@ from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
 from tiflow.rpc.outage import Outage, keep_probing
-from tiflow.rpc.patience import Patience, Wait
+from tiflow.rpc.request_timeouts import Patience, Wait
 from tiflow.rpc.status import (
     CallError,
     StatusCode,
@@ -73,7 +73,7 @@ class MasterChannel:
 
     Args:
         addresses: Addresses of some or all masters.
-        timeout_s: Time after which a call fails if no master answers, unless `patience` allows more.
+        timeout_s: Time after which a call fails if no master answers, unless `request_timeouts` allows more.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         fails_fast: Whether web requests wait for the calls. A call then fails after FAST_REFUSED_S if no connection
             can be made. A master that is merely slow, or that has no leader, still gets `timeout_s`.

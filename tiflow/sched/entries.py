@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import MsgspecError, Raw, msgpack
 
 from tiflow.sched.state import cluster
-from tiflow.sched.state.sharing import share_values
+from tiflow.sched.state.interning import share_values
 from tiflow.sched.state.state import Clock, State
 from tiflow.sched.state.table import Change
 from tiflow.spec.record import Record, check_format, share_defaults

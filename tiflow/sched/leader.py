@@ -8,13 +8,13 @@ from typing import Any, TypeAlias
 from msgspec import Struct
 
 from tiflow.errors import Internal
-from tiflow.sched.actions import archive, duties
+from tiflow.sched.actions import archive, timers_and_chores
 from tiflow.sched.actions.busy import grace
 from tiflow.sched.actions.quotas import QuotaExceeded
-from tiflow.sched.actions.schedules import firing
+from tiflow.sched.actions.schedules import due_runs
 from tiflow.sched.actions.workflows import deadlocks
 from tiflow.sched.entries import UnfitForLog
-from tiflow.sched.plan import recalls, succession
+from tiflow.sched.plan import prefetch_recalls, prefetch_succession
 from tiflow.sched.plan.demands import ROUNDS_MIN, Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.index import Alarm
@@ -119,7 +119,7 @@ class SchedulerLeader:
             if state.clock.now_ms >= self._next_archive_ms:
                 self._archive(transaction)
             if state.clock.wall_ms < transaction.previous_clock.wall_ms:
-                transaction.run(firing.rewind_slice)
+                transaction.run(due_runs.rewind_slice)
             before = len(state.undo_log)
             replies = self._run_requests(transaction, requests)
             self._run_timers(transaction)
@@ -132,10 +132,10 @@ class SchedulerLeader:
             if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
             if state.index.prefetched:
-                transaction.run(succession.follow_writes)
+                transaction.run(prefetch_succession.follow_writes)
                 if state.clock.now_ms >= self._next_recall_ms:
-                    has_more = transaction.run(recalls.take_back_slow).value
-                    self._next_recall_ms = 0 if has_more else state.clock.now_ms + recalls.SEARCH_EVERY_MS
+                    has_more = transaction.run(prefetch_recalls.take_back_slow).value
+                    self._next_recall_ms = 0 if has_more else state.clock.now_ms + prefetch_recalls.SEARCH_EVERY_MS
             if state.index.cleanups:
                 transaction.run(grace.follow_writes)
             is_measuring = state.starts or state.index.cleanups
@@ -176,7 +176,7 @@ class SchedulerLeader:
             if alarm is None or wait_ms > 0:
                 return
             _, timer, key = alarm
-            if not self._run_duty(transaction, alarm, duties.TIMER_HANDLERS[timer], key):
+            if not self._run_duty(transaction, alarm, timers_and_chores.TIMER_HANDLERS[timer], key):
                 return
 
     def _run_duty(self, transaction: Transaction, name: Hashable, action: Callable[..., object], key: Any) -> bool:
@@ -237,7 +237,7 @@ class SchedulerLeader:
         bytes_max = state.index.grown_bytes + REQUEST_BYTES_MAX
         while state.chores and len(state.undo_log) < writes_max and state.index.grown_bytes < bytes_max:
             key = self._next_chore()
-            if key is None or not self._run_duty(transaction, key, duties.do_chore, key):
+            if key is None or not self._run_duty(transaction, key, timers_and_chores.do_chore, key):
                 return
             if len(state.undo_log) >= writes_min + ROUNDS_MIN and self._conditions.is_entry_late():
                 return

@@ -11,7 +11,7 @@ from tiflow.python import running
 from tiflow.python.middleware import own_headers
 from tiflow.python.running import AttemptRecord
 from tiflow.python.scheduled import scheduled_at
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 
 
 class CurrentAttempt(AttemptRecord):

@@ -5,10 +5,11 @@ A caller authenticates in one of these ways:
 
 - A token (`tokens`). People and programs send it in a header, and the masters store only its digest.
 - A certificate of the cluster's own CA (`certificates`), in which a URI names the principal. `tls` loads the files
-  and reloads them when they change, and `expiry` warns before they expire. gRPC demands a certificate from every
-  client, so a client with a token presents the public certificate in `guest`, which proves nothing.
+  and reloads them when they change, and `certificate_expiry` warns before they expire. gRPC demands a certificate
+  from every client, so a client with a token presents the public certificate in `guest`, which proves nothing.
 - The local key (`local_key`), by which the masters and executors of one user recognize each other without TLS.
-- A signed claim (`signed`): the token of a task, or the ticket with which a client reads from an executor.
+- A signed claim (`task_tokens_and_tickets`): the token of a task, or the ticket with which a client reads from an
+  executor.
 
 An unauthenticated caller is rejected, unless the process runs with the setting `insecure`.
 

@@ -31,7 +31,7 @@ URL_CHARS_MAX = 2_000  #: length of the URL of a result in a shared store
 ERROR_CHARS_MAX = 1_000
 TRACEBACK_CHARS_MAX = 32 << 10
 # The next two limits are part of the format: they also apply when a log or a snapshot is read.
-TEXT_CHARS_MAX = 200  #: length of the preview of a call's arguments or result; see `tiflow.python.texts`
+TEXT_CHARS_MAX = 200  #: length of the preview of a call's arguments or result; see `tiflow.python.previews`
 KEPT_TEXT_CHARS_MAX = 4_000  #: length of the preview that is shown for a large result or exception
 BLOCKED_MAX = 100  #: blocked tasks per executor, in addition to one per slot; each is a process
 NOT_STARTED = 1_000  #: exit code of a task whose process could not be started; real exit codes are at most 255

@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.arguments import ARGUMENT_CLASSES_MAX
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import (
     ERROR_CHARS_MAX,
     KEPT_TEXT_CHARS_MAX,

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from tiflow.client import connect, submission
 from tiflow.client.apps import settings
 from tiflow.client.client import Client
-from tiflow.client.fetch import StoredResult
 from tiflow.client.job import Job
+from tiflow.client.large_results import StoredResult
 from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.threads import resolve
 from tiflow.client.workflows import determinism
@@ -35,7 +35,7 @@ from tiflow.python.runner import Arguments, Function, callable_of, options_for
 from tiflow.python.scheduled import check_has_times
 from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import build_task_spec, current_directory
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.spec.data.items import items_encode, job_text
 from tiflow.spec.failures import CannotRun, describe
 from tiflow.spec.job_file import job_spec
@@ -168,7 +168,7 @@ class EagerClient(Client):
 
 
 class _Fetcher:
-    """Reads large results. See `tiflow.client.fetch.Fetcher`."""
+    """Reads large results. See `tiflow.client.large_results.Fetcher`."""
 
     job_has_ended = False
 

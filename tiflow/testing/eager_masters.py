@@ -25,7 +25,8 @@ from tiflow.rpc.api.jobs import CancelJob, GetJob, GetJobStory, JobEvents, ListJ
 from tiflow.rpc.api.published import GetCheckpoint, Publish, WatchValues
 from tiflow.rpc.api.request import Request
 from tiflow.rpc.api.workflows import SendSignal, WatchReply
-from tiflow.sched.actions import archive, jobs, workflows
+from tiflow.sched.actions import archive, cancel_and_pause, workflows
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.actions.repairs.run_now import run_now
@@ -75,7 +76,7 @@ class EagerMasters:
             self.scheduler.now_ms = max(self.scheduler.now_ms, spec.start_at_ms)
 
         def start(state: State) -> Receipt:
-            token = jobs.Token("eager", state.revision + 1, state.clock.now_ms)
+            token = repeated_starts.Token("eager", state.revision + 1, state.clock.now_ms)
             starter = state.index.jobs.get(task_variables().get("TIFLOW_JOB_ID", ""), 0)
             with self.executor.forgetting_outdated_work(spec.unique):
                 receipt = admission.start(state, replace(admitted, starter=starter), token)
@@ -150,7 +151,7 @@ class EagerMasters:
             case WaitJobs():
                 return self._wait(request)
             case CancelJob():
-                cancel = jobs.cancellation(force=request.force, running=request.running)
+                cancel = cancel_and_pause.cancellation(force=request.force, running=request.running)
                 self.executor.commit(partial(cancel, job_id=request.id, uid=request.uid))
                 with self.scheduler.lock:
                     return job_info(self._state, self._find(request.id, request.uid))

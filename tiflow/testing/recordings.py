@@ -15,9 +15,9 @@ from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.signatures import from_json
 from tiflow.python.workflows import WorkflowItem
-from tiflow.replay.check import CheckedHistory
 from tiflow.replay.entry import check_job
 from tiflow.replay.handlers import stack_has_handlers
+from tiflow.replay.upgrade_check import CheckedHistory
 from tiflow.rpc.api.workflows import ListSteps
 from tiflow.spec import names
 from tiflow.spec.model import Blob, Python, TaskSpec

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.spec.model import Blob, KeptResult, Millis, Result
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, Fold, RecordedStep, StepOutcome, StepPage
 
@@ -113,7 +113,7 @@ def _step_info(step: RecordedStep, page: StepPage) -> StepInfo:
         result=step_result(step, show_values=page.show_values),
         size_bytes=outcome.data.size_bytes if isinstance(outcome.data, Blob) else len(outcome.data),
         error=error,
-        traceback=texts.traceback_text(as_result(outcome)) if state == "failed" else "",
+        traceback=previews.traceback_text(as_result(outcome)) if state == "failed" else "",
         needs=_needs(step),
         started_at_ms=started_at_ms or None,
         waited_ms=max(0, until_ms - step.began_at_ms - ran_ms),
@@ -137,7 +137,7 @@ def step_result(step: RecordedStep, *, show_values: bool) -> str:
         show_values = step.spec.arguments is not None
     if step.outcome is None or step.outcome.error or not show_values:
         return ""
-    return texts.result_text(as_result(step.outcome))
+    return previews.result_text(as_result(step.outcome))
 
 
 def as_result(outcome: StepOutcome) -> Result:

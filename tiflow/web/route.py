@@ -32,7 +32,7 @@ from tiflow.rpc.api.starts import StartCall, SubmitJob
 from tiflow.rpc.api.workflows import SendSignal
 from tiflow.security.principal import UNVERIFIED, Caller
 from tiflow.security.rights import RIGHTS
-from tiflow.spec.keys import keyed_token
+from tiflow.spec.idempotency_keys import keyed_token
 from tiflow.web.errors import TooLarge, error_response, request_id
 from tiflow.web.server import ABORT_AFTER, REQUEST_S
 

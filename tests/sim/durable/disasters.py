@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from tests.sim.durable.model import KnownJob
 from tests.sim.durable.world import BOUNDS, EXECUTORS, World
-from tiflow.sched.actions import archive, attempts, jobs
+from tiflow.sched.actions import archive, attempts, cancel_and_pause
 from tiflow.sched.actions.admin.cluster import name_history
 from tiflow.sched.actions.attempts import Report
-from tiflow.sched.actions.recovery import takeover
+from tiflow.sched.actions.recovery import rebuild
 from tiflow.sched.actions.recovery.code import Rows
 from tiflow.sched.machine import Machine, rows_of_job
 from tiflow.sched.state.calls import Call, Code, Outcome
@@ -79,17 +79,17 @@ class Disasters:
         active = [job for job in world.jobs if job.outcome is None]
         known = {job.uid: world.model.jobs[job.uid].identity for job in active}
         self._start_new_cluster()
-        world.apply(takeover.begin, f"lost-{world.now_ms}", old.cluster_row.origin, old.next_uid)
+        world.apply(rebuild.begin, f"lost-{world.now_ms}", old.cluster_row.origin, old.next_uid)
         for job in active:
             is_stopping = bool(job.stop or job.cleanup_from)
             world.model.jobs[job.uid] = KnownJob(identity=known[job.uid], was_canceled=is_stopping)
-            world.apply(takeover.restore_job, rows_of_job(old, job.uid) | {"inputs": []})
-        world.apply(takeover.finish)
-        world.apply(takeover.resume, with_limits=True)
+            world.apply(rebuild.restore_job, rows_of_job(old, job.uid) | {"inputs": []})
+        world.apply(rebuild.finish)
+        world.apply(rebuild.resume, with_limits=True)
         world.apply(name_history)
         world.found()
         for job_id in world.submissions:
-            world.apply(jobs.set_paused, job_id, is_paused=False)
+            world.apply(cancel_and_pause.set_paused, job_id, is_paused=False)
         world.model.counts["rebuilds"] += 1
 
     def start_empty(self) -> None:

@@ -7,11 +7,11 @@ from tests.sim.durable.process import Process
 from tests.sim.durable.programs import SIGNALS
 from tests.sim.durable.world import BOUNDS, EXECUTORS, Session, World
 from tiflow.master.work.steps import rows_of
-from tiflow.sched.actions import executors, jobs
+from tiflow.sched.actions import cancel_and_pause, executors
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.lookup import newest_step
-from tiflow.sched.actions.repairs import manual_retries, retrying
-from tiflow.sched.actions.repairs.retrying import WorkflowRetry
+from tiflow.sched.actions.repairs import manual_retries, workflow_retries
+from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
 from tiflow.sched.state.cluster import Bounds, Project
 from tiflow.sched.state.parts import Step
@@ -84,12 +84,12 @@ class Faults:
     def pause(self) -> None:
         if not self.resume():
             for job in self._job():
-                self._world.apply(jobs.set_paused, job.request.id, is_paused=True)
+                self._world.apply(cancel_and_pause.set_paused, job.request.id, is_paused=True)
 
     def resume(self) -> list[object]:
         """Children that a rebuild has paused are left to their parents."""
         paused = [job for job in self._world.jobs if job.is_paused and not is_paused_by_restore(job)]
-        return [self._world.apply(jobs.set_paused, job.request.id, is_paused=False) for job in paused]
+        return [self._world.apply(cancel_and_pause.set_paused, job.request.id, is_paused=False) for job in paused]
 
     def drain(self) -> None:
         if not self._undrain():
@@ -110,7 +110,7 @@ class Faults:
 
     def cancel_job(self, job: Call, *, force: bool) -> None:
         self._world.model.jobs[job.uid].was_canceled = True
-        self._world.apply(jobs.cancel, job.request.id, force=force)
+        self._world.apply(cancel_and_pause.cancel, job.request.id, force=force)
 
     def retry(self, uid: int = 0) -> None:
         """The children stay in the archive, from which they must return when the replay reaches them."""
@@ -132,7 +132,7 @@ class Faults:
             return False
 
         def retry(state: State) -> None:
-            moves = retrying.plan(state, job, WorkflowRetry(path, keeps_version=True))
+            moves = workflow_retries.plan(state, job, WorkflowRetry(path, keeps_version=True))
             how = WorkflowRetry(path, keeps_version=True, checked=moves[0].digest)
             manual_retries.retry(state, job.request.id, job.uid, f"retry-{state.revision}", how=how)
             for move in moves if path else ():

@@ -21,7 +21,8 @@ from tiflow.python import calls
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
-from tiflow.sched.actions import jobs, workflows
+from tiflow.sched.actions import workflows
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.lookup import newest_step
 from tiflow.sched.actions.retries import LOSSES_MAX
 from tiflow.sched.state.calls import Call, Phase
@@ -82,7 +83,9 @@ class Clients:
         parent = WorkflowAttempt(TaskSpec(Python("", runs_as="workflow")), 1, 0, "", 0)
         spec: JobSpec = specs.child(parent, workflow, WorkflowItem(), id)
         action = partial(
-            admission.start, admitted=admission.admit(spec, ""), token=jobs.Token(id, 1, self._world.now_ms)
+            admission.start,
+            admitted=admission.admit(spec, ""),
+            token=repeated_starts.Token(id, 1, self._world.now_ms),
         )
         self._world.model.require(self._world.apply(action).error is None, "a start is refused", id)
         self._world.signals.append(action)  # so that it is repeated

@@ -16,7 +16,7 @@ from tiflow.master.work.steps import rows_of, step_of
 from tiflow.python import calls
 from tiflow.python.running import AttemptRecord
 from tiflow.sched.actions.lookup import call_with_fence
-from tiflow.sched.actions.repairs.selection import cleanup_step
+from tiflow.sched.actions.repairs.repeated_steps import cleanup_step
 from tiflow.sched.state.calls import Call, Code, Event, Outcome, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State

@@ -5,16 +5,17 @@ from tiflow.master.work import admission, step_requests
 from tiflow.master.work import published as batches
 from tiflow.replay import perform
 from tiflow.replay.awaits import Awaits
-from tiflow.replay.check import CheckedHistory
 from tiflow.replay.clock import Clock
 from tiflow.replay.futures import Waiter
 from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.loop import EventLoop
 from tiflow.replay.replay import Replay
-from tiflow.sched.actions import attempts, calls, jobs, published
-from tiflow.sched.actions.recovery import takeover, unarchiving
-from tiflow.sched.actions.repairs import retrying, upgrading
-from tiflow.sched.actions.repairs.selection import Selection
+from tiflow.replay.upgrade_check import CheckedHistory
+from tiflow.sched.actions import attempts, calls, cancel_and_pause, jobs
+from tiflow.sched.actions.data import published
+from tiflow.sched.actions.recovery import rebuild, unarchiving
+from tiflow.sched.actions.repairs import upgrading, workflow_retries
+from tiflow.sched.actions.repairs.repeated_steps import Selection
 from tiflow.sched.actions.workflows import (
     children,
     deadlocks,
@@ -150,7 +151,7 @@ PLANTS = {
         calls, "stop_by_owner", " and not _is_left_to_function(state, call)", "", _ASYNC_CANCELS
     ),
     "steps-start-after-the-cancel": _plant(
-        jobs, "cancel_call", "holds_steps=True", "holds_steps=False", _ASYNC_CANCELS | {"crowded": True}
+        cancel_and_pause, "cancel_call", "holds_steps=True", "holds_steps=False", _ASYNC_CANCELS | {"crowded": True}
     ),
     "await-resumes-early": _plant(
         Awaits, "_stop", "    while future.number in", "    while False and 0 in", _ASYNC_CANCELS
@@ -212,7 +213,11 @@ PLANTS = {
     "timeout-is-forgotten": _plant(Replay, "_call_here", " or self._crash_of(spec)", "", {"timed": True}),
     # retries and upgrades
     "switch-after-a-stale-check": _plant(
-        retrying, "check_digest", "move.digest != checked", "False", _UPGRADES | {"first": [_CALL, ["sleep", 5]] * 8}
+        workflow_retries,
+        "check_digest",
+        "move.digest != checked",
+        "False",
+        _UPGRADES | {"first": [_CALL, ["sleep", 5]] * 8},
     ),
     "upgrade-while-running": _plant(
         upgrading,
@@ -273,7 +278,7 @@ PLANTS = {
     "key-from-uid": _plant(jobs, "start", "if token.is_idempotency_key:", "if False:", _RESTORES),
     "key-without-origin": _plant(jobs, "start", "state.cluster_row.origin,", '"",', {"start_empty": 0.01}),
     "rebuild-drops-keys": _plant(
-        takeover, "_at_beginning", " lost.request,", ' replace(lost.request, key=""),', _REBUILDS
+        rebuild, "_at_beginning", " lost.request,", ' replace(lost.request, key=""),', _REBUILDS
     ),
     "child-not-adopted": _plant(children, "find_earlier", "job.request.key != request.key", "True", _REBUILDS),
     "fence-without-clock": _plant(State, "set_clock", "first_fence(clock.wall_ms)", "0", _RESTORES),

@@ -18,7 +18,7 @@ from tests.sim.durable.world import Session
 from tests.sim.raft.runner import find_planted_bug
 from tiflow.master.work.steps import rows_of
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.state.calls import Phase
 from tiflow.spec import model, steps
 
@@ -151,7 +151,7 @@ def test_a_retried_workflow_that_waits_for_its_old_timers_is_suspended():
         world.submit("timers", [["timer", 5], ["timer", 5], ["wait", None, "FIRST_COMPLETED"]])
         while world.step():
             pass
-        world.apply(jobs.cancel, "timers")
+        world.apply(cancel_and_pause.cancel, "timers")
         while world.step():
             pass
         Faults(world).retry(world.roots[0])
@@ -167,7 +167,7 @@ def test_a_request_whose_job_is_deleted_before_it_is_served_ends_its_process():
         session = Session(process.allocation.executor)
 
         world.requests.take(session, [pb.StepCall(fence=process.fence, request=b"\x80")])
-        world.apply(jobs.cancel, "gone", force=True)
+        world.apply(cancel_and_pause.cancel, "gone", force=True)
         process.stop()
         world.report(process)
         world.commit()

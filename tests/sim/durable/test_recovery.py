@@ -15,7 +15,7 @@ from tests.sim.raft.oracle import Violation
 from tests.sim.raft.planted import planted
 from tiflow.master.work.steps import rows_of
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.spec.steps import CALL as CALL_KIND
 from tiflow.spec.steps import SLEEP, FinishedStep, StepOutcome, StepReply, StepRequest, StepSpec
@@ -89,15 +89,15 @@ def test_a_child_that_has_finished_alone_is_adopted_only_with_its_arguments(worl
     run_until_idle(world)
     Disasters(world, Random(0)).rebuild()
     order, alone = world.jobs
-    world.apply(jobs.set_paused, "order", is_paused=True)
-    world.apply(jobs.set_paused, alone.request.id, is_paused=False)
+    world.apply(cancel_and_pause.set_paused, "order", is_paused=True)
+    world.apply(cancel_and_pause.set_paused, alone.request.id, is_paused=False)
     world.signal(alone, "a")
     run_until_idle(world)
     if is_archived:
         Faults(world).archive()
     effects = world.model.counts["effects"]
 
-    world.apply(jobs.set_paused, "order", is_paused=False)
+    world.apply(cancel_and_pause.set_paused, "order", is_paused=False)
     world.settle()
 
     order = world.job("order")
@@ -111,7 +111,7 @@ def test_a_retry_begins_a_deleted_child_again_and_continues_the_grandchild(world
     world.submit("order", [child(child(CALL, WAIT, CALL), CALL)])
     run_until_idle(world)
     order, middle, last = world.jobs
-    world.apply(jobs.cancel, "order")
+    world.apply(cancel_and_pause.cancel, "order")
     run_until_idle(world)
     world.apply(archive.delete_job, middle.request.id)
     faults = Faults(world)

@@ -8,7 +8,7 @@ from tests.sim.durable.schedule import run
 from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.replay import Replay
 from tiflow.sched.actions.busy import spare_quantum
-from tiflow.sched.plan import fit, spares
+from tiflow.sched.plan import fit, spare_processes
 from tiflow.sched.plan.obstacles import Obstacle, Reason
 
 
@@ -18,7 +18,7 @@ def test_functions_in_spare_processes_run_no_steps_and_violate_no_invariant(monk
     perform, wait_for_slot, room_on = Replay._perform, WorkflowHistory.wait_for_slot, fit.room_on
 
     def deny_slot(state, conditions, load, demand, shunned):
-        if demand.call.spare_at_ms and not spares.needs_more_than_a_process(state, demand.call):
+        if demand.call.spare_at_ms and not spare_processes.needs_more_than_a_process(state, demand.call):
             return Obstacle(Reason.SLOTS)
         return room_on(state, conditions, load, demand, shunned)
 

@@ -10,10 +10,10 @@ from tests.sim.durable.world import World
 from tiflow.errors import Rejected, Unavailable
 from tiflow.master.work import admission, apps, repairs
 from tiflow.python.signatures import parameters_of
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.actions.repairs import manual_retries, retrying, upgrading
-from tiflow.sched.actions.repairs.retrying import WorkflowRetry
+from tiflow.sched.actions.repairs import manual_retries, upgrading, workflow_retries
+from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
 from tiflow.sched.state.calls import Call
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
@@ -93,7 +93,11 @@ class Upgrades:
             move = change.move
             is_same_code = move.version[-1] == move.job.version[-1] == "9"
             is_unchanged = state.calls.get(move.job.uid) == move.job
-            if is_same_code and is_unchanged and move.digest == retrying.digest_of(state, move.job, move.version):
+            if (
+                is_same_code
+                and is_unchanged
+                and move.digest == workflow_retries.digest_of(state, move.job, move.version)
+            ):
                 world.model.require(not verdict.difference, "unchanged code does not fit", verdict)
         repairs.judge_upgrade(plan, verdicts)
         for change in plan:

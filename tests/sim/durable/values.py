@@ -23,7 +23,7 @@ from tiflow.master.views.published import page_of
 from tiflow.master.work.published import checkpoint_of, take
 from tiflow.python import calls
 from tiflow.python.runner import replay_runner
-from tiflow.sched.actions import published
+from tiflow.sched.actions.data import published
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.state.calls import Call
 from tiflow.spec.published import Author, StoredValue, ValueBatch

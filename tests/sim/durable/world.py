@@ -31,8 +31,9 @@ from tiflow.python.running import WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import specs
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions import executors, jobs, workflows
+from tiflow.sched.actions import cancel_and_pause, executors, workflows
 from tiflow.sched.actions.admin.cluster import set_origin
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.recovery.code import Rows
@@ -372,7 +373,7 @@ class World:
     def send_submission(self, id: str) -> None:
         """Send the newest submission with this id, perhaps again. Its token is an idempotency key."""
         spec, text = self.submissions[id]
-        token = jobs.Token(text, 1, self.now_ms, is_idempotency_key=True)
+        token = repeated_starts.Token(text, 1, self.now_ms, is_idempotency_key=True)
         receipt = self.apply(admission.start, admission.admit(spec, ""), token, archived=self.archive.find(id)).value
         if receipt is not None:
             self.model.jobs[receipt.uid].identity = f"{self.cluster}/{text}"
@@ -456,7 +457,7 @@ class World:
             step = self.state.steps.get((job.owner, job.position))
             self.model.require(step is None or step.call != job.uid, "an adopted child stays paused", job.request.id)
             self.model.jobs[job.uid].was_canceled = True
-            self.apply(jobs.cancel, job.request.id)
+            self.apply(cancel_and_pause.cancel, job.request.id)
         return bool(unclaimed)
 
     def kill_processes(self) -> None:

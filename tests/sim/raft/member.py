@@ -17,7 +17,7 @@ from tests.sim.raft.oracle import Oracle, WatchedWal
 from tiflow.raft import api
 from tiflow.raft.consensus.library import LEADER, Peer, RaftLimits
 from tiflow.raft.node import RaftConfig, RaftNode
-from tiflow.raft.storage.disk import DiskGuard
+from tiflow.raft.storage.disk_space import DiskGuard
 from tiflow.raft.storage.snapshot import SnapshotStore
 from tiflow.raft.storage.wal import Op, WalFile, WalRecord
 

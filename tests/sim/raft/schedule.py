@@ -13,7 +13,7 @@ from msgspec import Struct
 import tiflow.base.files
 import tiflow.raft.consensus.election
 import tiflow.raft.consensus.slowness
-import tiflow.raft.storage.disk
+import tiflow.raft.storage.disk_space
 import tiflow.raft.storage.snapshot
 import tiflow.raft.storage.wal
 from tests.sim.raft.disk import SECTOR_BYTES, SimOs, SimPath
@@ -47,7 +47,7 @@ def simulation(*, long_timeouts: bool = True) -> Iterator[Clock]:
             mock.patch.object(tiflow.base.files, "os", files),
             mock.patch.object(tiflow.raft.storage.wal, "os", files),
             mock.patch.object(tiflow.raft.storage.snapshot, "os", files),
-            mock.patch.object(tiflow.raft.storage.disk, "os", files),
+            mock.patch.object(tiflow.raft.storage.disk_space, "os", files),
             mock.patch.object(Starvation, "SHARE_MAX", 0),  # it reads the real clocks
             mock.patch.object(starvation, "_until_s", 0.0),
             ExitStack() as stack,

@@ -19,15 +19,26 @@ from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.views.jobs import job_state
 from tiflow.master.work.options import with_values
-from tiflow.sched.actions import archive, executors, jobs, limits, maps, submissions, templates, workflows
+from tiflow.sched.actions import (
+    app_versions,
+    archive,
+    cancel_and_pause,
+    executors,
+    jobs,
+    limits,
+    maps,
+    submissions,
+    workflows,
+)
 from tiflow.sched.actions.admin import projects
 from tiflow.sched.actions.calls import is_given_up
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import duplicates_of, find_job
 from tiflow.sched.actions.recovery import unarchiving
-from tiflow.sched.actions.repairs import manual_retries, retrying, upgrading
-from tiflow.sched.actions.repairs.retrying import WorkflowRetry
-from tiflow.sched.actions.schedules import backfills, definitions, firing
+from tiflow.sched.actions.repairs import manual_retries, upgrading, workflow_retries
+from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
+from tiflow.sched.actions.schedules import backfills, definitions, due_runs
 from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.cluster import Project, Release
 from tiflow.sched.state.options import FollowUp
@@ -201,7 +212,7 @@ class Clients:
     def _start(self, work, sources):
         """Return whether a new job was started."""
         client = self._idle_names.pop() if self._idle_names else f"client-{work.name}"
-        token = jobs.Token(client, next(self._numbers), self.masters.state.clock.now_ms)
+        token = repeated_starts.Token(client, next(self._numbers), self.masters.state.clock.now_ms)
         start = partial(_start_and_check_join, request=work.request, token=token, sources=sources)
         reply = yield Message(partial(with_templates, request=work.request, action=start))
         self._idle_names.append(client)
@@ -306,7 +317,7 @@ class Clients:
             job.may_be_canceled = True
             force = self.world.chance(0.3)
             is_final = force or job.program is None
-            cancel = partial(jobs.cancel, job_id=job.name, force=force)
+            cancel = partial(cancel_and_pause.cancel, job_id=job.name, force=force)
             yield Message(cancel, partial(_set_halted, job, is_final))
 
     def withdraw(self):
@@ -316,7 +327,7 @@ class Clients:
         if (yield from self._start(job, sources)):
             yield self.rng.choice((0, 0, 50))
             job.may_be_withdrawn = True
-            yield Message(partial(jobs.withdraw, job_id=job.name))
+            yield Message(partial(cancel_and_pause.withdraw, job_id=job.name))
 
     def pause(self):
         for job in self._some_job(lambda job: not job.outcome and not job.may_be_canceled):
@@ -328,7 +339,7 @@ class Clients:
         def on_commit(_):
             job.is_halted = is_paused and not job.may_be_canceled and job.owner is None  # a cleanup ends a pause
 
-        return Message(partial(jobs.set_paused, job_id=job.name, is_paused=is_paused), on_commit)
+        return Message(partial(cancel_and_pause.set_paused, job_id=job.name, is_paused=is_paused), on_commit)
 
     def retry(self):
         for job in self._some_job(lambda job: job.outcome is None or job.outcome.code):
@@ -413,13 +424,13 @@ class Clients:
                 self.oracle.version, is_repeat = version, True
                 self.oracle.is_app_deleted = False
 
-        deploy = partial(templates.deploy, release=release, templates=catalog.VERSIONS[version], replaces=replaces)
+        deploy = partial(app_versions.deploy, release=release, templates=catalog.VERSIONS[version], replaces=replaces)
         yield Message(deploy, on_commit)
 
     def delete_app(self):
         app = self.masters.state.apps.get(catalog.APP)
         if app is not None:
-            delete = partial(templates.delete_app, name=app.name, replaces=app.deploy, force=True)
+            delete = partial(app_versions.delete_app, name=app.name, replaces=app.deploy, force=True)
             yield Message(delete, lambda _: setattr(self.oracle, "is_app_deleted", True))
         yield self.rng.randint(0, 500)
         yield from self.deploy()
@@ -440,8 +451,8 @@ class Clients:
                 self.spawn(self.rng.choice((self._trigger, self._backfill))(overlap))
 
     def _trigger(self, name):
-        token = jobs.Token(f"trigger-{next(self._numbers)}", 1, self.masters.state.clock.now_ms)
-        yield Message(partial(firing.trigger, name=name, token=token))
+        token = repeated_starts.Token(f"trigger-{next(self._numbers)}", 1, self.masters.state.clock.now_ms)
+        yield Message(partial(due_runs.trigger, name=name, token=token))
 
     def _backfill(self, name):
         number, concurrency = next(self._numbers), self.rng.randint(1, 2)
@@ -540,7 +551,7 @@ def _add_batch(state, ticket, batch):
 
 def _retry_workflow(state, job_id, token, keeps_version):
     how = WorkflowRetry(keeps_version=keeps_version)
-    (move,) = retrying.plan(state, find_job(state, job_id), how)
+    (move,) = workflow_retries.plan(state, find_job(state, job_id), how)
     manual_retries.retry(state, job_id, 0, token, how=replace(how, checked=move.digest))
 
 

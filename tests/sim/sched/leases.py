@@ -5,7 +5,7 @@ from math import ceil
 
 from tiflow.master.sessions.leases import Leases
 from tiflow.sched.actions import executors
-from tiflow.sched.actions.recovery import leases
+from tiflow.sched.actions.recovery import long_leases
 
 LEASE_MS = 1_000  #: an executor without a session kills the processes without long leases after this time
 KILL_S = 0.1  #: replaces the real constant, so that the leader waits for EXPIRY_MS
@@ -64,7 +64,7 @@ class Silences:
 
 
 def _end_expired(state, uid, incarnation, silent_ms):
-    next_ms = leases.end_expired(state, uid, incarnation, silent_ms)
+    next_ms = long_leases.end_expired(state, uid, incarnation, silent_ms)
     if next_ms is None:
         executors.expire(state, uid, incarnation)
     return next_ms

@@ -10,7 +10,8 @@ from zlib import crc32
 from msgspec import Struct, field
 
 from tests.sim.sched import catalog
-from tiflow.sched.actions import limits, results, retries
+from tiflow.sched.actions import limits, retries
+from tiflow.sched.actions.data import results
 from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Kind, Role
 from tiflow.sched.state.options import CallOptions
 from tiflow.spec import steps

@@ -4,13 +4,15 @@ from tests.sim.raft.planted import Edit, Plant
 from tests.sim.sched import catalog
 from tiflow.master.sessions.leases import Leases
 from tiflow.sched import entries
-from tiflow.sched.actions import attempts, calls, executors, gangs, jobs, quotas, results, retries, settling
-from tiflow.sched.actions.busy import grace, holding, newest_arguments, spare_quantum
-from tiflow.sched.actions.recovery import leases, outages
+from tiflow.sched.actions import attempts, calls, cancel_and_pause, executors, gangs, jobs, quotas, retries, settling
+from tiflow.sched.actions.busy import grace, held_workflows, spare_quantum
+from tiflow.sched.actions.data import results
+from tiflow.sched.actions.duplicates import newest_arguments, repeated_starts
+from tiflow.sched.actions.recovery import long_leases, outages
 from tiflow.sched.actions.repairs import manual_retries
-from tiflow.sched.actions.schedules import backfills, firing, runs
+from tiflow.sched.actions.schedules import backfills, due_runs, runs
 from tiflow.sched.actions.workflows import history, rounds
-from tiflow.sched.plan import allocations, fit, gpus, limit_admission, shares, spares
+from tiflow.sched.plan import executor_choice, fit, gpus, limit_admission, project_shares, spare_processes
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.callees import Callee
@@ -50,7 +52,7 @@ ONCE = {
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
-        (Edit(jobs, "check_not_forgotten", "token.number < receipt.number", "False"),),
+        (Edit(repeated_starts, "check_not_forgotten", "token.number < receipt.number", "False"),),
         changes={"activities": ("start_call", "delete"), "functions": ("short",), "loss_rate": 0.3},
     ),
     "old-report-accepted": Plant(
@@ -68,7 +70,7 @@ PLANTS = {
         changes=ONCE,
     ),
     "at-most-once-is-prefetched": Plant(
-        (Edit(allocations, "capacity", "options.at_most_once", "False"),), changes=ONCE
+        (Edit(executor_choice, "capacity", "options.at_most_once", "False"),), changes=ONCE
     ),
     "items-share-a-result": Plant(
         (Edit(results, "outcome_of_item", "position - result.position", "0"),),
@@ -96,7 +98,11 @@ PLANTS = {
         changes=_CALLS | {"functions": ("ordered",), "failure_rate": 0.3},
     ),
     "running-job-withdrawn": Plant(
-        (Edit(jobs, "withdraw", "lease is None and not job.attempt", "lease is None or not lease.begun"),),
+        (
+            Edit(
+                cancel_and_pause, "withdraw", "lease is None and not job.attempt", "lease is None or not lease.begun"
+            ),
+        ),
         changes={"activities": ("withdraw",)},
     ),
     # chores
@@ -141,7 +147,7 @@ PLANTS = {
         changes=CROWDED,
     ),
     "spare-granted-twice": Plant(
-        (Edit(spares, "_with_free_spare", " and not load.spare_allocations", ""),),
+        (Edit(spare_processes, "_with_free_spare", " and not load.spare_allocations", ""),),
         changes=CROWDED,
     ),
     "freed-spare-wakes-nothing": Plant(
@@ -159,7 +165,7 @@ PLANTS = {
         seeds=(26,),
     ),
     "manual-run-replaced": Plant(
-        (Edit(firing, "_overlapping_runs", "Role.REGULAR", "Role.MANUAL"),),
+        (Edit(due_runs, "_overlapping_runs", "Role.REGULAR", "Role.MANUAL"),),
         changes=_SCHEDULES,
         seeds=(1,),
     ),
@@ -195,7 +201,7 @@ PLANTS = {
         seeds=(5,),
     ),
     "child-held-back": Plant(
-        (Edit(holding, "is_new_run", " or call.owner", ""),),
+        (Edit(held_workflows, "is_new_run", " or call.owner", ""),),
         changes=TIGHT,
     ),
     # priorities and shares
@@ -209,12 +215,12 @@ PLANTS = {
         seeds=(1,),
     ),
     "prefetch-ignores-shares": Plant(
-        (Edit(shares, "is_owed_slot", " or held < kept", ""),),
+        (Edit(project_shares, "is_owed_slot", " or held < kept", ""),),
         changes=BUSY,
         seeds=(1,),
     ),
     "projects-take-plain-turns": Plant(
-        (Edit(shares.Shares, "_rank", "slots_per_weight(self._state, project)", "0"),),
+        (Edit(project_shares.Shares, "_rank", "slots_per_weight(self._state, project)", "0"),),
         changes=BUSY,
     ),
     "functions-take-plain-turns": Plant(
@@ -232,12 +238,12 @@ PLANTS = {
         seeds=(1,),
     ),
     "shortest-lease-ends-the-executor": Plant(
-        (Edit(leases, "end_expired", "if max(durations", "if min(durations"),),
+        (Edit(long_leases, "end_expired", "if max(durations", "if min(durations"),),
         changes=LONG_LEASES,
         seeds=(20,),
     ),
     "shared-process-has-several-leases": Plant(
-        (Edit(leases, "durations_ms", "uid: by_allocation[allocation]", "uid: state.calls[uid].lease.ttl_ms"),),
+        (Edit(long_leases, "durations_ms", "uid: by_allocation[allocation]", "uid: state.calls[uid].lease.ttl_ms"),),
         changes=LONG_LEASES | {"functions": ("async",)},
         seeds=(206,),
     ),

@@ -26,7 +26,8 @@ from tests.sim.sched.workflows import SIGNAL_NAME
 from tests.sim.sched.world import Weather, World, crowded, draw, with_long_leases
 from tiflow.master.sessions import leases
 from tiflow.sched import entries, leader
-from tiflow.sched.actions import archive, maps, quotas, results, templates
+from tiflow.sched.actions import app_versions, archive, maps, quotas
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.plan import planner
@@ -152,7 +153,7 @@ def _remove_obstacles(masters, clients, draining):
 def _forget_work(world, masters):
     app = masters.state.apps.get(catalog.APP)
     if app is not None:
-        masters.receive(Message(partial(templates.delete_app, name=app.name, replaces=app.deploy)))
+        masters.receive(Message(partial(app_versions.delete_app, name=app.name, replaces=app.deploy)))
     world.advance(1_000)
     masters.leading.skew_ms += DAY_MS  # otherwise the leader would wake every second for as long as jobs are kept
     masters.wake()

@@ -8,7 +8,8 @@ from tests.sim.raft.clients import Clients
 from tests.sim.raft.oracle import Violation
 from tiflow.errors import Internal, TiflowError
 from tiflow.master.work import admission
-from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions import archive, cancel_and_pause
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
@@ -64,13 +65,15 @@ class StorageClients(Clients):
     async def _start(self, master, _, id="", program="true"):
         name = f"job-{next(self._numbers)}"
         admitted = admission.admit(JobSpec(id or name, TaskSpec(Command((program,)))), "")
-        await master.proposer.propose(admission.start, admitted, jobs.Token(name, 1, master.proposer.now_ms()))
+        await master.proposer.propose(
+            admission.start, admitted, repeated_starts.Token(name, 1, master.proposer.now_ms())
+        )
 
     async def _cancel(self, master, _, id):
-        await master.proposer.propose(jobs.cancel, id)
+        await master.proposer.propose(cancel_and_pause.cancel, id)
 
     async def _set_paused(self, master, _, id, is_paused):
-        await master.proposer.propose(jobs.set_paused, id, is_paused=is_paused)
+        await master.proposer.propose(cancel_and_pause.set_paused, id, is_paused=is_paused)
 
     async def _delete_from_state(self, master, _, id):
         await master.proposer.propose(archive.delete_job, id)

@@ -40,7 +40,9 @@ def test_the_sidebar_status_and_doctor_agree(visit, new_cluster):
 
     cluster.kill("m3")
     all_say("warning", "needs attention", "master m3 is down")
-    cluster.patch("good", "import tiflow.exec.data.disk as disk; disk.disk_problem = lambda *_, **__: 'disk full'")
+    cluster.patch(
+        "good", "import tiflow.exec.data.disk_monitor as disk; disk.disk_problem = lambda *_, **__: 'disk full'"
+    )
     cluster.kill("good", signal.SIGTERM)
     cluster.restart("good")
     eventually(lambda: any(one.unhealthy for one in client.admin.executors()))

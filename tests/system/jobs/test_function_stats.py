@@ -13,7 +13,7 @@ from tests.support.cluster import eventually
 from tests.support.rest import Http
 from tiflow.errors import InvalidArgument
 from tiflow.master.archive.backup import BackupReader
-from tiflow.master.monitoring.stats import FunctionStats
+from tiflow.master.monitoring.function_stats import FunctionStats
 from tiflow.master.views.problems import similar_to
 
 pytestmark = pytest.mark.tier(2)

@@ -21,7 +21,8 @@ from tiflow.master.work import admission
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.leader import ARCHIVE_EVERY_MS, Action, SchedulerLeader
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Bounds
@@ -61,13 +62,13 @@ class Master:
     def start(self, id: str, project: str = "default", arguments: str = "", **fields: Any) -> Call:
         """Start a command. `fields` are those of its task spec."""
         admitted = admission.admit(JobSpec(id, replace(TASK, **fields), project=project, arguments=arguments), "")
-        token = jobs.Token(f"client-{self.state.revision}", 1, self.cluster.now_ms)
+        token = repeated_starts.Token(f"client-{self.state.revision}", 1, self.cluster.now_ms)
         return self.cluster[self.cluster.run(admission.start, admitted, token).uid]
 
     def ended(self, id: str, project: str = "default", **fields: Any) -> Call:
         """Start a command, and cancel it."""
         job = self.start(id, project, **fields)
-        self.cluster.run(jobs.cancel, job.request.id)
+        self.cluster.run(cancel_and_pause.cancel, job.request.id)
         self.cluster.now_ms += 1
         return self.cluster[job.uid]
 

@@ -24,7 +24,7 @@ from tiflow.master.work.outcomes import encode_result
 from tiflow.meta import queries
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.tables import PROJECTION, RECEIPTS
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.archive import delete_job
 from tiflow.sched.actions.repairs import manual_retries
@@ -50,8 +50,8 @@ async def listed(place) -> list[str]:
 async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(master: Master, url: str):
     cluster = master.cluster
     uid = master.start("old", count=2).uid
-    cluster.run(jobs.set_paused, "old", is_paused=True)
-    cluster.run(jobs.set_paused, "old", is_paused=False, by="löwe🦊")
+    cluster.run(cancel_and_pause.set_paused, "old", is_paused=True)
+    cluster.run(cancel_and_pause.set_paused, "old", is_paused=False, by="löwe🦊")
     cluster.join()
     cluster.report(cluster.running()[0], values=(encode_result(b"a result"),))
     cluster.report(cluster.running()[0], Code.RAISED, message="☃", is_final=True)
@@ -112,7 +112,7 @@ async def test_a_job_that_has_run_again_does_not_expire_because_of_an_earlier_re
             expiry = asyncio.create_task(archive.expire_once())
             await until(lambda: bool(archive._expiring._waiters))
             await archive.unarchive("j", uid, partial(manual_retries.retry, job_id="j", uid=uid, token="again"))
-            master.cluster.run(jobs.cancel, "j")
+            master.cluster.run(cancel_and_pause.cancel, "j")
             master.archive_ended()
 
         assert await expiry == 0
@@ -246,7 +246,7 @@ async def test_changes_reach_the_database_after_a_leader_without_its_url(master:
         await mirrored(archive)
     async with master.leading():
         master.cluster.run(delete_job, "deleted")
-        master.cluster.run(jobs.set_paused, "paused", is_paused=True)
+        master.cluster.run(cancel_and_pause.set_paused, "paused", is_paused=True)
     async with master.leading(url) as archive:
         await mirrored(archive)
     assert [(row.id, row.state) for row in in_database(url).values()] == [("paused", "paused")]

@@ -12,9 +12,9 @@ from tests.system.metadata.test_projector import in_database, store_of
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, OutcomeUnknown
-from tiflow.master.archive.takeover import Takeover
+from tiflow.master.archive.rebuild import Takeover
+from tiflow.meta.rebuild import adopt, find
 from tiflow.meta.tables import JOB_ARCHIVES, open_engine
-from tiflow.meta.takeover import adopt, find
 from tiflow.meta.writer import ForeignWriter
 from tiflow.sched.actions.admin.cluster import name_history
 from tiflow.spec.model import Attachment, Blob

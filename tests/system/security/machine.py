@@ -8,7 +8,7 @@ from typing import Any
 import tiflow
 from tiflow.exec.linux import recipes, syscalls
 from tiflow.exec.sandboxes import confinement
-from tiflow.exec.supervisor.isolation import namespaces, policy
+from tiflow.exec.supervisor.isolation import namespaces, sandbox_levels
 
 ORDINARY_UID = 61_234
 FOUR_CAPABILITIES = (0, 5, 6, 7)  #: CHOWN, KILL, SETGID, SETUID
@@ -28,8 +28,8 @@ def enter(user: str, **lacks: Any) -> None:
             syscalls.prctl(_PR_CAPBSET_DROP, bit, 0, 0, 0)
         recipes.follow([syscalls.only_capabilities(sum(1 << bit for bit in FOUR_CAPABILITIES))])
 
-    def measure(*, changes_user: bool) -> policy.Kernel:
-        real = policy.measure(changes_user=changes_user)
+    def measure(*, changes_user: bool) -> sandbox_levels.Kernel:
+        real = sandbox_levels.measure(changes_user=changes_user)
         return real._replace(**{name: min(most, getattr(real, name)) for name, most in lacks.items()})
 
     vars(confinement)["measure"] = measure

@@ -26,7 +26,7 @@ from tiflow.rpc.api.read_relay import ReadExecutor
 from tiflow.rpc.executor_calls import TICKET
 from tiflow.rpc.server import UPLOADS_MAX
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.security.signed import Ticket, claim_of, sign_ticket, task_token
+from tiflow.security.task_tokens_and_tickets import Ticket, claim_of, sign_ticket, task_token
 from tiflow.security.tls import Tls, open_channel
 from tiflow.spec.model import decode_exception
 

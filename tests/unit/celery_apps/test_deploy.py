@@ -11,12 +11,12 @@ from kombu import Queue
 from kombu.common import Broadcast
 
 from tests.support.cluster import REPOSITORY
-from tiflow.celery import beat, checks
+from tiflow.celery import beat, deploy_checks
 from tiflow.celery.catalog import build_catalog, function_name, rate_limit_of
 from tiflow.celery.previews import arguments_preview
 from tiflow.client.apps.celery_settings import CelerySettings, parse_celery
 from tiflow.errors import InvalidArgument
-from tiflow.python.texts import join_arguments
+from tiflow.python.previews import join_arguments
 from tiflow.spec.deployed.apps import check_function_name
 
 SETTINGS = CelerySettings("shop", priorities="redis")
@@ -34,7 +34,7 @@ def new_app(**conf):
 
 
 def warnings_of(app):
-    return list(checks.warnings(app, SETTINGS, build_catalog("shop", app, SETTINGS)))
+    return list(deploy_checks.warnings(app, SETTINGS, build_catalog("shop", app, SETTINGS)))
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_invalid_settings(table, error):
     ],
 )
 def test_refusals(conf, named):
-    (refusal,) = checks.refusals(new_app(**conf), CelerySettings("shop", beat=True))
+    (refusal,) = deploy_checks.refusals(new_app(**conf), CelerySettings("shop", beat=True))
     assert named in refusal
 
 
@@ -86,7 +86,7 @@ def test_warnings(conf, named):
 def test_beat_warns_about_the_entries_of_django_celery_beat(monkeypatch):
     monkeypatch.setitem(sys.modules, "django_celery_beat", ModuleType("django_celery_beat"))
     app, settings = new_app(), CelerySettings("shop", beat=True)
-    warnings = checks.warnings(app, settings, build_catalog("shop", app, settings))
+    warnings = deploy_checks.warnings(app, settings, build_catalog("shop", app, settings))
     assert "database of django-celery-beat" in " ".join(warnings)
 
 
@@ -105,7 +105,7 @@ def test_an_entry_of_beat_needs_a_known_task():
 
 
 def test_the_extra_has_the_supported_versions():
-    (major, oldest), (_, newest) = checks.VERSIONS
+    (major, oldest), (_, newest) = deploy_checks.VERSIONS
     extras = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert extras["celery"] == [f"celery>={major}.{oldest},<{major}.{newest + 1}"]
 

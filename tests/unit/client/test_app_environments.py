@@ -8,9 +8,9 @@ from tests.support.apps import commit_all, write_app, write_workspace
 from tiflow.cli.dev.app import _sources
 from tiflow.cli.dev.workspace import Workspace
 from tiflow.client.apps.files import list_files
-from tiflow.client.apps.members import COPIES, copied_members
 from tiflow.client.apps.origin import read_commit
 from tiflow.client.apps.settings import read_settings, with_own_secrets
+from tiflow.client.apps.workspace_members import COPIES, copied_members
 from tiflow.errors import InvalidArgument
 
 

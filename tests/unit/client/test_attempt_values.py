@@ -15,7 +15,7 @@ from tiflow.exec.data import layout
 from tiflow.exec.reports.progress import ProgressReader
 from tiflow.python import progress, running
 from tiflow.rpc.api.published import Publish
-from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.sdk.current import CurrentAttempt
 from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.published import Author, ValueBatch

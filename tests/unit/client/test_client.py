@@ -438,7 +438,7 @@ def test_wait_asks_for_an_answer_within_the_timeout_of_the_client(master: Any, m
 
 
 def test_the_error_of_a_wait_that_times_out_contains_the_state_of_the_job(client: Client, master: Any, monkeypatch):
-    monkeypatch.setattr("tiflow.rpc.patience.ANSWER_S", 60)
+    monkeypatch.setattr("tiflow.rpc.request_timeouts.ANSWER_S", 60)
     master.add_job("a", 3)
 
     with pytest.raises(TimeoutError, match=r"job a is still running after 0\.2 s \(0 of 3 tasks have ended\)"):

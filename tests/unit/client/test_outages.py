@@ -27,7 +27,7 @@ from tiflow.rpc import outage
 from tiflow.rpc.api.blobs import FindBlobs
 from tiflow.rpc.api.cluster import HOLD_MS_MAX
 from tiflow.rpc.channel import Channel, ReplyStream
-from tiflow.rpc.patience import UNREACHED_S_MAX
+from tiflow.rpc.request_timeouts import UNREACHED_S_MAX
 from tiflow.rpc.status import UNSENT, CallError, StatusCode, no_answer, trailing_metadata
 from tiflow.sched.state.cluster import Bounds
 from tiflow.spec.data.blobs import Route, Sources

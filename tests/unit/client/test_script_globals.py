@@ -8,7 +8,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from tiflow.exec.worker.loading import calls as worker_calls
-from tiflow.python import calls, hints, running
+from tiflow.python import calls, error_hints, running
 from tiflow.python.encoding import call_item
 from tiflow.python.pickling import classes, pickler, script
 from tiflow.python.pickling.constant_functions import snapshot_of
@@ -235,7 +235,7 @@ def test_a_lookup_by_a_string_fails_with_a_remedy(monkeypatch, lookup):
     with pytest.raises((NameError, RuntimeError)) as raised:
         processes.call(f"lambda: {lookup}")
 
-    assert "name the global in the function" in str(raised.value) + hints.add_note(raised.value)
+    assert "name the global in the function" in str(raised.value) + error_hints.add_note(raised.value)
     if "globals" not in lookup:
         assert processes.call(f"lambda: (STEP, Size, Counter) and {lookup}")
 

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiflow.exec.agent.actions import Assignment, CallEnd, Cancel, Kill, Run, call_id
+from tiflow.exec.agent.calls_per_worker import Death
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.agent.shared import Death
 from tiflow.spec.model import HUNG, RUN_ALONE, TIMED_OUT, Python, TaskSpec
 
 

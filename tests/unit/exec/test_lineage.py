@@ -9,8 +9,8 @@ import pytest
 
 from tiflow.base import shared_store
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.data import layout, outputs, persist
-from tiflow.exec.data.lineage import Lineage, LineageStore
+from tiflow.exec.data import layout, output_files, persist
+from tiflow.exec.data.set_aside import Lineage, LineageStore
 
 A: Lineage = (("a", 0),)
 EARLY, LATE = (*A, ("early", 10)), (*A, ("late", 20))
@@ -78,7 +78,7 @@ def test_an_attempt_that_a_restored_cluster_repeats_has_only_its_own_files(tmp_p
     (work := Path(sandbox, "c1")).mkdir(parents=True)
     for name in ("old", "new"):
         (work / name).touch()
-        outputs.collect(str(work), ["*"], layout.new_files(sandbox, 0, 1))
+        output_files.collect(str(work), ["*"], layout.new_files(sandbox, 0, 1))
         persist.store_files(sandbox, persist.AttemptKey(7, 0, 1))
 
     assert os.listdir(tmp_path / "files/7/0.1") == ["new"]

@@ -12,7 +12,7 @@ from tiflow.exec.agent.actions import EndedAttempt
 from tiflow.exec.data import logs
 from tiflow.exec.data.logs import BoundedLog, LogReader
 from tiflow.exec.data.task_logs import AttemptOutput, TaskLogs
-from tiflow.spec.keys import FIRST_FENCE_MAX
+from tiflow.spec.idempotency_keys import FIRST_FENCE_MAX
 
 STEPS = st.lists(st.one_of(st.integers(1, 3_000), st.just("read")), max_size=30)
 

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tiflow.exec.data import layout, outputs, persist
+from tiflow.exec.data import layout, output_files, persist
 
 
 def test_kept_files_and_their_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -13,7 +13,7 @@ def test_kept_files_and_their_directories_are_synced(tmp_path: Path, monkeypatch
     (sandbox / "c1/part").mkdir(parents=True)
     (sandbox / "c1/part/model").write_text("weights")
 
-    outputs.collect(str(sandbox / "c1"), ["part"], layout.new_files(str(sandbox), 0, 1))
+    output_files.collect(str(sandbox / "c1"), ["part"], layout.new_files(str(sandbox), 0, 1))
     persist.store_files(str(sandbox), persist.AttemptKey(7, 0, 1))
 
     assert (tmp_path / "files/7/0.1/part/model").exists()

@@ -15,7 +15,7 @@ from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import eventually
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.data import layout, outputs, persist
+from tiflow.exec.data import layout, output_files, persist
 from tiflow.exec.data.results import End, ResultWriter
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.python import PythonDriver
@@ -142,10 +142,10 @@ def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path,
 
     persist.store_ends(sandbox, FIRST, [end], has_outputs=True)
 
-    assert list(outputs.kept(str(tmp_path), 7)) == []
+    assert list(output_files.kept(str(tmp_path), 7)) == []
     for path, name in (("results/7", "3.1"), ("files/7/3.1", "key")):
         with pytest.raises(FileNotFoundError):
-            outputs.open_kept(str(tmp_path / path), name)
+            output_files.open_kept(str(tmp_path / path), name)
 
 
 async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

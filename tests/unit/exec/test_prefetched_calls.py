@@ -14,7 +14,7 @@ from tests.unit.exec.test_agent import leased, reports
 from tests.unit.exec.test_templates import shorten
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Kill, Run, Skip
 from tiflow.master.sessions.templates import SentTemplates
-from tiflow.security.signed import task_token
+from tiflow.security.task_tokens_and_tickets import task_token
 from tiflow.spec.model import Program, Python, TaskSpec
 
 WORK = Python("m:f", program=Program("v1"))

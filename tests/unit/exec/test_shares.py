@@ -3,8 +3,8 @@
 import shutil
 from types import SimpleNamespace
 
-from tiflow.exec.data import disk
-from tiflow.exec.data.shares import DiskShares
+from tiflow.exec.data import disk_monitor
+from tiflow.exec.data.project_disk_shares import DiskShares
 
 
 def test_the_files_are_read_again_only_when_the_free_space_has_changed(tmp_path, monkeypatch):
@@ -16,7 +16,7 @@ def test_the_files_are_read_again_only_when_the_free_space_has_changed(tmp_path,
         return 3_000 if directory.endswith("logs/7") else 0
 
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    monkeypatch.setattr(disk, "size_bytes", size_bytes)
+    monkeypatch.setattr(disk_monitor, "size_bytes", size_bytes)
     shares = DiskShares(str(tmp_path), 0)
     assert shares._check({7: "greedy"}) == []
     assert read

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tiflow.exec.worker.lifetime import Lifetime
+from tiflow.exec.worker.recycling import Lifetime
 from tiflow.exec.worker.surroundings.resources import Meter
 
 

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.sessions.absence import Absence
+from tiflow.master.sessions.master_absence import Absence
 from tiflow.master.views.jobs import full_error
 from tiflow.sched.actions import executors, retries
 from tiflow.sched.state.cluster import Ending

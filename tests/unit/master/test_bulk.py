@@ -16,7 +16,7 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.api.repairs import RepairService
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.jobs import ListJobs
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause, jobs
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.security.principal import USER, Caller, Principal
@@ -89,7 +89,7 @@ async def test_waiting_jobs_are_canceled_first_and_newer_jobs_are_spared(master:
         master.start(id=id)
     master.report(master.running()[0])
     master.start(id="d")
-    master.run(jobs.cancel, "c")
+    master.run(cancel_and_pause.cancel, "c")
     master.join("e1")
     for id in "efg":
         master.start(id=id)

@@ -14,9 +14,9 @@ from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.leader.executors.session_reader import BATCHES_PENDING_MAX
 from tiflow.master.sessions.session import UNSENT_BYTES_MAX
 from tiflow.master.sessions.templates import EncodedTaskSpec
-from tiflow.raft.storage.disk import DiskSpace
+from tiflow.raft.storage.disk_space import DiskSpace
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions import executors, jobs, maps
+from tiflow.sched.actions import cancel_and_pause, executors, maps
 from tiflow.sched.actions.admin.cluster import name_history
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import History
@@ -77,7 +77,7 @@ async def test_executors_learn_of_cancellations_drains_and_ends(stage: Stage):
         ([second], "drained"),
     ]
 
-    await stage.proposer.propose(jobs.cancel, "j")
+    await stage.proposer.propose(cancel_and_pause.cancel, "j")
     await stage.report(stage.event(0, "canceled"), stage.event(1, "canceled"))
     await stage.until(lambda: list(stage.received[-1].ended.job_uids) == [stage.job.uid])
 
@@ -127,7 +127,7 @@ async def test_the_last_acknowledgement_waits_for_another_message_unless_the_exe
 async def test_a_new_session_receives_what_it_has_missed_and_assignments_come_before_revocations(stage: Stage):
     first, second = (one.fence for one in stage.assignments())
     stage.leader.registration.close_session(stage.session)
-    await stage.proposer.propose(jobs.cancel, "j")
+    await stage.proposer.propose(cancel_and_pause.cancel, "j")
 
     await reconnect(stage, first, 7)
 

@@ -2,7 +2,7 @@
 
 from tests.unit.master.views.support import Viewed
 from tiflow.master.events.event_log import EventLog
-from tiflow.sched.actions import executors, jobs
+from tiflow.sched.actions import cancel_and_pause, executors
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.options import FollowUp
@@ -14,7 +14,7 @@ def test_each_change_is_one_event():
     cluster.function("flaky", on_failure=FollowUp(cluster.function()))
     cluster.start("flaky", id="a", by="ada")
     cluster.start(id="b", items=2)
-    cluster.run(jobs.cancel, "b", by="bob", reason="why")
+    cluster.run(cancel_and_pause.cancel, "b", by="bob", reason="why")
     cluster.join()
     cluster.report(cluster.running()[0], Code.RAISED, exit_code=3)
     cluster.advance(1)

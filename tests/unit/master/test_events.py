@@ -8,7 +8,7 @@ from tiflow.master.sessions.task_events import _success, record_event
 from tiflow.master.work import admission
 from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.state.calls import Code
 from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, Command, JobSpec, TaskSpec, decode_results
 

@@ -23,7 +23,7 @@ from tiflow.master.work import admission
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.codec import decode_request
 from tiflow.rpc.api.starts import SubmitJob
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, JobSpec, Python, Selector, TaskSpec
 

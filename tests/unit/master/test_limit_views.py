@@ -8,11 +8,12 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tiflow.errors import MASK
 from tiflow.master.api.limits import LimitService
-from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.limits import READS_MAX, LimitViews
+from tiflow.master.views.why_waiting import explain_job
 from tiflow.master.work import admission
 from tiflow.rpc.api.limits import ListLimits
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.security.principal import Principal
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import Command, JobSpec, TaskSpec
@@ -25,7 +26,7 @@ def start(cluster: Cluster, job_id: str, keys: list[str], limit: LimitSpec = EAC
     """Start a command with one task for each key."""
     use = LimitUse(limit, tuple(keys) if limit.key else ())
     task = TaskSpec(Command(("send",)), len(keys), limits=(use,), **fields)
-    token = jobs.Token(job_id, 1, cluster.now_ms)
+    token = repeated_starts.Token(job_id, 1, cluster.now_ms)
     return cluster.run(admission.start, admission.admit(JobSpec(job_id, task), "ada"), token).uid
 
 
@@ -49,7 +50,7 @@ async def test_paused_jobs_wait_but_are_not_in_the_queue():
     for number, key in enumerate("abbbbcc"):
         start(cluster, f"call-{number}", [key])
     start(cluster, "paused", ["c"] * 9)
-    cluster.run(jobs.set_paused, "paused", is_paused=True)
+    cluster.run(cancel_and_pause.set_paused, "paused", is_paused=True)
 
     info = await view(cluster)
 
@@ -92,7 +93,7 @@ async def test_keys_are_masked_like_their_arguments_even_after_their_calls(param
     assert f"limit each (per {parameter})" in explained(cluster, uid)
     assert "hunter2" not in explained(cluster, uid)
 
-    cluster.run(jobs.cancel, "j")
+    cluster.run(cancel_and_pause.cancel, "j")
     start(cluster, "open", ["ada"], LimitSpec("each", rate=rate, key="customer"))
     assert [one.key for one in (await view(cluster)).keys] == [MASK, MASK]
 

@@ -31,11 +31,11 @@ from tiflow.master.views.job_index import JobIndex
 from tiflow.master.work import admission, named_calls
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.python.encoding import plain_arguments
-from tiflow.sched.actions import jobs, workflows
+from tiflow.sched.actions import cancel_and_pause, workflows
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.demands import Conditions
-from tiflow.sched.state import sharing
+from tiflow.sched.state import interning
 from tiflow.sched.state.calls import Call, Code, Phase
 from tiflow.sched.state.cluster import RunTime
 from tiflow.sched.state.index import Index
@@ -82,7 +82,7 @@ def workflow() -> AppFunction:
 
 def forget_shared_values() -> None:
     """The caches are bounded, but too large to be neglected beside so few calls."""
-    for cache in vars(sharing).values():
+    for cache in vars(interning).values():
         if hasattr(cache, "cache_clear"):
             cache.cache_clear()
 
@@ -220,7 +220,7 @@ def test_an_entry_that_is_late_archives_one_job_at_a_time() -> None:
     cluster = Cluster(checks=False)
     cluster.function()
     for uid in [cluster.start() for _ in range(3)]:
-        cluster.run(jobs.cancel, cluster.id_of(uid))
+        cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     cluster.leader = SchedulerLeader(cluster.state, Conditions(cluster.connected, is_entry_late=lambda: True))
     cluster.now_ms += 3_600_000
 

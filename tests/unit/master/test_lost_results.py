@@ -7,7 +7,7 @@ from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.api.lost_results import is_replaced, rerun
 from tiflow.master.work.outcomes import encode_result
 from tiflow.rpc.api.jobs import RerunLost
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.state.calls import Phase
 from tiflow.spec.model import KeptResult
 
@@ -60,6 +60,6 @@ def test_a_job_that_has_ended_runs_again_only_if_a_user_asks(items: int | None, 
 
 def test_a_map_that_was_canceled_must_be_retried_first():
     cluster, uid = with_first_result(2)
-    cluster.run(jobs.cancel, "job")
+    cluster.run(cancel_and_pause.cancel, "job")
     with pytest.raises(FailedPrecondition, match=r"was stopped early \(it was canceled\)"):
         ask(cluster, uid, 0, missing=True)

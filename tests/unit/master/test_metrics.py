@@ -19,11 +19,11 @@ from tiflow import master
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring import gauges
+from tiflow.master.monitoring.function_stats import call_stats, total
+from tiflow.master.monitoring.job_metrics import WorkMetrics
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
-from tiflow.master.monitoring.stats import call_stats, total
-from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.views.job_index import JobIndex
-from tiflow.sched.actions import archive, jobs, workflows
+from tiflow.sched.actions import archive, cancel_and_pause, workflows
 from tiflow.sched.actions.schedules.definitions import put_schedule
 from tiflow.sched.state.calls import CallRequest, Code
 from tiflow.sched.state.cluster import Project, Template
@@ -67,9 +67,9 @@ def calls_in_master() -> Iterator[Counter[str]]:
 def test_each_event_counts_once():
     cluster = Counted()
     uid = cluster.start(cluster.function(retries=1, backoff_ms=60_000), id="j", items=10)
-    cluster.run(jobs.set_paused, "j", is_paused=True)
+    cluster.run(cancel_and_pause.set_paused, "j", is_paused=True)
     cluster.advance(50_000)
-    cluster.run(jobs.set_paused, "j", is_paused=False)
+    cluster.run(cancel_and_pause.set_paused, "j", is_paused=False)
     cluster.advance(2_000)
     cluster.join(slots=10)
     cluster.advance(4_000)
@@ -83,7 +83,7 @@ def test_each_event_counts_once():
     cluster.advance(500)
     cluster.join(slots=10)
     cluster.advance(1)
-    cluster.run(jobs.cancel, "j")
+    cluster.run(cancel_and_pause.cancel, "j")
     for call in cluster.running():
         cluster.report(call, Code.STOPPED)
     cluster.run(archive.delete_job, "j", uid)
@@ -172,10 +172,10 @@ def test_projects_have_few_series_whose_increase_is_exact():
         for items, name in enumerate(names, 1):
             cluster.run(lambda state, name=name: state.projects.put(Project(name)))
             cluster.start(cluster.function(f"{name}:f", project=name), id=f"{name}:j", project=name, items=items)
-        cluster.run(jobs.cancel, f"{names[0]}:j")
+        cluster.run(cancel_and_pause.cancel, f"{names[0]}:j")
         check(sum(range(2, 61)))
         for name in names:
-            cluster.run(jobs.cancel, f"{name}:j")
+            cluster.run(cancel_and_pause.cancel, f"{name}:j")
         check(0)
 
     assert increase == 120

@@ -12,8 +12,9 @@ from tiflow.master.replica import proposer as module
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import LogTime, Proposer
 from tiflow.raft.api import Member
-from tiflow.raft.storage.disk import DiskSpace
-from tiflow.sched.actions import executors, jobs, templates
+from tiflow.raft.storage.disk_space import DiskSpace
+from tiflow.sched.actions import cancel_and_pause, executors, jobs, templates
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state.calls import CallRequest, Phase
 from tiflow.sched.state.cluster import Executor, Template
@@ -33,11 +34,11 @@ class World:
 
     async def start(self, job_id: str, delay_ms: int = 0) -> None:
         await self.proposer.propose(templates.put_template, Template("f"))
-        token = jobs.Token(job_id, 1, self.proposer.now_ms())
+        token = repeated_starts.Token(job_id, 1, self.proposer.now_ms())
         await self.proposer.propose(jobs.start, CallRequest("f", id=job_id, delay_ms=delay_ms), token)
 
     async def cancel(self, job_id: str) -> None:
-        await self.proposer.propose(jobs.cancel, job_id)
+        await self.proposer.propose(cancel_and_pause.cancel, job_id)
 
     def phase(self, job_id: str) -> Phase:
         state = self.machine.state
@@ -151,7 +152,7 @@ async def test_a_nearly_full_disk_admits_only_actions_that_end_work_and_grants_n
 
         with pytest.raises(NoSpace):
             await world.start("d")
-        await world.proposer.propose(jobs.cancel, "b")
+        await world.proposer.propose(cancel_and_pause.cancel, "b")
         await world.proposer.propose(executors.expire, "u1", world.machine.state.executors["u1"].incarnation)
         assert [world.phase(job_id) for job_id in "abc"] == [Phase.QUEUED, Phase.CANCELED, Phase.QUEUED]
 

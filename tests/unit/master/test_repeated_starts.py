@@ -14,7 +14,7 @@ from tiflow.master.archive import mirror_source
 from tiflow.master.work import admission, named_calls
 from tiflow.meta.records import Position
 from tiflow.rpc.api.jobs import CheckJob
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.spec.model import JobSpec
 
 

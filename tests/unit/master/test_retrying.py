@@ -10,7 +10,7 @@ from tiflow.master.api.retrying_jobs import RetryingJobs
 from tiflow.master.views.jobs import listed_info
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.rpc.api.jobs import ListJobs
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.repairs.run_now import run_now
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.security.principal import USER, Principal
@@ -66,7 +66,7 @@ async def test_retrying_jobs_are_grouped_by_their_errors(master: Master):
     assert (ports.similar.count, other.reason) == (2, "KeyError")
     assert await found(master, signature=ports.similar.signature) == ["c", "a"]
     assert not await retrying.problems(master.state, Principal(USER, "bo", "viewer", projects=("other",)))
-    master.run(jobs.set_paused, "b", is_paused=True)
+    master.run(cancel_and_pause.set_paused, "b", is_paused=True)
     assert await retrying.problems(master.state, master.caller.principal) == [ports]
 
 

@@ -3,7 +3,7 @@
 from tests.unit.master.scheduled import MINUTE_MS, Scheduled
 from tiflow.master.api import schedule_grid
 from tiflow.master.api.schedule_grid import Grids
-from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.actions.schedules import definitions
 
 
@@ -21,7 +21,7 @@ async def test_times_without_a_job_keep_their_outcome_and_long_gaps_share_a_colu
     cluster.tick()
     assert await states(grids, cluster) == ["succeeded", "running", "missing"]
 
-    cluster.run(jobs.cancel, slow)
+    cluster.run(cancel_and_pause.cancel, slow)
     cluster.lose()
     cluster.run(definitions.set_paused, "s", is_paused=True)
     cluster.now_ms += 100_000 * MINUTE_MS

@@ -2,9 +2,9 @@
 
 from tests.unit.master.scheduled import MINUTE_MS, Scheduled
 from tiflow.master.views.schedules import problem_of, schedule_info
-from tiflow.sched.actions import jobs
 from tiflow.sched.actions.admin.projects import set_project
-from tiflow.sched.actions.schedules import backfills, definitions, firing
+from tiflow.sched.actions.duplicates import repeated_starts
+from tiflow.sched.actions.schedules import backfills, definitions, due_runs
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Project
 from tiflow.views.records import ScheduleInfo
@@ -52,7 +52,7 @@ def test_a_skipped_run_is_a_problem_only_if_the_earlier_run_seems_stuck():
 
 def test_a_regular_run_waits_for_a_triggered_run():
     cluster = Scheduled()
-    triggered = cluster.run(firing.trigger, "s", jobs.Token("user", 1, cluster.now_ms)).job_id
+    triggered = cluster.run(due_runs.trigger, "s", repeated_starts.Token("user", 1, cluster.now_ms)).job_id
 
     regular = cluster.tick()
 

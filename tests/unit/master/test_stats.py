@@ -9,11 +9,11 @@ import pytest
 
 from tests.unit.master.views.support import Viewed
 from tiflow.master.monitoring.durations import add_duration, percentile
-from tiflow.master.monitoring.stats import HOUR_MS, MINUTE_MS, SCALES, Period, store_period, total
+from tiflow.master.monitoring.function_stats import HOUR_MS, MINUTE_MS, SCALES, Period, store_period, total
+from tiflow.master.monitoring.job_metrics import WorkMetrics
 from tiflow.master.monitoring.trends import recent_trend, trend_of
-from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.sched.actions import templates
+from tiflow.sched.actions import app_versions
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Deploy, Template
 from tiflow.spec.model import DAY_MS
@@ -130,7 +130,7 @@ def test_statistics_are_deleted_with_their_app():
     cluster.call()
     cluster.store()
     cluster.call()
-    cluster.run(templates.delete_app, "app", cluster.state.apps["app"].deploy)
+    cluster.run(app_versions.delete_app, "app", cluster.state.apps["app"].deploy)
     cluster.deploy("v1", Template("app/f"))
 
     assert cluster.sum() == Period(0)

@@ -29,7 +29,7 @@ from tiflow.master.work.outcomes import encode_result
 from tiflow.python.encoding import call_parts
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.call_streams import CallsNews, CallsOfJob, OpenCalls, ReadParts, SubmitCalls
-from tiflow.sched.actions import jobs, submissions
+from tiflow.sched.actions import cancel_and_pause, submissions
 from tiflow.sched.state.calls import Code, Kind, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.security.principal import SUBMITTER, TASK, USER, VIEWER, Principal
@@ -394,7 +394,7 @@ def test_the_calls_of_a_canceled_job_end_with_its_error(masters: Masters):
     client = Client(masters)
     futures = [client.submit(b""), client.submit(b"")]
     client.talk()
-    masters.run(jobs.cancel, "calls")
+    masters.run(cancel_and_pause.cancel, "calls")
     futures.append(client.submit(b"too late"))
     client.talk()
     assert not client.outcomes

@@ -7,11 +7,11 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tiflow.errors import Unauthenticated
 from tiflow.master.auth.authentication import Authenticator
-from tiflow.sched.actions import jobs, maps
+from tiflow.sched.actions import cancel_and_pause, maps
 from tiflow.sched.actions.admin import tokens
 from tiflow.sched.state.calls import Call
 from tiflow.security.principal import SUBMITTER, VIEWER, Principal
-from tiflow.security.signed import task_token
+from tiflow.security.task_tokens_and_tickets import task_token
 
 KEY = b"k" * 32
 
@@ -66,7 +66,7 @@ def test_a_canceled_task_can_only_read():
     master.run(maps.cancel_items, first.owner, 0, 1, stops_running=True)
     assert [master.principal(call).role for call in (first, second)] == [VIEWER, SUBMITTER]
 
-    master.run(jobs.cancel, "j")
+    master.run(cancel_and_pause.cancel, "j")
     assert master.principal(second).role == VIEWER
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, ResourceExhausted
-from tiflow.master.leader import waits
+from tiflow.master.leader import waiting_tasks
+from tiflow.master.leader.full_disks import AVOIDED_S, Refusals
 from tiflow.master.leader.gpu_deadlocks import INDIRECT_DEADLOCK_S
-from tiflow.master.leader.refusals import AVOIDED_S, Refusals
-from tiflow.master.leader.waits import Waits
+from tiflow.master.leader.waiting_tasks import Waits
 from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions import attempts, submissions
 from tiflow.sched.state.calls import CallRequest, Phase
@@ -27,7 +27,7 @@ class World(Cluster):
         self.function()
         self.join(slots=slots, capacity=dict(GPU))
         self.begin_term()
-        self.now_s += waits.WAIT_TTL_S  # the term began long ago
+        self.now_s += waiting_tasks.WAIT_TTL_S  # the term began long ago
 
     def begin_term(self) -> None:
         raft = SimpleNamespace(cluster_id="here")
@@ -37,7 +37,7 @@ class World(Cluster):
     def wait(self, waiter: int, awaited: int, index: int = 0, *, cluster_id: str = "here", attempt: int = 1) -> None:
         self.waits.record_wait(CallingTask(cluster_id, waiter, index, attempt), awaited)
 
-    def log_changes(self, after_s: float = waits.BLOCK_DELAY_S) -> list[int]:
+    def log_changes(self, after_s: float = waiting_tasks.BLOCK_DELAY_S) -> list[int]:
         """Commit the changes that the leader would log, and return the blocked items of each."""
         self.now_s += after_s
         changes = self.waits.changes()
@@ -76,7 +76,7 @@ def test_a_silent_client_no_longer_waits():
     world.wait(world.start(), world.start())
 
     assert world.log_changes() == [1]
-    assert world.log_changes(waits.WAIT_TTL_S) == [0]
+    assert world.log_changes(waiting_tasks.WAIT_TTL_S) == [0]
 
 
 def test_a_new_leader_keeps_tasks_blocked_until_clients_had_time_to_contact_it():
@@ -86,7 +86,7 @@ def test_a_new_leader_keeps_tasks_blocked_until_clients_had_time_to_contact_it()
 
     world.begin_term()
 
-    assert world.log_changes(waits.WAIT_TTL_S - 1) == []
+    assert world.log_changes(waiting_tasks.WAIT_TTL_S - 1) == []
     assert world.log_changes(2) == [0]
 
 
@@ -127,11 +127,11 @@ def test_a_task_cannot_wait_for_a_call_that_needs_its_own_limit():
 def test_a_task_that_waits_for_room_is_blocked_tries_less_and_less_often_and_says_why():
     world = World()
     uid = world.start()
-    assert world.waits.record_stall(world[uid], 0, "it is full") == waits.STALL_PAUSE_S_MIN
+    assert world.waits.record_stall(world[uid], 0, "it is full") == waiting_tasks.STALL_PAUSE_S_MIN
     assert world.log_changes() == [1]
-    assert world.log_changes(waits.STALL_TTL_S) == []
+    assert world.log_changes(waiting_tasks.STALL_TTL_S) == []
 
-    assert world.waits.record_stall(world[uid], 0, "it is still full") > 3 * waits.STALL_PAUSE_S_MIN
+    assert world.waits.record_stall(world[uid], 0, "it is still full") > 3 * waiting_tasks.STALL_PAUSE_S_MIN
     assert world[uid].lease.is_stalled
     assert world.waits.stall_reason(uid) == "it is still full"
 

@@ -27,7 +27,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.worker.surroundings import environment, sent_directory, unfinished
 from tiflow.python.pickling import closures, constant_functions, pickler
-from tiflow.replay import mistakes
+from tiflow.replay import async_mistakes
 from tiflow.security import certificates
 from tiflow.security.tls import Tls, shown_authorities
 from tiflow.testing import EagerClient
@@ -365,4 +365,4 @@ def test_bytecode_shows_the_mistakes_of_an_async_workflow(source: str, problem: 
     function = eval(f"lambda: {source}", variables)
 
     with pytest.raises(FailedPrecondition, match=problem):
-        mistakes.check_function(function.__code__, variables)
+        async_mistakes.check_function(function.__code__, variables)

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.raft.conftest import SHORT_TIMEOUTS, until
 from tests.unit.raft.test_wal import indices, recovered
 from tiflow.errors import NoSpace, Unavailable
-from tiflow.raft.storage.disk import DiskGuard, DiskSpace
+from tiflow.raft.storage.disk_space import DiskGuard, DiskSpace
 from tiflow.raft.storage.wal import Rotate, WalFile, WalRecord, entry_record
 from tiflow.raft.storage.writer import WalWriter
 

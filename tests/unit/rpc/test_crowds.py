@@ -23,7 +23,7 @@ from tiflow.rpc.api.starts import StartAnswer, StartCall, StartJobs, StartNews
 from tiflow.rpc.api.status import GetStatus
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
-from tiflow.rpc.patience import Patience
+from tiflow.rpc.request_timeouts import Patience
 from tiflow.rpc.server import SpareStreams, Uploads
 
 

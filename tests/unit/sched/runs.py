@@ -7,10 +7,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.actions import jobs, workflows
+from tiflow.sched.actions import cancel_and_pause, workflows
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.repairs import manual_retries, retrying
-from tiflow.sched.actions.repairs.retrying import WorkflowRetry
+from tiflow.sched.actions.repairs import manual_retries, workflow_retries
+from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
 from tiflow.sched.actions.workflows import LeaseHolder, history
 from tiflow.sched.state.calls import Call, CallRequest, Code, Outcome
 from tiflow.sched.state.parts import Step
@@ -110,11 +110,11 @@ class Run:
         self.cluster.run(workflows.send_signal, self.job.request.id, 0, value.decode(), name, value)
 
     def cancel(self, *, force: bool = False) -> None:
-        self.cluster.run(jobs.cancel, self.job.request.id, force=force)
+        self.cluster.run(cancel_and_pause.cancel, self.job.request.id, force=force)
 
     def checked(self, *path: int, keeps_version: bool = False) -> WorkflowRetry:
         how = WorkflowRetry(path, keeps_version)
-        return replace(how, checked=retrying.plan(self.cluster.state, self.job, how)[0].digest)
+        return replace(how, checked=workflow_retries.plan(self.cluster.state, self.job, how)[0].digest)
 
     def retry(self, *path: int, how: WorkflowRetry | None = None) -> None:
         how = how or self.checked(*path)

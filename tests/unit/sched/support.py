@@ -9,8 +9,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from tests.unit.sched import invariants
-from tiflow.sched.actions import attempts, executors, jobs, templates
+from tiflow.sched.actions import app_versions, attempts, executors, jobs, templates
 from tiflow.sched.actions.attempts import Report
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import ArchiveUpdate, Machine
@@ -126,13 +127,15 @@ class Cluster:
     def deploy(self, version: str, *functions: Template, app: str = "app") -> None:
         known = self.state.apps.get(app)
         release = Release(app, version, token=f"deploy-{next(self._numbers)}")
-        self.run(templates.deploy, release, functions, known.deploy if known else 0)
+        self.run(app_versions.deploy, release, functions, known.deploy if known else 0)
 
     def starting(self, function: str = "f", *sources: InputSource, **fields: Any) -> Action:
         """Return the action that starts a job. `fields` are those of its request."""
         number = next(self._numbers)
         request = CallRequest(function, **{"id": f"job-{number}", **fields})
-        return partial(jobs.start, request=request, token=jobs.Token("client", number, self.now_ms), sources=sources)
+        return partial(
+            jobs.start, request=request, token=repeated_starts.Token("client", number, self.now_ms), sources=sources
+        )
 
     def start(self, function: str = "f", *sources: InputSource, **fields: Any) -> int:
         """Start a job, and return its uid."""

@@ -15,7 +15,7 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
-from tiflow.sched.actions import archive, templates
+from tiflow.sched.actions import app_versions, archive
 from tiflow.sched.actions.admin import cluster as cluster_actions
 from tiflow.sched.actions.admin import joining, projects, secrets, tokens
 from tiflow.sched.entries import UnreadableEntry
@@ -44,7 +44,7 @@ def test_a_deleted_project_leaves_nothing_to_a_new_project_with_its_name() -> No
         limits=(LimitSpec("team:api", rate=Rate(5, HOUR_MS)),), on_failure=FollowUp("team:app/alert")
     )
     functions = [Template("team:app/f", options=options, timing=Timing("@daily")), Template("team:app/alert")]
-    cluster.run(templates.deploy, Release("team:app", "v1", project="team"), functions, 0)
+    cluster.run(app_versions.deploy, Release("team:app", "v1", project="team"), functions, 0)
     cluster.run(lambda state: state.stats.put(StatsRow("team:app/f", "hour")))
     cluster.run(secrets.put_secret, Secret("team/password", "key", b"sealed"))
     cluster.run(cluster_actions.acknowledge, ("project", "team", ""), 1)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.state.calls import Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
@@ -98,6 +98,6 @@ def test_a_deploy_moves_no_waiting_call() -> None:
     assert b"calls" not in cluster.entries[-1]
 
     cluster.join(slots=3)
-    cluster.run(jobs.cancel, cluster.id_of(uids[1]))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uids[1]))
 
     assert [(call.uid, call.version) for call in cluster.drain_work()] == [(uids[0], "v2"), (uids[2], "v2")]

@@ -9,7 +9,7 @@ from tiflow.config.executor import load_executor
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.errors import InvalidArgument
 from tiflow.sched.actions.admin import projects
-from tiflow.sched.plan.scaling import group_loads
+from tiflow.sched.plan.autoscaling import group_loads
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.model import Dedication
 from tiflow.spec.parse import parse_selector

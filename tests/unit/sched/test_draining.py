@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
-from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.problems import full_projects
+from tiflow.master.views.why_waiting import explain_job
 from tiflow.sched.actions import quotas, templates, workflows
 from tiflow.sched.actions.admin import projects
-from tiflow.sched.actions.busy import holding
+from tiflow.sched.actions.busy import held_workflows
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.quotas import Level, QuotaExceeded
-from tiflow.sched.actions.schedules import definitions, firing
+from tiflow.sched.actions.schedules import definitions, due_runs
 from tiflow.sched.state.calls import CallRequest, Code, Kind, Outcome, Phase
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import FollowUp
@@ -98,16 +98,16 @@ def test_only_new_top_level_runs_are_held_back():
 def test_a_run_without_steps_is_not_held_back_once_it_shows_another_sign_of_having_begun():
     cluster, _ = short_of_memory()
     new = start_reserved(cluster).job
-    assert holding.must_wait(cluster.state, new)
+    assert held_workflows.must_wait(cluster.state, new)
 
     for begun in (replace(new, failures=1), replace(new, cleanup_from=1), replace(new, holds=(("api", ""),))):
-        assert not holding.must_wait(cluster.state, begun)
+        assert not held_workflows.must_wait(cluster.state, begun)
 
 
 def test_a_plain_job_is_never_held_back():
     cluster, _ = short_of_memory()
 
-    assert not holding.must_wait(cluster.state, start_reserved(cluster, "f").job)
+    assert not held_workflows.must_wait(cluster.state, start_reserved(cluster, "f").job)
 
 
 @pytest.mark.parametrize(("wait_ms", "phase"), [(None, Phase.RUNNING), (100_000, Phase.QUEUED)])
@@ -129,7 +129,7 @@ def test_the_run_of_a_schedule_is_not_held_back():
     run = Run.start(cluster)
     schedule = Schedule("s", Timing("0 0 1 1 *", "UTC", "skip", "skip"), request=CallRequest("w"), token="put")
     cluster.run(definitions.put_schedule, schedule, replaces=True)
-    scheduled = cluster.run(firing.trigger, "s", Token("user", 1, cluster.now_ms)).uid
+    scheduled = cluster.run(due_runs.trigger, "s", Token("user", 1, cluster.now_ms)).uid
     fetch(run, QUOTA * 13 // 16)
 
     cluster.join("e2")

@@ -8,14 +8,15 @@ from tests.unit.sched.test_schedules import HOUR_MS, MINUTE_MS, Scheduled
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition
 from tiflow.master.replica.clock_skew import check_clock_for_restore
-from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions import archive
 from tiflow.sched.actions.admin.cluster import set_origin
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.repairs import manual_retries
-from tiflow.sched.actions.schedules import firing
+from tiflow.sched.actions.schedules import due_runs
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.options import FollowUp
-from tiflow.spec.keys import derive_key, first_fence
+from tiflow.spec.idempotency_keys import derive_key, first_fence
 
 FOLLOW_UPS = own(on_failure=FollowUp("alert"), on_success=FollowUp("alert"))
 
@@ -101,8 +102,8 @@ def test_the_notification_of_a_missed_run_has_the_key_of_its_time() -> None:
 
 def test_a_trigger_with_an_idempotency_key_has_the_same_key_although_its_run_gets_another_id() -> None:
     def trigger(cluster: Cluster, client: str) -> str:
-        token = jobs.Token(client, 1, cluster.now_ms, is_idempotency_key=True)
-        return key(cluster, cluster.run(firing.trigger, "s", token).uid)
+        token = repeated_starts.Token(client, 1, cluster.now_ms, is_idempotency_key=True)
+        return key(cluster, cluster.run(due_runs.trigger, "s", token).uid)
 
     cluster = founded()
     copy = restored(cluster)

@@ -13,7 +13,7 @@ from tests.unit.sched.support import Cluster
 from tiflow.errors import Internal, ResourceExhausted
 from tiflow.raft.storage.wal import ENTRY_BYTES_MAX
 from tiflow.sched import entries
-from tiflow.sched.actions import duties, jobs, settling
+from tiflow.sched.actions import cancel_and_pause, settling, timers_and_chores
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.leader import BUG_PAUSE_MS, SchedulerLeader
 from tiflow.sched.machine import Machine
@@ -87,7 +87,9 @@ def test_a_duty_with_a_bug_holds_up_no_other_and_is_tried_again(duty: str, monke
     dependents = [cluster.start("f", InputSource(source)) for source in sources]
     with_bug = partial(failing_for, is_affected=lambda state, uid: is_poisoned(state.calls[uid]))
     if duty == "timer":
-        monkeypatch.setitem(duties.TIMER_HANDLERS, Timer.DELAY, with_bug(duties.TIMER_HANDLERS[Timer.DELAY]))
+        monkeypatch.setitem(
+            timers_and_chores.TIMER_HANDLERS, Timer.DELAY, with_bug(timers_and_chores.TIMER_HANDLERS[Timer.DELAY])
+        )
     else:
         monkeypatch.setattr(settling, "settle", with_bug(settling.settle))
 
@@ -113,7 +115,7 @@ def test_users_can_cancel_a_call_that_makes_the_planner_fail(monkeypatch: pytest
     monkeypatch.setattr(Planner, "plan", plan)
     cluster.start(id="poisoned")
     uid = cluster.start()
-    cluster.run(jobs.cancel, "poisoned")
+    cluster.run(cancel_and_pause.cancel, "poisoned")
     cluster.advance(BUG_PAUSE_MS)
 
     assert cluster[uid].phase is Phase.RUNNING

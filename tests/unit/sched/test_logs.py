@@ -6,7 +6,8 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.master.archive import rows
-from tiflow.sched.actions import archive, logs
+from tiflow.sched.actions import archive
+from tiflow.sched.actions.data import log_ends
 from tiflow.sched.state.calls import Code
 from tiflow.spec.data.logs import END_BYTES_MAX, LogEnd, StreamEnd
 
@@ -19,7 +20,7 @@ def keep(
     def action(state) -> None:
         for task in tasks:
             call = replace(cluster[uid], attempt=attempt)
-            logs.keep_end(state, cluster[uid], call, LogEnd(task, STREAMS), is_final=is_final)
+            log_ends.keep_end(state, cluster[uid], call, LogEnd(task, STREAMS), is_final=is_final)
 
     cluster.now_ms += 1
     cluster.run(action)

@@ -1,12 +1,12 @@
 """Which lease an attempt has, and what a silent executor loses."""
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.actions.recovery import leases
+from tiflow.sched.actions.recovery import long_leases
 
 
 def be_silent(cluster: Cluster, silent_ms: int) -> int | None:
     executor = cluster.state.executors[cluster.state.index.executors["e0"]]
-    return cluster.run(leases.end_expired, executor.uid, executor.incarnation, silent_ms)
+    return cluster.run(long_leases.end_expired, executor.uid, executor.incarnation, silent_ms)
 
 
 def ttls_ms(cluster: Cluster) -> list[int]:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import WALL_MS, Cluster, own
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.recovery import outages
 from tiflow.sched.actions.recovery.outages import DRIFT_MS, Gap, Offset, Readings
 from tiflow.sched.actions.repairs import manual_retries
@@ -94,7 +94,7 @@ def test_a_late_confirmation_shortens_only_the_periods_that_include_the_outage()
     cluster.advance(1)
     cluster.run(outages.begin_term, gap, readings(60, 0, None))
     newer = cluster.start()
-    cluster.run(jobs.cancel, cluster.id_of(retried))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(retried))
     cluster.run(manual_retries.retry, cluster.id_of(retried), retried, "again")
     assert cluster[short].outcome is None
 
@@ -109,7 +109,7 @@ def test_a_late_confirmation_shortens_only_the_periods_that_include_the_outage()
 def test_a_canceled_workflow_gets_its_grace_period_after_an_outage():
     cluster = cluster_with_workflow()
     run = Run.start(cluster, overrides=own(grace_ms=MINUTE_MS))
-    cluster.run(jobs.cancel, run.job.request.id)
+    cluster.run(cancel_and_pause.cancel, run.job.request.id)
 
     cluster.now_ms += 60 * MINUTE_MS
     cluster.leaderless_ms += 60 * MINUTE_MS

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.unit.sched import invariants
 from tests.unit.sched.planning import Site, cpu, keys, limit
 from tests.unit.sched.support import Cluster, own
-from tiflow.sched.actions import executors, grants, jobs, limits
+from tiflow.sched.actions import cancel_and_pause, executors, grants, limits
 from tiflow.sched.actions.limits import encode_keys
 from tiflow.sched.actions.templates import put_template
 from tiflow.sched.leader import SchedulerLeader
@@ -520,7 +520,7 @@ def change_at_random(site: Site, random: Random) -> None:
         case "wait":
             site.advance(random.choice([1, 1_000, 6_000]))
         case "cancel" if site.state.index.jobs:
-            site.run(jobs.cancel, random.choice(list(site.state.index.jobs)))
+            site.run(cancel_and_pause.cancel, random.choice(list(site.state.index.jobs)))
         case "restart":
             site.machine_with("b", slots=2)
         case "elect":
@@ -576,7 +576,7 @@ def test_no_call_waits_beside_room_and_the_planner_forgets_calls_that_have_ended
     invariants.check(site.state)
 
     for job_id in list(site.state.index.jobs):
-        site.run(jobs.cancel, job_id)
+        site.run(cancel_and_pause.cancel, job_id)
     site.drain_work()
     site.advance(2_000)
     entries = site.planner_entries()

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, Unavailable
-from tiflow.sched.actions import archive, jobs, limits, workflows
+from tiflow.sched.actions import archive, cancel_and_pause, limits, workflows
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.actions.recovery import takeover, unarchiving
+from tiflow.sched.actions.recovery import rebuild, unarchiving
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.actions.schedules import backfills
 from tiflow.sched.entries import cluster_of
@@ -149,7 +149,7 @@ def test_an_archived_call_that_was_waiting_gets_the_result_that_its_input_has_pr
     cluster = cluster_with_workflow(ended_kept_ms=1_000)
     source = cluster.start()
     uid = cluster.start("f", InputSource(source), id="mail")
-    cluster.run(jobs.cancel, "mail")
+    cluster.run(cancel_and_pause.cancel, "mail")
     cluster.advance(3_000)
     cluster.report(source, values=(b"pdf",))
 
@@ -208,13 +208,13 @@ def take_over(lost: Cluster, *, resumes: bool = True) -> Cluster:
     cluster.now_ms = lost.now_ms
     unfinished = [uid for uid in sorted(lost.state.index.jobs.values()) if lost[uid].outcome is None]
     for _ in range(2):  # the first leader fails just before the end
-        cluster.run(takeover.begin, "lost", lost.state.cluster_row.origin, lost.state.next_uid)
-        cluster.run(takeover.restore_receipts, lost.state.receipts.values())
-        cluster.commit(*(partial(takeover.restore_job, rows=rows_of_job(lost.state, uid)) for uid in unfinished))
-    cluster.run(takeover.finish)
+        cluster.run(rebuild.begin, "lost", lost.state.cluster_row.origin, lost.state.next_uid)
+        cluster.run(rebuild.restore_receipts, lost.state.receipts.values())
+        cluster.commit(*(partial(rebuild.restore_job, rows=rows_of_job(lost.state, uid)) for uid in unfinished))
+    cluster.run(rebuild.finish)
     cluster.join(slots=8)
     if resumes:
-        cluster.run(takeover.resume, with_limits=True)
+        cluster.run(rebuild.resume, with_limits=True)
     return cluster
 
 
@@ -232,7 +232,7 @@ def test_nothing_runs_or_fails_until_the_cluster_is_resumed() -> None:
     cluster.advance(60_000)
     assert [job.phase for job in cluster.state.calls.values() if job.uid != workflow] == [Phase.QUEUED] * 3
 
-    cluster.run(takeover.resume)
+    cluster.run(rebuild.resume)
     assert [cluster[uid].phase for uid in uids] == [Phase.RUNNING] * 3
     assert cluster[workflow].phase is Phase.PAUSED
 
@@ -248,9 +248,9 @@ def test_resuming_lifts_the_pause_of_a_limit_only_on_request_and_never_the_pause
     uids.append(cluster.run(lost.starting("app/f")).uid)
     cluster.run(limits.set_limit, "default", "default:mail", is_paused=True)
 
-    cluster.run(takeover.resume)
+    cluster.run(rebuild.resume)
     assert [cluster[uid].phase for uid in uids] == [Phase.QUEUED] * 4
-    cluster.run(takeover.resume, with_limits=True)
+    cluster.run(rebuild.resume, with_limits=True)
     assert [cluster[uid].phase for uid in uids] == [Phase.RUNNING, Phase.QUEUED, Phase.QUEUED, Phase.RUNNING]
 
 
@@ -289,7 +289,7 @@ def test_restored_jobs_start_from_their_beginning_with_their_keys_unless_they_ne
         lost.start(client="gone"): Phase.FAILED,
         lost.start(id="canceled"): Phase.CANCELED,
     }
-    lost.run(jobs.cancel, "canceled")
+    lost.run(cancel_and_pause.cancel, "canceled")
     newest_start = lost.starting()
     lost.run(newest_start)
 
@@ -300,9 +300,9 @@ def test_restored_jobs_start_from_their_beginning_with_their_keys_unless_they_ne
     assert cluster[running].lease.fence > lost[running].lease.fence
     assert cluster.run(newest_start).uid == lost.run(newest_start).uid
     with pytest.raises(FailedPrecondition, match="not taking over"):
-        cluster.run(takeover.restore_job, rows_of_job(lost.state, running))
+        cluster.run(rebuild.restore_job, rows_of_job(lost.state, running))
     with pytest.raises(FailedPrecondition, match="only an empty cluster"):
-        lost.run(takeover.begin, "other", "", 0)
+        lost.run(rebuild.begin, "other", "", 0)
 
 
 @pytest.mark.parametrize("was_resumed", [False, True])
@@ -311,10 +311,10 @@ def test_a_retry_does_not_repeat_lost_steps_unless_a_user_has_resumed_the_workfl
     uid = Run.start(lost, id="run").uid
     cluster = take_over(lost)
     if was_resumed:
-        cluster.run(jobs.set_paused, "run", is_paused=False)
+        cluster.run(cancel_and_pause.set_paused, "run", is_paused=False)
         cluster.report(uid, Code.RAISED)
     else:
-        cluster.run(jobs.cancel, "run")
+        cluster.run(cancel_and_pause.cancel, "run")
 
     cluster.run(manual_retries.retry, "run", uid, "retry")
 
@@ -336,7 +336,7 @@ def test_a_restored_workflow_that_is_resumed_adopts_and_resumes_its_child() -> N
     cluster = take_over(lost)
     run = Run(cluster, lost_run.uid)
 
-    cluster.run(jobs.set_paused, "run", is_paused=False)
+    cluster.run(cancel_and_pause.set_paused, "run", is_paused=False)
     assert cluster[child_uid].phase is Phase.PAUSED
     run.child(1)
     cluster.report(child_uid)
@@ -351,11 +351,11 @@ def test_the_child_of_a_canceled_workflow_is_not_restored_as_paused(has_parent_e
     child_rows = rows_of_job(lost.state, run.child(1).uid)  # the database has missed the cancellation of the child
     run.cancel()
     cluster = Cluster()
-    cluster.run(takeover.begin, "lost", "", lost.state.next_uid)
+    cluster.run(rebuild.begin, "lost", "", lost.state.next_uid)
     if not has_parent_ended:
-        cluster.run(takeover.restore_job, rows_of_job(lost.state, run.uid))
+        cluster.run(rebuild.restore_job, rows_of_job(lost.state, run.uid))
 
-    assert cluster.run(takeover.restore_job, child_rows).phase is Phase.CANCELED
+    assert cluster.run(rebuild.restore_job, child_rows).phase is Phase.CANCELED
 
 
 def test_a_child_that_is_older_than_its_parent_is_restored_to_continue() -> None:

@@ -8,9 +8,9 @@ import pytest
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import archive, jobs, workflows
-from tiflow.sched.actions.repairs import manual_retries, retrying, selection, upgrading
-from tiflow.sched.actions.repairs.retrying import WorkflowRetry
+from tiflow.sched.actions import archive, cancel_and_pause, workflows
+from tiflow.sched.actions.repairs import manual_retries, repeated_steps, upgrading, workflow_retries
+from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
 from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.parts import Rewind
@@ -94,8 +94,8 @@ def test_a_retry_keeps_the_steps_that_its_preview_has_shown(
     cluster = cluster_with_workflow(slice_rows=2)
     run = Run.start(cluster)
     function(run)
-    (move,) = retrying.plan(cluster.state, run.job, WorkflowRetry(path))
-    preview = selection.preview(cluster.state.workflows[run.uid], list(run.steps.values()), move.rewind)
+    (move,) = workflow_retries.plan(cluster.state, run.job, WorkflowRetry(path))
+    preview = repeated_steps.preview(cluster.state.workflows[run.uid], list(run.steps.values()), move.rewind)
 
     run.retry(*path)
 
@@ -115,7 +115,7 @@ def test_a_retry_of_many_steps_takes_small_entries_and_survives_an_election_and_
 
     cluster.commit(partial(manual_retries.retry, job_id=run.job.request.id, uid=0, token="t", how=run.checked(11)))
     assert (run.job.phase, len(run.steps) > 1_500) == (Phase.SUSPENDED, True)
-    cluster.commit(partial(jobs.cancel, job_id=run.job.request.id, force=True))
+    cluster.commit(partial(cancel_and_pause.cancel, job_id=run.job.request.id, force=True))
     cluster.elect()
     run.retry()
 
@@ -125,12 +125,12 @@ def test_a_retry_of_many_steps_takes_small_entries_and_survives_an_election_and_
 
 
 def test_too_many_new_keys_are_refused_before_anything_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(selection, "RENEWALS_MAX", 1)
+    monkeypatch.setattr(repeated_steps, "RENEWALS_MAX", 1)
     run = Run.start(cluster_with_workflow())
     _failures(run)
 
     with pytest.raises(ResourceExhausted):
-        selection.preview(run.cluster.state.workflows[run.uid], list(run.steps.values()), Rewind(1))
+        repeated_steps.preview(run.cluster.state.workflows[run.uid], list(run.steps.values()), Rewind(1))
     with pytest.raises(FailedPrecondition, match="since the check"):
         run.retry(how=WorkflowRetry((1,)))
 
@@ -201,7 +201,7 @@ def test_a_retry_that_cannot_work_is_refused_with_its_reason() -> None:
     with pytest.raises(InvalidArgument, match="only to workflows"):
         retry("mail", how=WorkflowRetry(keeps_version=True))
     with pytest.raises(FailedPrecondition, match="another job with the id mail"):
-        retrying.check_ids_are_free(cluster.state, run.job, [run.steps[3]])
+        workflow_retries.check_ids_are_free(cluster.state, run.job, [run.steps[3]])
     run.retry()
     cluster.report(run.uid)
     with pytest.raises(FailedPrecondition, match="has succeeded"):
@@ -332,7 +332,7 @@ def test_a_retry_is_refused_unless_the_current_version_was_checked() -> None:
         run.retry()
 
 
-def _upgrade(cluster: Cluster, move: retrying.Move) -> None:
+def _upgrade(cluster: Cluster, move: workflow_retries.Move) -> None:
     cluster.run(upgrading.upgrade, move.job.request.id, move.job.uid, move.digest)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.sched.planning import Site, cpu, limit
 from tests.unit.sched.support import own
-from tiflow.sched.actions import attempts, jobs, limits
+from tiflow.sched.actions import attempts, cancel_and_pause, limits
 from tiflow.sched.plan import reservations
 from tiflow.sched.plan.obstacles import Reason
 from tiflow.sched.plan.reservations import PATIENCE_MS
@@ -336,7 +336,7 @@ def test_reserved_room_is_released_when_its_call_cannot_use_it(site: Site) -> No
     site.advance(PATIENCE_MS)
     small = site.start("small")
 
-    site.run(jobs.cancel, site.id_of(canceled))
+    site.run(cancel_and_pause.cancel, site.id_of(canceled))
     assert site.reasons(small) == {Reason.RESERVED}
     site.run(limits.set_limit, "default", "default:api", is_paused=True)
 

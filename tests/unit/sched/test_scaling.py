@@ -8,7 +8,7 @@ from tests.unit.sched.planning import Site, cpu, keys, limit
 from tests.unit.sched.support import own
 from tiflow.sched.actions import executors
 from tiflow.sched.plan import fit
-from tiflow.sched.plan.scaling import GroupLoad, group_loads
+from tiflow.sched.plan.autoscaling import GroupLoad, group_loads
 from tiflow.sched.state.calls import Code
 from tiflow.spec.model import ExecutorGroup, Selector
 

@@ -11,11 +11,12 @@ from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS, Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tiflow.master.views.schedules import _backfill_info
-from tiflow.sched.actions import archive, jobs, templates
+from tiflow.sched.actions import app_versions, archive, cancel_and_pause
 from tiflow.sched.actions.admin import cluster as cluster_actions
 from tiflow.sched.actions.admin import projects
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.repairs import manual_retries
-from tiflow.sched.actions.schedules import backfills, definitions, firing, history
+from tiflow.sched.actions.schedules import backfills, definitions, due_runs, history
 from tiflow.sched.actions.schedules.runs import Items
 from tiflow.sched.leader import BUG_PAUSE_MS
 from tiflow.sched.state.calls import Call, CallRequest, Code, Phase, Role
@@ -61,7 +62,7 @@ class Scheduled(Cluster):
         self.settle()
 
     def trigger(self) -> int:
-        return self.run(firing.trigger, "s", jobs.Token("user", next(self._numbers), self.now_ms)).uid
+        return self.run(due_runs.trigger, "s", repeated_starts.Token("user", next(self._numbers), self.now_ms)).uid
 
     def backfill(self, start: str, end: str, only: tuple[str, ...] = (), **keywords: Any) -> None:
         days = (f"2027-01-15T{start}", f"2027-01-15T{end}")
@@ -236,12 +237,12 @@ def test_retried_runs_go_first_in_the_order_of_their_times() -> None:
 def test_a_run_that_is_canceled_or_paused_in_the_queue_lets_no_run_start_early_and_blocks_none() -> None:
     cluster = Scheduled()
     first, canceled, paused, last = (cluster.trigger() for _ in range(4))
-    cluster.run(jobs.cancel, cluster.id_of(canceled))
-    cluster.run(jobs.set_paused, cluster.id_of(paused), is_paused=True)
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(canceled))
+    cluster.run(cancel_and_pause.set_paused, cluster.id_of(paused), is_paused=True)
     assert [run.uid for run in cluster.running()] == [first]
 
     cluster.report(first)
-    cluster.run(jobs.set_paused, cluster.id_of(paused), is_paused=False)
+    cluster.run(cancel_and_pause.set_paused, cluster.id_of(paused), is_paused=False)
     cluster.run(definitions.delete_schedule, "s")
 
     assert [run.uid for run in cluster.running()] == [last]
@@ -299,7 +300,7 @@ def test_a_retried_day_waits_for_the_earlier_days_of_a_backfill() -> None:
     cluster.backfill("07:00", "07:01")
     cluster.advance(MINUTE_MS)
     later = max(cluster.state.calls)
-    cluster.run(jobs.cancel, cluster.id_of(later))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(later))
 
     cluster.retry(later)
 
@@ -428,8 +429,8 @@ def test_the_leader_supplies_the_items_of_each_run() -> None:
 
     def supply(items: Items) -> None:
         assert list(cluster.state.index.wanting_items) == ["s"]
-        cluster.run(firing.supply_items, "s", "the token of an older definition", Items(7))
-        cluster.run(firing.supply_items, "s", cluster.schedule.token, items)
+        cluster.run(due_runs.supply_items, "s", "the token of an older definition", Items(7))
+        cluster.run(due_runs.supply_items, "s", cluster.schedule.token, items)
 
     cluster.backfill("07:00", "07:01")
     cluster.advance(MINUTE_MS)
@@ -448,7 +449,9 @@ def test_a_trigger_with_an_idempotency_key_is_recognized_after_its_receipt_is_go
     cluster = Scheduled(cron="@yearly")
 
     def trigger(key: str) -> int:
-        return cluster.run(firing.trigger, "s", jobs.Token(key, 7, cluster.now_ms, is_idempotency_key=True)).uid
+        return cluster.run(
+            due_runs.trigger, "s", repeated_starts.Token(key, 7, cluster.now_ms, is_idempotency_key=True)
+        ).uid
 
     first = trigger("key")
     cluster.put(cron="@monthly")
@@ -534,7 +537,7 @@ def test_deploys_create_change_and_delete_the_schedules_of_an_app() -> None:
     with pytest.raises(AlreadyExists):
         cluster.deploy("v4", Template("app/g", timing=Timing("@daily")))
     assert cluster.state.apps["app"].versions[0] == "v1"
-    cluster.run(templates.delete_app, "app", cluster.state.apps["app"].deploy)
+    cluster.run(app_versions.delete_app, "app", cluster.state.apps["app"].deploy)
     assert list(cluster.state.schedules) == ["app.g"]
 
 

@@ -10,7 +10,7 @@ from tests.unit.sched.planning import Site, keys, limit
 from tests.unit.sched.support import own
 from tiflow.sched.plan import fit
 from tiflow.sched.plan.contenders import WORKFLOW_QUANTUM_MS
-from tiflow.sched.plan.recalls import PREFETCH_QUANTUM_MS, SEARCH_EVERY_MS
+from tiflow.sched.plan.prefetch_recalls import PREFETCH_QUANTUM_MS, SEARCH_EVERY_MS
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import RunTime
 from tiflow.spec.model import Selector

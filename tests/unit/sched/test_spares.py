@@ -7,7 +7,7 @@ import pytest
 from tests.unit.sched.planning import Site, cpu, limit
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import own
-from tiflow.sched.actions import executors, jobs, templates, workflows
+from tiflow.sched.actions import app_versions, cancel_and_pause, executors, workflows
 from tiflow.sched.actions.busy.spare_quantum import LOAD_MS_MAX, QUANTUM_MS, SLOT_WAIT_MS
 from tiflow.sched.plan.contenders import CLASSES_MAX
 from tiflow.sched.state.calls import Code, Phase
@@ -88,16 +88,16 @@ def test_pauses_drains_and_selectors_apply(site: Site):
     run = listening(site, selectors=(Selector("zone", "eq", ("a",)),))
     site.start()
     site.join("other")
-    site.run(templates.set_paused, "app", is_paused=True)
+    site.run(app_versions.set_paused, "app", is_paused=True)
     wake_without_slot(site, run)
     site.run(executors.drain, "e0")
-    site.run(templates.set_paused, "app", is_paused=False)
-    site.run(jobs.set_paused, run.job.request.id, is_paused=True)
+    site.run(app_versions.set_paused, "app", is_paused=False)
+    site.run(cancel_and_pause.set_paused, run.job.request.id, is_paused=True)
     site.run(executors.undrain, "e0")
     site.advance(SLOT_WAIT_MS)
     assert not in_spares(site)
 
-    site.run(jobs.set_paused, run.job.request.id, is_paused=False)
+    site.run(cancel_and_pause.set_paused, run.job.request.id, is_paused=False)
     site.elect()
     site.advance(SLOT_WAIT_MS)
 
@@ -106,10 +106,10 @@ def test_pauses_drains_and_selectors_apply(site: Site):
 
 def test_the_end_of_a_pause_or_of_a_drain_frees_the_spare_process_at_once(site: Site):
     first, second = listening(site), listening(site)
-    site.run(templates.set_paused, "app", is_paused=True)
+    site.run(app_versions.set_paused, "app", is_paused=True)
     wake_without_slot(site, first, second)
 
-    site.run(templates.set_paused, "app", is_paused=False)
+    site.run(app_versions.set_paused, "app", is_paused=False)
     assert in_spares(site) == [first.uid]
 
     site.run(executors.drain, "e0")

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import executors, jobs, workflows
+from tiflow.sched.actions import cancel_and_pause, executors, workflows
 from tiflow.sched.actions.calls import OUTCOME_IS_LOST, missed_job
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.quotas import QuotaExceeded
@@ -211,8 +211,8 @@ def test_a_process_reads_its_steps_in_pages_in_the_order_of_their_changes(monkey
 @pytest.mark.parametrize(
     "interruption",
     [
-        partial(jobs.set_paused, job_id="run", is_paused=True),
-        partial(jobs.cancel, job_id="run"),
+        partial(cancel_and_pause.set_paused, job_id="run", is_paused=True),
+        partial(cancel_and_pause.cancel, job_id="run"),
         partial(executors.drain, name="e0"),
     ],
 )
@@ -404,7 +404,7 @@ def test_a_child_that_its_parent_has_canceled_passes_on_the_failure_of_its_clean
 def test_the_reason_that_a_user_gives_for_a_pause_is_not_mistaken_for_a_lost_outcome() -> None:
     cluster = cluster_with_workflow()
     run = Run.start(cluster)
-    set_paused = partial(jobs.set_paused, job_id=run.job.request.id)
+    set_paused = partial(cancel_and_pause.set_paused, job_id=run.job.request.id)
 
     cluster.run(pause_at_lost_outcome, run.holder, StepSpec(1, JOB), "child")
     assert missed_job(run.job) == "child"

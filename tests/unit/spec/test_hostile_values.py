@@ -4,7 +4,7 @@ import pytest
 from msgspec import Raw, msgpack
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import calls, texts
+from tiflow.python import calls, previews
 from tiflow.python.encoding import ARGUMENTS, result_for_command
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.arguments import JsonArguments
@@ -30,9 +30,9 @@ def test_previews_show_only_the_size():
     data = msgpack.encode(TUPLES)
     item = msgpack.encode(msgpack.Ext(ARGUMENTS, msgpack.encode([[TUPLES], {}])))
 
-    assert texts.result_text(data).endswith("B>")
-    assert texts.item_text((), Raw(data)).endswith("B>")
-    assert texts.item_text((), Raw(item)).endswith("B>")
+    assert previews.result_text(data).endswith("B>")
+    assert previews.item_text((), Raw(data)).endswith("B>")
+    assert previews.item_text((), Raw(item)).endswith("B>")
 
 
 def test_a_value_is_not_converted_to_json():
@@ -50,4 +50,4 @@ def test_a_python_value_can_have_any_keys():
     data = calls.encode(TUPLES)
 
     assert calls.decode(data) == TUPLES
-    assert texts.result_text(data).startswith("{(0, 0): 0")
+    assert previews.result_text(data).startswith("{(0, 0): 0")

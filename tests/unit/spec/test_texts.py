@@ -15,7 +15,7 @@ from msgspec import Raw, msgpack
 
 from tiflow.base.secret_patterns import masked
 from tiflow.exec.agent.output_masking import Mask
-from tiflow.python import calls, texts
+from tiflow.python import calls, previews
 from tiflow.python.encoding import call_item
 from tiflow.python.raised import Raised
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, TEXT_CHARS_MAX
@@ -69,13 +69,13 @@ class Hostile(list[int]):
     ],
 )
 def test_a_master_shows_the_text_that_the_worker_would_make(value: object, text: str):
-    assert texts.value_text(value) == texts.result_text(calls.encode(value)) == text
+    assert previews.value_text(value) == previews.result_text(calls.encode(value)) == text
 
 
 def test_only_keys_that_identify_something_are_shown():
     for name in ("key", "keys", "Key", "primary_key", "cache_key", "object_key", "api_key_file"):
-        assert texts.join_arguments([name], [("", "7")]) == f"{name}=7"
-        assert texts.value_text({name: 7}) == f"{{'{name}': 7}}"
+        assert previews.join_arguments([name], [("", "7")]) == f"{name}=7"
+        assert previews.value_text({name: 7}) == f"{{'{name}': 7}}"
     for name in (
         "api_key",
         "apiKey",
@@ -87,7 +87,7 @@ def test_only_keys_that_identify_something_are_shown():
         "aws_s3_key",
         "key_password",
     ):
-        assert texts.join_arguments([name], [("", "7")]) == f"{name}=******"
+        assert previews.join_arguments([name], [("", "7")]) == f"{name}=******"
     assert masked({"key": 7}) == {"key": "******"}  # settings
 
 
@@ -139,15 +139,15 @@ def test_secrets_stay_hidden_in_pairs_commands_urls_and_classes_that_hide_them()
 
     secret = "hunter2"
     hidden = [Login(secret), Redacted(secret), Hidden(secret)]
-    assert texts.value_text(hidden) == "[<Login>, <Redacted>, <Hidden>]"
-    assert texts.value_text(["mysql", "--password", secret, "shop"]) == "['mysql', '--password', ******, 'shop']"
-    assert texts.value_text([("Authorization", secret), (Name("eu"),)]) == "[('Authorization', ******), ('eu',)]"
-    assert texts.value_text(("/data/tokens/a.txt", 7)) == "('/data/tokens/a.txt', 7)"
+    assert previews.value_text(hidden) == "[<Login>, <Redacted>, <Hidden>]"
+    assert previews.value_text(["mysql", "--password", secret, "shop"]) == "['mysql', '--password', ******, 'shop']"
+    assert previews.value_text([("Authorization", secret), (Name("eu"),)]) == "[('Authorization', ******), ('eu',)]"
+    assert previews.value_text(("/data/tokens/a.txt", 7)) == "('/data/tokens/a.txt', 7)"
     for name in ("db.password", "API Key", b"authorization", "--spring.datasource.password"):
-        assert secret not in texts.value_text((name, secret))
+        assert secret not in previews.value_text((name, secret))
     url = urlsplit(f"mysql://ada:{secret}@db/shop")
     for value in ({b"password": secret}, url, ["curl", "-u", f"ada:{secret}"], Unprintable(secret)):
-        assert secret not in texts.value_text(value)
+        assert secret not in previews.value_text(value)
 
 
 def test_no_code_of_the_user_runs_and_no_iterator_is_consumed():
@@ -158,7 +158,7 @@ def test_no_code_of_the_user_runs_and_no_iterator_is_consumed():
 
     numbers = itertools.count()
 
-    assert texts.value_text([Hostile([1]), Lazy(), numbers]) == "[<Hostile>, <Lazy>, <count>]"
+    assert previews.value_text([Hostile([1]), Lazy(), numbers]) == "[<Hostile>, <Lazy>, <count>]"
     assert next(numbers) == 0
 
 
@@ -166,37 +166,37 @@ def test_huge_and_endless_values_have_short_texts():
     endless: list[Any] = []
     endless += [endless] * 1_000
     for value in (endless, 10**100_000, "x" * 10_000_000, dict.fromkeys(map(str, range(100_000)), "y" * 1_000)):
-        assert 10 < len(texts.value_text(value)) <= TEXT_CHARS_MAX
+        assert 10 < len(previews.value_text(value)) <= TEXT_CHARS_MAX
 
 
 def test_arguments_have_their_names_and_a_long_one_leaves_room_for_the_others():
     def load(rows: str, token: str, region: str, *others: int, dry: bool) -> None: ...
 
-    text = texts.arguments_text(load, ("x" * 1_000, "hunter2", "asia", 7), {"dry": True})
+    text = previews.arguments_text(load, ("x" * 1_000, "hunter2", "asia", 7), {"dry": True})
 
     assert text.endswith("xx…', token=******, region='asia', 7, dry=True")
-    item = Raw(msgpack.encode(call_item(0, b"pickle", texts.describe_arguments([Point(1, 2), "hunter2"], {}))))
-    assert texts.item_text(("at", "password"), item) == "at=Point(x=1, y=2), password=******"
+    item = Raw(msgpack.encode(call_item(0, b"pickle", previews.describe_arguments([Point(1, 2), "hunter2"], {}))))
+    assert previews.item_text(("at", "password"), item) == "at=Point(x=1, y=2), password=******"
 
 
 def test_the_secrets_of_the_task_are_masked_before_a_text_is_cut(monkeypatch: pytest.MonkeyPatch):
     secret = "s3" * 500
-    monkeypatch.setattr(texts, "mask_secrets", Mask({"A": "p/a", "B": "p/b"}, {"A": secret, "B": "98765"}).text)
+    monkeypatch.setattr(previews, "mask_secrets", Mask({"A": "p/a", "B": "p/b"}, {"A": secret, "B": "98765"}).text)
     value = [f"is {secret}", 98765]
     encoded = calls.encode(value)
-    monkeypatch.setattr(texts, "mask_secrets", None)  # as on a master
+    monkeypatch.setattr(previews, "mask_secrets", None)  # as on a master
 
-    assert texts.result_text(encoded) == "['is [secret p/a]…', [secret p/b]]"
+    assert previews.result_text(encoded) == "['is [secret p/a]…', [secret p/b]]"
     assert calls.decode(encoded) == value
 
 
 def test_commands_and_tracebacks_are_masked():
     assert (
-        texts.command_text(["gzip", "--password", "hunter2", "a b", "{item}"])
+        previews.command_text(["gzip", "--password", "hunter2", "a b", "{item}"])
         == "gzip --password ****** 'a b' {item}"
     )
     raised = Raised("E", "login(password='hunter2')\n\x1b[2J" + "x" * 30_000 + "\nValueError: bad\n")
-    trace = texts.traceback_text(raised.encode())
+    trace = previews.traceback_text(raised.encode())
     assert trace.startswith("login(password=******)\n\\u001b[2J")
     assert trace.endswith("ValueError: bad\n")
     assert len(trace) <= 4_000
@@ -207,8 +207,8 @@ def test_no_pickle_is_loaded_and_damaged_data_shows_its_size(tmp_path: Path):
         def __reduce__(self) -> object:
             return Path.touch, (tmp_path / "loaded",)
 
-    assert texts.result_text(calls.encode(Attack())) == "<Attack>"
+    assert previews.result_text(calls.encode(Attack())) == "<Attack>"
     assert not (tmp_path / "loaded").exists()
     for data in (b"\xc1", b"\x91" * 900, *(msgpack.encode(msgpack.Ext(code, b"x")) for code in range(1, 6))):
-        assert texts.result_text(data) == texts.item_text((), Raw(data)) == f"<{len(data)} B>"
-        assert texts.traceback_text(data) == ""
+        assert previews.result_text(data) == previews.item_text((), Raw(data)) == f"<{len(data)} B>"
+        assert previews.traceback_text(data) == ""

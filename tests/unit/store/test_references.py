@@ -7,7 +7,7 @@ from tests.unit.sched.support import Cluster, own
 from tiflow.master.archive.backup_check import needs_of
 from tiflow.master.blobs.references import BlobRows
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.sched.actions import archive, templates, workflows
+from tiflow.sched.actions import app_versions, archive, templates, workflows
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.schedules.definitions import put_schedule
 from tiflow.sched.leader import SchedulerLeader
@@ -63,7 +63,7 @@ async def test_the_blobs_of_a_job_and_of_its_code_follow_its_life_cycle():
 async def test_a_failed_job_without_blobs_keeps_the_code_of_its_script_beside_an_app():
     world = World()
     world.join()
-    world.run(templates.deploy, Release("app", "v1"), [Template("app/f", blobs=blobs(1))], 0)
+    world.run(app_versions.deploy, Release("app", "v1"), [Template("app/f", blobs=blobs(1))], 0)
     world.run(templates.put_template, Template("g", blobs=blobs(2)))
 
     world.report(world.start("g", id="j"), Code.RAISED)
@@ -97,13 +97,13 @@ async def test_pages_inputs_and_steps_have_blobs():
 
 async def test_apps_and_schedules_keep_their_blobs_on_masters():
     world = World()
-    app = world.run(templates.deploy, Release("app", "v1", blobs=blobs(1)), [Template("app/f", blobs=blobs(2))], 0)
+    app = world.run(app_versions.deploy, Release("app", "v1", blobs=blobs(1)), [Template("app/f", blobs=blobs(2))], 0)
     world.run(templates.put_template, Template("g", blobs=blobs(3)))
     world.run(put_schedule, Schedule("s", Timing("0 0 29 2 *"), CallRequest("g", blobs=blobs(4))))
     assert await world.uses() == dict.fromkeys((1, 2, 3, 4), Use.ACTIVE)
     assert len((await world.rows.find()).scheduled) == 4
 
-    world.run(templates.delete_app, "app", app.deploy)
+    world.run(app_versions.delete_app, "app", app.deploy)
     assert await world.uses() == dict.fromkeys((3, 4), Use.ACTIVE)
 
 

@@ -36,7 +36,7 @@ def outlast_outages(timeout_s: float | None = None) -> None:
 
     Reads still fail if no master has ever answered.
     """
-    from tiflow.rpc.patience import UNLIMITED, Wait
+    from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 
     masters = connect()._masters
     masters.patience.wait_of_reads = UNLIMITED if timeout_s is None else Wait(time.monotonic() + timeout_s)

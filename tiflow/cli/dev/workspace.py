@@ -8,8 +8,8 @@ from threading import Lock
 
 from tiflow.base.env_file import ENV_FILE, read_env_file
 from tiflow.cli.common.output import echo, plural, print_error
-from tiflow.client.apps.members import COPIES, copied_members
 from tiflow.client.apps.settings import find_root, read_settings
+from tiflow.client.apps.workspace_members import COPIES, copied_members
 from tiflow.errors import InvalidArgument
 from tiflow.exec.data.layout import WORK_DIR_PATTERN
 

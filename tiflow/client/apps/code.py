@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from tiflow.client.apps.celery_settings import CELERY_VARIABLE
 from tiflow.client.apps.files import explaining_errors
-from tiflow.client.apps.members import copied_members
 from tiflow.client.apps.settings import MODULES_MAX, AppSettings
+from tiflow.client.apps.workspace_members import copied_members
 from tiflow.client.shipping.package_files import read_package_files
 from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.uploads import Upload

@@ -18,8 +18,8 @@ from pathlib import PurePosixPath
 
 from tiflow.base import terminal
 from tiflow.base.paths import with_slashes
-from tiflow.client.apps.members import copied_members
 from tiflow.client.apps.settings import AppSettings
+from tiflow.client.apps.workspace_members import copied_members
 from tiflow.client.shipping import inputs, working_dir
 from tiflow.client.shipping.packing import SentFile, file_source
 from tiflow.errors import InvalidArgument

@@ -79,7 +79,7 @@ class Apps:
                 error, the traceback is attached as a note.
             FailedPrecondition: No executor imported the version in time, or a concurrent deploy finished first.
         """
-        from tiflow.client.apps import check, code, files, functions, members, origin, settings
+        from tiflow.client.apps import code, files, functions, import_check, origin, settings, workspace_members
 
         check_type("environment", environment, str)
         check_type("project", project, str)
@@ -99,12 +99,12 @@ class Apps:
             upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
                 if not dry_run:
-                    check.forget_refused(client, known.name)
+                    import_check.forget_refused(client, known.name)
                 return Deployment(known.name, version.id, version.id, project=project)
-            commit = origin.read_commit(app.root, sources, members.copied_members(app))
+            commit = origin.read_commit(app.root, sources, workspace_members.copied_members(app))
             checksums = origin.checksums(sources)
             old_names = {one.target: one.name for one in known.functions} if known else {}
-            found = check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
+            found = import_check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
             built = functions.build_functions(app, sources, found.functions, upload)
             version = replace(code.with_findings(version, found), functions=built, classes=found.classes)
             upload.flush()
@@ -112,7 +112,7 @@ class Apps:
             token = ids.new_uid(client._rng)
             done = client._masters.call(DeployApp(name, version, token, replaces, dry_run, commit, checksums))
         if not dry_run:
-            check.forget_refused(client, done.name)
+            import_check.forget_refused(client, done.name)
         return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
 
     def get(

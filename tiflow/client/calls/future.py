@@ -21,7 +21,7 @@ from tiflow.errors import CallCanceled, TaskFailed, escape
 from tiflow.python import calls
 from tiflow.python.future import seconds_of, timed_out
 from tiflow.python.running import check_may_block
-from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.spec.failures import describe
 

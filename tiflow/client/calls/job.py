@@ -15,7 +15,7 @@ from tiflow.base import bitsets
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.inputs import PendingCall
 from tiflow.client.calls.parts import Part, Parts
-from tiflow.client.fetch import StoredResult
+from tiflow.client.large_results import StoredResult
 from tiflow.client.outcomes import TaskOutcome, outcomes_in
 from tiflow.errors import CallCanceled, FailedPrecondition
 from tiflow.rpc.api.call_streams import (

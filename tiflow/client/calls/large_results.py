@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.job import CallsJob
 from tiflow.client.connection import Connection
-from tiflow.client.fetch import Fetcher, StoredResult
+from tiflow.client.large_results import Fetcher, StoredResult
 from tiflow.client.outcomes import FETCH_THREADS, OutcomeReader, TaskOutcome
 from tiflow.client.shipping.refs import Ref, of_outcome
 from tiflow.client.threads import OnDemandThreads
-from tiflow.rpc.patience import UNLIMITED
+from tiflow.rpc.request_timeouts import UNLIMITED
 from tiflow.spec.data.blobs import ResultFile
 
 FETCH_BYTES_MAX = 4 << 20  #: size of results that are fetched at the same time; a larger one is fetched alone

@@ -35,7 +35,7 @@ from tiflow.client.calls.job import CallsJob
 from tiflow.client.calls.large_results import LargeResults
 from tiflow.client.calls.output import ShownOutput
 from tiflow.client.connection import Connection
-from tiflow.client.fetch import StoredResult
+from tiflow.client.large_results import StoredResult
 from tiflow.client.submission import usable_slots
 from tiflow.client.threads import OnDemandThreads
 from tiflow.errors import CallCanceled, OutcomeUnknown, ResourceExhausted, TiflowError, Unauthenticated, Unavailable
@@ -45,7 +45,7 @@ from tiflow.rpc.api.jobs import GetJob
 from tiflow.rpc.api.request import outcome_unknown
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours, no_answer
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX
 from tiflow.spec.model import Python

@@ -10,7 +10,7 @@ from msgspec import msgpack
 from tiflow.client.calls.queue import SubmitQueue
 from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import CallPacker
-from tiflow.python import calls, running, texts
+from tiflow.python import calls, previews, running
 from tiflow.python.identity import identity_of
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import Function, find_by_name, name_of
@@ -68,7 +68,7 @@ class Prepared:
         self.parameters: tuple[str, ...] | None = None
         # the items of a chunk have no names by which a secret could be recognized
         if self.template.task_spec.show_values and not isinstance(function, calls.CallEach):
-            self.parameters = texts.parameter_names(function)
+            self.parameters = previews.parameter_names(function)
 
     def pickle_function(self, *, may_change: bool) -> calls.PickledFunction:
         """See `PickledFunction`."""

@@ -23,7 +23,7 @@ from tiflow.client.start_batches import Batch, start_many, start_one
 from tiflow.client.submission import check_imported, check_traveling, checked_options
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
-from tiflow.python import middleware, texts
+from tiflow.python import middleware, previews
 from tiflow.python.commands import line_of
 from tiflow.python.identity import with_filled_key
 from tiflow.python.limits import KeyReader, with_own_limit
@@ -164,7 +164,7 @@ class ClusterRunner:
                 continue
             call.options = prepared.options
             if parameters is not None:
-                call.text = texts.join_arguments(parameters, texts.describe_arguments(args, kwargs))
+                call.text = previews.join_arguments(parameters, previews.describe_arguments(args, kwargs))
             if type(call.function) is not bytes or type(call.arguments) is not bytes:
                 call.packed = [one for one in (call.function, call.arguments) if isinstance(one, Packed)]
             ready.append(call)

@@ -27,7 +27,7 @@ from tiflow.errors import (
 )
 from tiflow.rpc.api.access import GetCaller
 from tiflow.rpc.api.blobs import FindBlobs, KeepBlobs, ReadBlobs, WriteBlobs
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.data.blobs import PART_BYTES, BlobPart, BlobPinStatus, ResultFile, Route

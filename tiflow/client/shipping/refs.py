@@ -17,9 +17,9 @@ from tiflow.python import calls, future
 from tiflow.python.pickling import culprits, packing, pickler
 from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.pickling.packing import Package
+from tiflow.python.previews import Summarized
 from tiflow.python.runner import running_loop
-from tiflow.python.texts import Summarized
-from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob, InputJob
 

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Self
 from tiflow.client.shipping.blobs import ClientBlobs, Read
 from tiflow.client.shipping.pins import HeldPin
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.rpc.patience import UNLIMITED
+from tiflow.rpc.request_timeouts import UNLIMITED
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
 from tiflow.spec.model import Blob
 

@@ -18,7 +18,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.client.start_batches import Batch
 from tiflow.client.workflows import determinism
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, code, running, texts, workflows
+from tiflow.python import calls, code, previews, running, workflows
 from tiflow.python.identity import with_identity
 from tiflow.python.limits import KeyReader
 from tiflow.python.pickling import classes, culprits, manifest, pickler, versions
@@ -101,7 +101,7 @@ def add_run(batch: Batch, job: Function, args: tuple[Any, ...], kwargs: Mapping[
         known = job._reusable = _Description(job, upload)
     given = known.given
     keys = [KeyReader(job, given).keys(args, kwargs)] if "limit" in given else []
-    preview = texts.arguments_text(job, args, kwargs) if given.get("show_values", True) else ""
+    preview = previews.arguments_text(job, args, kwargs) if given.get("show_values", True) else ""
     work, attachments = replace(known.work, input_jobs=input_jobs), known.attachments + item.attachments(0)
     call = _WorkflowJob(work, items_encode([item]), attachments, given, {}, preview, item, upload)
     has_cron = "cron" in job._explicit_options

@@ -8,8 +8,8 @@ import math
 from msgspec import Struct
 
 from tiflow.exec.agent.actions import Action, Skip, Stage
+from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX, STARTED_AFTER_S
 from tiflow.exec.agent.leases import Lease
-from tiflow.exec.agent.shared import LOAD_S_MAX, STARTED_AFTER_S
 
 TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly seen a Skip
 YIELDED_S_MAX = 0.5  #: this much of a workflow's time without its slot does not count toward STARTED_AFTER_S

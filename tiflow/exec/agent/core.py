@@ -12,6 +12,7 @@ from typing import Unpack
 
 from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Skip, Stage
 from tiflow.exec.agent.batch_size import Paces
+from tiflow.exec.agent.calls_per_worker import Death
 from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.blocking import Blocking
 from tiflow.exec.agent.decisions.dispatch import Dispatch
@@ -30,7 +31,6 @@ from tiflow.exec.agent.lease_expiry import ExecutorLease
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.report_queue import ReportQueue, TaskEnd, Used
-from tiflow.exec.agent.shared import Death
 from tiflow.exec.agent.slots import Slots
 from tiflow.spec.model import EXECUTOR_FAULT, Result
 

@@ -6,7 +6,7 @@ A reservation counts like a running batch, so nothing can keep a member from sta
 from collections.abc import Iterator
 from itertools import chain
 
-from tiflow.exec.agent.devices import DeviceHolder, Share
+from tiflow.exec.agent.gpu_choice import DeviceHolder, Share
 from tiflow.exec.agent.leases import Lease, Leases
 
 

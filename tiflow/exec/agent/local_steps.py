@@ -10,7 +10,7 @@ and marks the process as stopped before it handles another event, the process se
 
 from msgspec import Struct
 
-from tiflow.exec.agent.shared import STARTED_AFTER_S
+from tiflow.exec.agent.calls_per_worker import STARTED_AFTER_S
 from tiflow.spec.model import GRACE_MS
 
 STEP_CHECK_S = STARTED_AFTER_S  #: a task's own timeout is not checked any sooner either

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Sequence
 
 from tiflow.exec.agent.actions import Assignment
-from tiflow.exec.agent.devices import Warm
+from tiflow.exec.agent.calls_per_worker import Beats
+from tiflow.exec.agent.gpu_choice import Warm
 from tiflow.exec.agent.local_steps import TimedStep
-from tiflow.exec.agent.shared import Beats
 from tiflow.spec.data.logs import LogEnd
 
 

@@ -9,10 +9,10 @@ from collections.abc import Container, Iterable
 
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.batches import Batch
-from tiflow.exec.agent.devices import DeviceHolder, Share
+from tiflow.exec.agent.calls_per_worker import SharedProcess
 from tiflow.exec.agent.gangs import GangReservations
+from tiflow.exec.agent.gpu_choice import DeviceHolder, Share
 from tiflow.exec.agent.leases import Lease, Leases
-from tiflow.exec.agent.shared import SharedProcess
 
 
 class Slots:

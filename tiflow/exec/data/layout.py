@@ -2,12 +2,12 @@
 
     results/<job uid>/<index>.<attempt>
     results/<job uid>/shared.<directory>                 marks a job with results there in the shared store
-    files/<job uid>/<index>.<attempt>/…                  output files of tasks; see `outputs`
+    files/<job uid>/<index>.<attempt>/…                  output files of tasks; see `output_files`
     logs/<job uid>/<index>.<attempt>.out, .err           see `logs`
     logs/workers.log                                     output of worker processes outside of tasks
-    results/, files/, logs/<job uid>.<history>           data of other clusters; see `lineage`
-    histories.json                                       see `lineage`
-    projects.msgpack                                     the project of each job; see `shares`
+    results/, files/, logs/<job uid>.<history>           data of other clusters; see `set_aside`
+    histories.json                                       see `set_aside`
+    projects.msgpack                                     the project of each job; see `project_disk_shares`
     work/<sandbox>/                                      the only directory that a task's process can use
     work/<sandbox>/<process>/, tmp/, token               its working directory, temporary files and token
     work/<sandbox>/progress                              see `tiflow.python.progress`
@@ -26,7 +26,7 @@
     tls/…                                                see `joining`
     attempts.db                                          see `attempts`
     journal                                              the report spool; see `reports.spool`
-    probe                                                see `disk`
+    probe                                                see `disk_monitor`
 
 Standard library only: worker processes import this.
 """

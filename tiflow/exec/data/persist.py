@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from tiflow.base.files import sync_directory
 from tiflow.exec.agent.actions import Run
-from tiflow.exec.data import layout, outputs
+from tiflow.exec.data import layout, output_files
 from tiflow.exec.data.results import End
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.spec.failures import cut
 from tiflow.spec.model import KeptResult, Result
 
-ENTRIES_MAX = 3 * outputs.FILES_MAX  #: files and directories of one attempt
+ENTRIES_MAX = 3 * output_files.FILES_MAX  #: files and directories of one attempt
 
 
 class AttemptKey(NamedTuple):

@@ -24,7 +24,7 @@ from tiflow.daemon.log.sinks import write_blocking
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.data.logs import BoundedLog, log_path
 from tiflow.exec.data.recent_output import RecentOutput
-from tiflow.exec.data.stored_logs import StoredLogs
+from tiflow.exec.data.shared_store_logs import StoredLogs
 from tiflow.exec.dev.feed import Feed, dropped_notice
 from tiflow.spec import names
 from tiflow.spec.data.logs import END_BYTES_MAX, LogEnd, StreamEnd

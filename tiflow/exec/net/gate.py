@@ -14,7 +14,7 @@ from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET
 from tiflow.rpc.server import Connections, Uploads
 from tiflow.security import rights
 from tiflow.security.principal import MASTER, USER, VIEWER, Principal
-from tiflow.security.signed import Ticket, read_ticket
+from tiflow.security.task_tokens_and_tickets import Ticket, read_ticket
 
 _READER = Principal(USER, "with a ticket", VIEWER)
 _ENDED = "the ticket is no longer valid; get a new one from the leader"

@@ -13,12 +13,12 @@ from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data.disk import DiskMonitor
+from tiflow.exec.data.disk_monitor import DiskMonitor
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.session import LeaderSession
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.security import expiry
+from tiflow.security import certificate_expiry
 from tiflow.security.tls import Tls
 from tiflow.web.monitoring import health_routes, metrics_route
 from tiflow.web.server import WebServer, listen
@@ -90,5 +90,5 @@ class ExecutorMonitoring:
         page.counter("tiflow_executor_data_fetched_bytes_total", "Data from executors and masters", fetched_bytes)
         page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
         self._process.write(page)
-        expiry.write_metrics(page, tls)
+        certificate_expiry.write_metrics(page, tls)
         return await page.render()

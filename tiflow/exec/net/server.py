@@ -18,7 +18,7 @@ from tiflow.base.secret_patterns import masked_settings
 from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, redact
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import layout, logs, outputs
+from tiflow.exec.data import layout, logs, output_files
 from tiflow.exec.run.driver import RunningTasks
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.worker_process import WorkerProcess
@@ -105,9 +105,9 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         task = (self._data_dir, request.job_uid, request.index, request.attempt)
         try:
             if request.file:
-                file = outputs.open_kept(layout.files_path(*task), request.file)
+                file = output_files.open_kept(layout.files_path(*task), request.file)
             else:
-                file = outputs.open_kept(*os.path.split(layout.result_path(*task, request.exception)))
+                file = output_files.open_kept(*os.path.split(layout.result_path(*task, request.exception)))
         except (FileNotFoundError, PermissionError):
             what = f"file {request.file}" if request.file else "result"
             raise NotFound(
@@ -138,7 +138,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         return pb.Chunk(data=msgpack.encode(host))
 
     async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:
-        found = outputs.kept(self._data_dir, request.job_uid)
+        found = output_files.kept(self._data_dir, request.job_uid)
         loop = asyncio.get_running_loop()
         while files := await loop.run_in_executor(self._lister, lambda: list(islice(found, FILES_PER_MESSAGE))):
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])

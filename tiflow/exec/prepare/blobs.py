@@ -17,7 +17,7 @@ from tiflow.daemon.tasks import first
 from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import layout, outputs
+from tiflow.exec.data import layout, output_files
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.step import doing
 from tiflow.exec.worker.loading.pages import MemoryPages
@@ -88,9 +88,9 @@ class ExecutorBlobs:
     def _open_result(self, result: ResultFile, sha256: str) -> BinaryIO:
         task = self._data_dir, result.job_uid, result.index, result.attempt
         try:
-            return outputs.open_kept(*os.path.split(layout.result_path(*task)))
+            return output_files.open_kept(*os.path.split(layout.result_path(*task)))
         except FileNotFoundError:
-            return outputs.open_kept(*os.path.split(layout.result_path(*task, exception=sha256)))
+            return output_files.open_kept(*os.path.split(layout.result_path(*task, exception=sha256)))
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """See `step.py`."""

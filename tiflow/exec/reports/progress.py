@@ -1,5 +1,5 @@
 """Best-effort reports on running tasks: their progress (see `tiflow.python.progress`) and their resource usage (see
-`tiflow.exec.run.sampler`). The session sends only the newest report of each kind."""
+`tiflow.exec.run.usage_sampler`). The session sends only the newest report of each kind."""
 
 import os
 import time
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from tiflow.exec.agent.actions import Assignment
-from tiflow.exec.agent.shared import Beats
+from tiflow.exec.agent.calls_per_worker import Beats
 from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
 from tiflow.exec.sandboxes.pool import Sandbox

@@ -11,7 +11,7 @@ from tiflow.exec.agent.actions import Action, Perform, Run, Stage
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
 from tiflow.exec.data.results import ResultTooLarge
-from tiflow.exec.run.output_files import OutputCollector
+from tiflow.exec.run.output_collector import OutputCollector
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.supervisor.protocol import (
     ChildEnded,
@@ -21,7 +21,7 @@ from tiflow.exec.supervisor.protocol import (
 from tiflow.spec import names
 from tiflow.spec.failures import cut
 from tiflow.spec.follow_ups import event_variables
-from tiflow.spec.keys import item_key
+from tiflow.spec.idempotency_keys import item_key
 from tiflow.spec.model import THREAD_VARIABLES
 
 #: The number of a batch, the index of its running task, and the time at which that task started (see `procs.now`).

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Assignment, Run
-from tiflow.exec.agent.shared import LOAD_S_MAX
+from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
 from tiflow.exec.linux import procs

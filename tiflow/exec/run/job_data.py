@@ -10,7 +10,7 @@ import structlog
 from tiflow.base import shared_store
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
-from tiflow.exec.data.lineage import LineageStore
+from tiflow.exec.data.set_aside import LineageStore
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.sandboxes.pool import REMOVER

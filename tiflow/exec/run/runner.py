@@ -21,18 +21,18 @@ from tiflow.exec.agent.actions import (
     Stage,
     Terminate,
 )
-from tiflow.exec.agent.shared import Beats
+from tiflow.exec.agent.calls_per_worker import Beats
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data.shares import DiskShares
+from tiflow.exec.data.project_disk_shares import DiskShares
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
 from tiflow.exec.run.driver import Driver, Position, Process, RunningTasks
-from tiflow.exec.run.gpus import DeviceGate
+from tiflow.exec.run.durable_results import ResultCopies
+from tiflow.exec.run.gpu_gate import DeviceGate
 from tiflow.exec.run.process_leases import ProcessLeases
 from tiflow.exec.run.python import PythonDriver
-from tiflow.exec.run.result_copies import ResultCopies
-from tiflow.exec.run.shared import SharedDriver
+from tiflow.exec.run.shared_driver import SharedDriver
 from tiflow.exec.run.warm_ups import WarmUps
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.supervisor.protocol import (

@@ -8,7 +8,7 @@ import asyncio
 from tiflow.base.values import show_bytes
 from tiflow.daemon.eventloop import next_round
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import disk
+from tiflow.exec.data import disk_monitor
 from tiflow.exec.linux import capacity, procs
 from tiflow.exec.run.driver import Process
 from tiflow.exec.run.fork_servers import ServerProcess
@@ -49,11 +49,11 @@ class LimitEnforcer:
                 self._runner.kill_for_excess(attempt.token, reason)
 
     async def _check_files(self, attempts: list[Process | ServerProcess]) -> None:
-        short_bytes = disk.missing_bytes(self._data_dir, self._reserve_bytes)
+        short_bytes = disk_monitor.missing_bytes(self._data_dir, self._reserve_bytes)
         if not (short_bytes or self._disk_bytes):
             return
         sizes = {
-            attempt.token: await asyncio.to_thread(disk.used_bytes, attempt.sandbox.path, attempt.sandbox.uid)
+            attempt.token: await asyncio.to_thread(disk_monitor.used_bytes, attempt.sandbox.path, attempt.sandbox.uid)
             for attempt in attempts
         }
         for token, used in sizes.items():

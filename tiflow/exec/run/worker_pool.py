@@ -24,7 +24,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
-from tiflow.exec.agent.devices import Share, Warm
+from tiflow.exec.agent.gpu_choice import Share, Warm
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux import capacity
 from tiflow.exec.linux.procs import now

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
-from tiflow.exec.agent.devices import Share
+from tiflow.exec.agent.gpu_choice import Share
 from tiflow.exec.agent.output_masking import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, persist

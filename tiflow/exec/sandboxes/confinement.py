@@ -20,7 +20,7 @@ from tiflow.exec.linux.task_user import TaskUser
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.supervisor.isolation import container, private_paths
 from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
-from tiflow.exec.supervisor.isolation.policy import Kernel, Policy, Requirements, decide, measure, works
+from tiflow.exec.supervisor.isolation.sandbox_levels import Kernel, Policy, Requirements, decide, measure, works
 from tiflow.security.files import check_trusted, config_dir
 from tiflow.spec.model import CONTAINERS_LABEL, IMAGES_LABEL
 

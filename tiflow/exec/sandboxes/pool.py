@@ -23,10 +23,10 @@ from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.supervisor.isolation.entry import SandboxSpec
-from tiflow.exec.supervisor.isolation.policy import Policy
+from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
 from tiflow.python import progress
 from tiflow.security.files import write_file
-from tiflow.security.signed import task_token
+from tiflow.security.task_tokens_and_tickets import task_token
 
 if TYPE_CHECKING:  # an executor imports this module before it may import gRPC
     from tiflow.security.tls import Tls

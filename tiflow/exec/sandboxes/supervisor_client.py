@@ -20,7 +20,7 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.supervisor import helpers, protocol
-from tiflow.exec.supervisor.isolation.policy import Policy
+from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
 from tiflow.exec.worker.protocol.settings import Settings
 
 SILENCE_S_MAX = 3.0  #: a supervisor that does not answer lease renewals for this long is considered hung

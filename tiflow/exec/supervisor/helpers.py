@@ -9,7 +9,7 @@ import os
 from typing import Any
 
 from tiflow.errors import InvalidArgument
-from tiflow.exec.data import outputs
+from tiflow.exec.data import output_files
 from tiflow.exec.linux.trees import open_regular, remove_tree
 from tiflow.exec.supervisor import protocol
 from tiflow.exec.worker import env_entry
@@ -23,7 +23,7 @@ REPLY_BYTES_MAX = 16 * SPEC_BYTES_MAX  #: JSON needs up to 12 bytes for a charac
 def _call(call: protocol.HelperCall) -> list[str]:
     match call:
         case protocol.CollectOutputs(directory, patterns, target, start):
-            lines = outputs.collect(directory, patterns, target, start)
+            lines = output_files.collect(directory, patterns, target, start)
             # remove the copy here: the agent could not remove copies as fast as its slots create them
             if start is not None:
                 remove_tree(directory)

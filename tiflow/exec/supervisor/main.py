@@ -64,7 +64,7 @@ def main() -> None:
     gc.disable()
     from tiflow.exec.linux.task_user import TaskUser
     from tiflow.exec.supervisor.isolation.entry import Isolator
-    from tiflow.exec.supervisor.isolation.policy import Policy
+    from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
     from tiflow.exec.supervisor.server import Supervisor, salvage_file
     from tiflow.exec.worker import main as worker
 

@@ -14,7 +14,7 @@ from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.exec.worker.stops import exit_within
 from tiflow.exec.worker.surroundings import environment
 from tiflow.exec.worker.tasks import TaskRunner
-from tiflow.spec.keys import item_key
+from tiflow.spec.idempotency_keys import item_key
 from tiflow.spec.model import KeptResult
 
 NOTIFY_NS = 5_000_000  #: the minimum interval between two notifications of the agent during a message

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from tiflow.exec.data import layout, unpacking
 from tiflow.exec.linux import procs, recipes
-from tiflow.exec.worker import breakpoints, env_entry, shared
+from tiflow.exec.worker import breakpoints, env_entry, shared_worker
 from tiflow.exec.worker.forking.safety import ForkCheck, shared_path
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.process import Loaded
@@ -40,7 +40,7 @@ from tiflow.exec.worker.surroundings import integrations, unfinished
 from tiflow.exec.worker.surroundings.resources import Meter, WorkDirectory, apply_ulimits
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
 from tiflow.exec.worker.surroundings.streams import log_at_info
-from tiflow.python import event_loop, exiting, loop_state, running, texts
+from tiflow.python import event_loop, exiting, loop_state, previews, running
 from tiflow.spec.failures import cut, describe
 
 _ORPHAN_CHECK_S = 0.0002
@@ -116,10 +116,10 @@ class ForkServer:
         faulthandler.enable(file=2)
         log_at_info()
         breakpoints.install()
-        shared.route_output()
+        shared_worker.route_output()
         running.task_spec = batch.spec
         if batch.spec.secrets:
-            texts.mask_secrets = batch.mask
+            previews.mask_secrets = batch.mask
         apply_ulimits(replace(batch.spec.ulimits, nice=0), settings.cgroup, settings.lent)  # niceness would add up
         env_entry.enter_for_batch(batch, settings.work_dir)
         time.tzset()
@@ -129,7 +129,7 @@ class ForkServer:
             self._sent = SentDirectory(settings.work_dir, batch.spec.files.start)
             self._sent.begin(batch, batch.start)
         if batch.spec.setup:
-            event_loop.current(shared.Loop)
+            event_loop.current(shared_worker.Loop)
         self._files = unfinished.OpenFiles()
         self._check = ForkCheck()
 

@@ -55,7 +55,7 @@ def serve(fd: int, memory_fd: int, settings: Settings, loaded: Loaded | None = N
         if not body:
             break
         if body == SHARE:
-            from tiflow.exec.worker.shared import SharedWorker  # imported late: few programs need asyncio
+            from tiflow.exec.worker.shared_worker import SharedWorker  # imported late: few programs need asyncio
 
             SharedWorker(worker).serve()
         batches.run_message(body)

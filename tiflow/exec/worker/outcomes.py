@@ -12,7 +12,7 @@ from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings.streams import Streams
 from tiflow.exec.worker.surroundings.workspace import CannotCopyFiles
-from tiflow.python import middleware, texts
+from tiflow.python import middleware, previews
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup, user_traceback
 from tiflow.spec.failures import TIMEOUT_NOTE, CannotRun, cut
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX, KeptResult, Result, TaskSpec
@@ -50,7 +50,7 @@ class Outcomes:
                 self._memory.wait_for_room(batch.number)
             time.sleep(NO_ROOM_PAUSE_S)
         if isinstance(kept, KeptResult) and batch.has_texts:
-            return replace(kept, text=texts.result_text(value))
+            return replace(kept, text=previews.result_text(value))
         return kept
 
     def fail(self, end: End, text: str, *, is_fault: bool = False) -> End:
@@ -133,7 +133,7 @@ class Outcomes:
             self._streams.write_error(f"tiflow: only a description of this task's exception is kept: {problem}\n")
             return Raised(raised.description).encode()
         if isinstance(kept, KeptResult) and batch.spec.has_durable_result:  # for `JobInfo.traceback`
-            return replace(kept, text=texts.printable_traceback(raised.trace))
+            return replace(kept, text=previews.printable_traceback(raised.trace))
         return kept
 
 

@@ -11,12 +11,12 @@ from tiflow.exec.agent.actions import Stage
 from tiflow.exec.worker import env_entry
 from tiflow.exec.worker.connection import AgentConnection
 from tiflow.exec.worker.forking.safety import ForkCheck, obstacle_for_app
-from tiflow.exec.worker.lifetime import Lifetime
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.outcomes import Outcomes
 from tiflow.exec.worker.protocol.memory import SharedMemory
 from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.exec.worker.protocol.settings import Settings
+from tiflow.exec.worker.recycling import Lifetime
 from tiflow.exec.worker.stops import StopHandler
 from tiflow.exec.worker.surroundings import integrations
 from tiflow.exec.worker.surroundings.environment import TemplateVariables
@@ -25,7 +25,7 @@ from tiflow.exec.worker.surroundings.resources import Meter, apply_ulimits
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
 from tiflow.exec.worker.surroundings.streams import Streams
 from tiflow.exec.worker.surroundings.workspace import Workspace
-from tiflow.python import loop_state, running, texts
+from tiflow.python import loop_state, previews, running
 from tiflow.python.exiting import exit_process
 from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.model import Python, TaskSpec, Ulimits
@@ -68,7 +68,7 @@ class Worker:
     def start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
         """Give the process the global state that the tasks of a batch expect."""
         running.task_spec = batch.spec
-        texts.mask_secrets = batch.mask if batch.spec.secrets else None
+        previews.mask_secrets = batch.mask if batch.spec.secrets else None
         self.stops.install()
         if not self.has_program:
             self._adopt_program(batch)

@@ -8,7 +8,7 @@ from tiflow.errors import NotFound
 from tiflow.master.api.jobs import JobService
 from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.context import Context
-from tiflow.master.monitoring.stats import SCALES, FunctionStats, Period, call_stats, total
+from tiflow.master.monitoring.function_stats import SCALES, FunctionStats, Period, call_stats, total
 from tiflow.master.monitoring.trends import recent_trend, trend_of
 from tiflow.master.views.apps import functions as views
 from tiflow.master.views.apps import versions as app_views
@@ -29,7 +29,7 @@ from tiflow.rpc.api.apps import (
     RollbackApp,
 )
 from tiflow.rpc.api.jobs import ListJobs
-from tiflow.sched.actions import templates
+from tiflow.sched.actions import app_versions
 from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller
@@ -104,16 +104,16 @@ class AppService:
         return Deployment(name, version.id, old_id, changed_parts, warnings, older, commit=commit, project=project)
 
     async def pause_app(self, request: PauseApp, caller: Caller) -> AppInfo:
-        await self._proposer.propose(templates.set_paused, request.name, is_paused=True)
+        await self._proposer.propose(app_versions.set_paused, request.name, is_paused=True)
         return await self.get_app(GetApp(request.name), caller)
 
     async def resume_app(self, request: ResumeApp, caller: Caller) -> AppInfo:
-        await self._proposer.propose(templates.set_paused, request.name, is_paused=False)
+        await self._proposer.propose(app_versions.set_paused, request.name, is_paused=False)
         return await self.get_app(GetApp(request.name), caller)
 
     async def delete_app(self, request: DeleteApp, caller: Caller) -> None:
         find_app(await self._context.read(), request.name)
-        await self._proposer.propose(templates.delete_app, request.name, request.revision, force=request.force)
+        await self._proposer.propose(app_versions.delete_app, request.name, request.revision, force=request.force)
 
     # ---- reading
 
@@ -125,7 +125,7 @@ class AppService:
             app = state.apps.get(name)  # it may have been deployed or deleted in the meantime
             if app is not None and caller.principal.sees(app.project):
                 info = app_info(state, app, self._context.job_index, running)
-                deploys = templates.deploys_of(state, app)
+                deploys = app_versions.deploys_of(state, app)
                 functions = [self._with_trend(app, one, deploys) async for one in in_slices(info.functions)]
                 infos.append(replace(info, functions=tuple(functions)))
         return infos
@@ -140,7 +140,7 @@ class AppService:
         state = await self._context.read()
         app = find_app(state, request.name)
         info = app_info(state, app, self._context.job_index, running_calls(state))
-        deploys = templates.deploys_of(state, app)
+        deploys = app_versions.deploys_of(state, app)
         deploy = app_views.find_deploy(app.name, deploys, request.version, request.deploy)
         comparison = shown_changes(await _compare(state, deploy, request.against), caller.principal)
         info = replace(info, deploys=tuple(map(app_views.deploy_info, deploys)), comparison=comparison)
@@ -170,7 +170,7 @@ class AppService:
         parameters = await offload(lambda: views.parameter_infos(function.parameters, sees_input=sees_input))
 
         now_ms = self._proposer.wall_ms()
-        deploys = templates.deploys_of(state, app)
+        deploys = app_versions.deploys_of(state, app)
         info = self._with_stats(app, function_info(request.function, function), deploys, request.last, now_ms)
         starts = SCALES[request.last].starts(now_ms)
         periods = {from_ms: Period(from_ms) for from_ms in starts}

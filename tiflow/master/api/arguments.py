@@ -9,7 +9,7 @@ from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info
 from tiflow.master.work import payloads
 from tiflow.master.work.outcomes import decode_result
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview, JobArguments
 from tiflow.sched.state.calls import Code, Kind
 from tiflow.security.principal import Caller
@@ -45,9 +45,9 @@ class ArgumentService:
             return ""
         exception = decode_result(job.outcome.values[0])
         if isinstance(exception, bytes):
-            return texts.arguments_in(exception)
+            return previews.arguments_in(exception)
         if exception.is_blob and exception.size_bytes <= PART_BYTES:
             with suppress(TimeoutError, TiflowError):
                 async with asyncio.timeout(READ_S_MAX):
-                    return texts.arguments_in(await self._read(Key(job.request.project, exception.blob)))
+                    return previews.arguments_in(await self._read(Key(job.request.project, exception.blob)))
         return ""

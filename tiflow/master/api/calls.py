@@ -12,7 +12,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.named_calls import admit_call, check_has_times, find_function
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.python.encoding import json_item
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
 from tiflow.rpc.api.schedules import CreateSchedule
@@ -100,6 +100,6 @@ def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest:
     except InvalidArgument as error:
         raise type(error)(f"{name}: {error}") from None
     keys = argument_keys([value] for value in (*args, *kwargs.values()))
-    items, described = (msgpack.encode([json_item(text)]),), texts.describe_arguments(args, kwargs)
+    items, described = (msgpack.encode([json_item(text)]),), previews.describe_arguments(args, kwargs)
     digest = json_digest(text) if needs_digest else 0
     return EncodedArguments(items, len(args), tuple(kwargs), keys=keys, texts=described, digest=digest)

@@ -30,7 +30,7 @@ from tiflow.master.api.status import StatusService
 from tiflow.master.context import Context
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring.activity import Activity
-from tiflow.master.monitoring.stats import FunctionStats
+from tiflow.master.monitoring.function_stats import FunctionStats
 from tiflow.master.replica.upgrade import UpgradeTimer
 from tiflow.master.views.item_pages import Pages
 from tiflow.rpc.api import (

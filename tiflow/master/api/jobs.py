@@ -26,13 +26,13 @@ from tiflow.master.sessions.session import preparations
 from tiflow.master.views import history, usage
 from tiflow.master.views import jobs as views
 from tiflow.master.views.apps.functions import signal_type
-from tiflow.master.views.explanations import explain_job, explain_silence
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.problems import failure_of, with_acknowledgement
 from tiflow.master.views.published import with_previews
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_outcome
-from tiflow.master.work import admission, payloads, signals
+from tiflow.master.views.why_waiting import explain_job, explain_silence
+from tiflow.master.work import admission, payloads, signal_types
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.outcomes import plain_result
@@ -60,9 +60,9 @@ from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start
 from tiflow.rpc.api.workflows import GetSignalTypes, SendSignal, WatchReply
 from tiflow.sched.actions import archive as archiving
-from tiflow.sched.actions import jobs, workflows
+from tiflow.sched.actions import cancel_and_pause, workflows
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.inputs import InputSource, failed_inputs
-from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.repairs import manual_retries, run_now
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state.calls import Call, Kind
@@ -301,13 +301,15 @@ class JobService:
     # ---- changing an unfinished job
 
     async def cancel_job(self, request: CancelJob, caller: Caller) -> JobInfo:
-        return await self._control(request, caller, jobs.cancellation(force=request.force, running=request.running))
+        return await self._control(
+            request, caller, cancel_and_pause.cancellation(force=request.force, running=request.running)
+        )
 
     async def pause_job(self, request: PauseJob, caller: Caller) -> JobInfo:
-        return await self._control(request, caller, jobs.set_paused, is_paused=True)
+        return await self._control(request, caller, cancel_and_pause.set_paused, is_paused=True)
 
     async def resume_job(self, request: ResumeJob, caller: Caller) -> JobInfo:
-        return await self._control(request, caller, jobs.set_paused, is_paused=False)
+        return await self._control(request, caller, cancel_and_pause.set_paused, is_paused=False)
 
     async def run_now(self, request: RunNowJob, caller: Caller) -> JobInfo:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
@@ -354,17 +356,17 @@ class JobService:
     async def _check_and_send(self, request: SendSignal) -> None:
         job_id, token, name, data = request.id, request.token, request.name, request.data
         with suppress(TooCostly):
-            await self._proposer.propose(signals.send, job_id, request.uid, token, name, data)
+            await self._proposer.propose(signal_types.send, job_id, request.uid, token, name, data)
             return
         state, job = await self._context.find(self._context.state, job_id, request.uid)
-        signal = signals.type_of(state, job, name)
+        signal = signal_types.type_of(state, job, name)
         if signal is not None:
-            await offload(lambda: signals.check(signal, data))
-        await self._proposer.propose(signals.send, job_id, job.uid, token, name, data, is_checked=True)
+            await offload(lambda: signal_types.check(signal, data))
+        await self._proposer.propose(signal_types.send, job_id, job.uid, token, name, data, is_checked=True)
 
     async def get_signal_types(self, request: GetSignalTypes, caller: Caller) -> SignalTypes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        return SignalTypes(tuple(map(signal_type, signals.declared_for(state, job))))
+        return SignalTypes(tuple(map(signal_type, signal_types.declared_for(state, job))))
 
     async def watch_reply(self, request: WatchReply, caller: Caller) -> AsyncIterator[bytes]:
         context, loop = self._context, asyncio.get_running_loop()

@@ -11,7 +11,7 @@ from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
-from tiflow.master.replica.ending import ends_work
+from tiflow.master.replica.disk_reserve import ends_work
 from tiflow.rpc.api.projects import DeleteProject, ListProjects, SetProject
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions.admin import projects

@@ -26,11 +26,11 @@ from tiflow.master.work.repairs import Plan, WorkflowRepair
 from tiflow.rpc.api.jobs import DeleteJob, WaitJobs
 from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.workflows import ListSteps
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.repairs import manual_retries, upgrading
-from tiflow.sched.actions.repairs.retrying import WorkflowRetry, id_is_still_taken
 from tiflow.sched.actions.repairs.run_now import can_run_now
+from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry, id_is_still_taken
 from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller

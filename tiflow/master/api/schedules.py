@@ -26,7 +26,7 @@ from tiflow.rpc.api.schedules import (
     StopBackfill,
     TriggerSchedule,
 )
-from tiflow.sched.actions.schedules import backfills, definitions, firing
+from tiflow.sched.actions.schedules import backfills, definitions, due_runs
 from tiflow.sched.actions.schedules.definitions import find_schedule
 from tiflow.sched.state.schedules import Schedule
 from tiflow.sched.state.state import State
@@ -118,7 +118,7 @@ class ScheduleService:
         token = admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.name)
         schedule = find_schedule(await self._context.read(), request.name)
         if not schedule.reads_items:
-            receipt = await self._proposer.propose(firing.trigger, request.name, token, caller.name)
+            receipt = await self._proposer.propose(due_runs.trigger, request.name, token, caller.name)
             return await self._jobs.started_info(receipt)
 
         reader = self._context.leader.items
@@ -127,7 +127,7 @@ class ScheduleService:
                 items = await reader.read(schedule)
             except Unavailable as error:
                 raise FailedPrecondition(f"schedule {request.name}: cannot read its items: {error}") from None
-            receipt = await self._proposer.propose(firing.trigger, request.name, token, caller.name, items)
+            receipt = await self._proposer.propose(due_runs.trigger, request.name, token, caller.name, items)
         return await self._jobs.started_info(receipt)
 
     async def start_backfill(self, request: StartBackfill, caller: Caller) -> ScheduleInfo:

@@ -18,7 +18,7 @@ from tiflow.master.api.authorization import authorized
 from tiflow.master.api.calls import admit_by_name
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.context import Context
-from tiflow.master.leader.reserve import is_running_task
+from tiflow.master.leader.quota_reserve import is_running_task
 from tiflow.master.replica.proposer import log_time_of, request_bytes
 from tiflow.master.views.naming import restore_name, with_keys
 from tiflow.master.work import admission
@@ -26,13 +26,13 @@ from tiflow.master.work.admission import Admitted
 from tiflow.master.work.input_jobs import find_sources
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start, StartCall, SubmitJob
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.security.principal import TASK, Caller, Principal
 from tiflow.spec import names
-from tiflow.spec.keys import key_was_reused
+from tiflow.spec.idempotency_keys import key_was_reused
 from tiflow.spec.model import JobSpec
 
 SLICE_S = 0.005  #: how long the checks of a batch may occupy the event loop at a time

@@ -15,7 +15,7 @@ storing the job. `rows` converts the rows of a job to its record in the archive 
 There are two ways to recover from the loss of all disks. `backup` writes and restores a file with the state, the
 archive and the needed blobs, which `backup_blobs` reads from their holders. `scheduled_backups` and
 `backup_download` deliver the file, and `backup_check` names the jobs that could not continue after its restore.
-`takeover` rebuilds the unfinished jobs from the mirror, and `rebuild_report` lists what that has lost.
+`rebuild` restores the unfinished jobs from the mirror, and `rebuild_report` lists what that has lost.
 
 `tiflow.master.api.cluster.storage` builds these parts and runs their loops.
 """

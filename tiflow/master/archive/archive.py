@@ -14,7 +14,7 @@ from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
 from tiflow.master.archive import rows
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.id_filter import IdFilter
-from tiflow.master.replica.ending import ends_work
+from tiflow.master.replica.disk_reserve import ends_work
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_expiry import Keep

@@ -2,7 +2,7 @@
 
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
-from tiflow.master.archive.takeover import Takeover
+from tiflow.master.archive.rebuild import Takeover
 from tiflow.master.replica.replica import Replica
 from tiflow.meta.tables import open_engine
 

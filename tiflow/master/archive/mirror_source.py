@@ -26,8 +26,8 @@ from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.records import ChangeBatch, JobRecord, JobRow, Position, ReceiptRow
 from tiflow.meta.sql import chunks
+from tiflow.sched.actions.data.results import PAGE_BYTES
 from tiflow.sched.actions.recovery.code import Rows
-from tiflow.sched.actions.results import PAGE_BYTES
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.cluster import History, Receipt
 

@@ -18,9 +18,9 @@ from tiflow.master.work.blobs import CODE_TABLES
 from tiflow.master.work.outcomes import encode_result, has_returned_none
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
 from tiflow.sched.actions.archive import counted_as
+from tiflow.sched.actions.data.results import decode_result
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.recovery.code import Rows, code_of
-from tiflow.sched.actions.results import decode_result
 from tiflow.sched.machine import ArchiveUpdate
 from tiflow.sched.state.calls import Call, Outcome, Phase
 from tiflow.sched.state.cluster import Bounds, Release, Template

@@ -15,7 +15,7 @@ from tiflow.sched.machine import Machine
 from tiflow.sched.state.access import Access, AccessToken
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.state import State
-from tiflow.security import signed, tokens
+from tiflow.security import task_tokens_and_tickets, tokens
 from tiflow.security.principal import (
     ADMIN,
     EXECUTOR,
@@ -123,7 +123,7 @@ class Authenticator:
 
     def by_token(self, text: str) -> Principal | None:
         """Return the principal of a token; None if this master does not know its id."""
-        if claim := signed.claim_of(text):
+        if claim := task_tokens_and_tickets.claim_of(text):
             return self._by_task_token(text, *claim)
         id, digest = tokens.parse(text)
         token = self.tokens.get(id)
@@ -189,7 +189,7 @@ class Authenticator:
             raise Unauthenticated(_TASK_ENDED)
         if not key:
             raise Unavailable("the executor of this task is not connected to the leader yet; try again")
-        if not hmac.compare_digest(text, signed.task_token(key, fence, start, stop)):
+        if not hmac.compare_digest(text, task_tokens_and_tickets.task_token(key, fence, start, stop)):
             raise wrong_token()
 
         role = SUBMITTER

@@ -9,7 +9,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import MASK, PermissionDenied, redact
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, JobSpec, Python, TaskSpec, Work
@@ -93,7 +93,7 @@ def shown_steps(steps: tuple[RecordedStep, ...], principal: Principal) -> tuple[
 def _without_input(step: RecordedStep) -> RecordedStep:
     outcome = step.outcome
     if outcome and (outcome.error or step.spec.kind == SIGNAL):
-        trace = texts.raw_traceback(as_result(outcome)) if outcome.error else ""
+        trace = previews.raw_traceback(as_result(outcome)) if outcome.error else ""
         outcome = replace(outcome, data=b"", text=trace)
     arguments = step.spec.arguments and ""  # None stays, because it also hides the result
     return replace(step, spec=replace(step.spec, digest=0, arguments=arguments), outcome=outcome)

@@ -15,8 +15,8 @@ From the executors and clients to the state:
 
     executors/        reads the sessions, renews and expires leases, and commits the ends of tasks
     steps.py          answers the processes of workflows
-    waits.py          lets tasks that wait for other jobs give up their slots; see also `gpu_deadlocks.py`
-    refusals.py       tells the planner which executors have no room on their disks
+    waiting_tasks.py  lets tasks that wait for other jobs give up their slots; see also `gpu_deadlocks.py`
+    full_disks.py     tells the planner which executors have no room on their disks
     progress.py       keeps the progress that tasks report, and `builds.py` records their builds
     clients/          adds the calls that clients submit, sends their outcomes, and keeps the clients' sessions
     schedules.py      reads the items of scheduled runs, which `items.py` fetches from an executor

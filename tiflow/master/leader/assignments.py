@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.sessions.templates import EncodedTaskSpec
-from tiflow.master.work import input_jobs, outcomes, payloads, rounds, steps
+from tiflow.master.work import input_jobs, outcomes, payloads, round_versions, steps
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.plan.allocations import is_medium
+from tiflow.sched.plan.executor_choice import is_medium
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
@@ -32,7 +32,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
     lease = call.lease
     assert lease is not None
     if call.kind is Kind.WORKFLOW:
-        arguments = rounds.arguments_to_run(state, call)
+        arguments = round_versions.arguments_to_run(state, call)
     else:
         arguments = payloads.arguments_of(state, call)
     if call.version:

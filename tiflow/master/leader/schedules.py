@@ -8,7 +8,7 @@ import structlog
 from tiflow.errors import Rejected, TiflowError, Unavailable
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.term import Term
-from tiflow.sched.actions.schedules.firing import supply_items
+from tiflow.sched.actions.schedules.due_runs import supply_items
 from tiflow.sched.actions.schedules.runs import Items
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.schedules import Schedule

@@ -22,7 +22,7 @@ from tiflow.errors import (
 )
 from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
-from tiflow.master.leader.waits import Waits
+from tiflow.master.leader.waiting_tasks import Waits
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import keep_log_ends
@@ -35,7 +35,7 @@ from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import id_is_taken
+from tiflow.spec.idempotency_keys import id_is_taken
 from tiflow.spec.model import CheckedRun
 from tiflow.spec.names import bare, new_key
 from tiflow.spec.steps import AWAIT, CANCEL, EXIT, FORCE, StepReply, StepRequest, StepSpec

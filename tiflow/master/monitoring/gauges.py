@@ -14,8 +14,8 @@ from tiflow.master.sessions.usage import total_used
 from tiflow.master.views.executors import executor_state, requested_of
 from tiflow.master.views.schedules import problem_of
 from tiflow.raft.node import RaftNode
+from tiflow.sched.plan.autoscaling import group_loads
 from tiflow.sched.plan.demands import Conditions, demand_of
-from tiflow.sched.plan.scaling import group_loads
 from tiflow.sched.state.calls import Kind, Phase
 from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State

@@ -5,7 +5,7 @@ from itertools import accumulate
 from math import sqrt
 
 from tiflow.master.monitoring.durations import Durations, add_durations, bucket_at, percentile
-from tiflow.master.monitoring.stats import SCALES, Period
+from tiflow.master.monitoring.function_stats import SCALES, Period
 from tiflow.sched.state.cluster import Deploy
 from tiflow.spec.model import Millis
 from tiflow.views.apps import Last, Trend

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.leader.leader import Leader
-from tiflow.master.views.explanations import explain_job, explain_no_room
+from tiflow.master.views.why_waiting import explain_job, explain_no_room
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import Clock
 from tiflow.views.records import Explanation, JobInfo

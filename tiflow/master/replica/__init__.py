@@ -4,9 +4,9 @@
 argument.
 
 `proposer.Proposer` is the only way into the log. While this master leads, it runs the actions that have arrived, the
-timers and the planner, commits their rows as one entry, and returns to each caller its own reply. `ending.py` lists
-the actions that it accepts when the disk is nearly full. `ReplicaMachine` stores the rows of each entry, and tells
-its listeners what has changed. Followers decide nothing, so their states cannot differ from the leader's.
+timers and the planner, commits their rows as one entry, and returns to each caller its own reply. `disk_reserve.py`
+lists the actions that it accepts when the disk is nearly full. `ReplicaMachine` stores the rows of each entry, and
+tells its listeners what has changed. Followers decide nothing, so their states cannot differ from the leader's.
 
 The other modules concern the other masters:
 

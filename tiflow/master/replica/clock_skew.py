@@ -72,7 +72,7 @@ def correction_ms(offsets_ms: Sequence[int], masters: int) -> int:
 
 def check_clock_for_restore(config: MasterConfig, now_ms: int, restored_ms: int) -> None:
     """Raise FailedPrecondition if the clock is behind a time that the lost cluster has recorded. Fencing tokens
-    continue from the clock (`tiflow.spec.keys`), so they could go back."""
+    continue from the clock (`tiflow.spec.idempotency_keys`), so they could go back."""
     if now_ms < restored_ms and not config.restore_ignores_clock:
         raise FailedPrecondition(
             f"the clock of this master is {(restored_ms - now_ms) / 1_000:.1f} s behind the restored data, so "

@@ -25,7 +25,7 @@ from tiflow.daemon.pacing import starvation
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import NotLeader, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
 from tiflow.master.replica.clock_skew import Clocks
-from tiflow.master.replica.ending import is_ending
+from tiflow.master.replica.disk_reserve import is_ending
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.raft.node import RaftNode
 from tiflow.sched import leader

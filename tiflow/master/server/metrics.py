@@ -22,12 +22,12 @@ from tiflow.master.api.job_list import job_counts
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring import gauges, refusals
-from tiflow.master.monitoring.work import WorkMetrics
+from tiflow.master.monitoring.job_metrics import WorkMetrics
 from tiflow.master.server.grpc_server import ServerCounts
 from tiflow.master.views import usage
 from tiflow.master.views.apps.functions import queued_calls
 from tiflow.sched.state.cluster import FORMAT
-from tiflow.security import expiry
+from tiflow.security import certificate_expiry
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
 
 QUEUES_INTERVAL_S: Final = 4.0
@@ -68,7 +68,7 @@ class MasterMonitoring:
             self._sample_refusals(),
             self._sample_queues(),
             self._store_stats_regularly(),
-            expiry.warn(self._tls),
+            certificate_expiry.warn(self._tls),
         )
 
     async def _store_stats_regularly(self) -> None:
@@ -171,7 +171,7 @@ class MasterMonitoring:
         page.counter("tiflow_rpc_requests_total", "gRPC requests", self.grpc.requests, "method", "code")
         self.http.write(page)
         self._process.write(page)
-        expiry.write_metrics(page, self._tls)
+        certificate_expiry.write_metrics(page, self._tls)
         if leader is not None:
             gauges.write_task_usage(page, await usage.by_project(state, leader.sessions))
         # Followers report this too, so that an autoscaler can ask any master. A stale state would make the autoscaler

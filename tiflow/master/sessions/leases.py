@@ -3,7 +3,8 @@
 The leader's lease lasts longer than the executor's: the executor counts its TTL from sending a heartbeat that was
 acknowledged, the leader counts the TTL plus a margin from receiving it. So when the leader expires a lease, the
 executor has already stopped its tasks. The exceptions are the attempts with long leases, whose durations are in the
-replicated state (`sched.actions.recovery.leases`). While such attempts remain, the executor's end is *postponed*.
+replicated state (`sched.actions.recovery.long_leases`). While such attempts remain, the executor's end is
+*postponed*.
 
 In a large cluster, a *stretch* is added to the heartbeat interval, so that the total heartbeat rate stays constant.
 A multiple of the stretch is added to the TTL. The stretch is computed from the replicated state, so a new leader

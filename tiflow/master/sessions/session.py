@@ -40,13 +40,13 @@ class Session:
         self.closed = False
         self.draining = False  #: whether the executor accepts no more tasks
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
-        self.full_projects: list[str] = []  #: see `exec.data.shares`
+        self.full_projects: list[str] = []  #: see `exec.data.project_disk_shares`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
         self.usage = Sample()  #: the newest sample
         self.relay = ""  #: name of the master that relays the session; "": none
         self.caller = Caller(STRANGER)  #: the executor's authenticated identity
-        self.key = b""  #: see `security.signed`
+        self.key = b""  #: see `security.task_tokens_and_tickets`
         self.machine = ""  #: see `store.holder.machine`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's

@@ -5,12 +5,13 @@ from typing import Annotated
 from msgspec import Meta, convert, msgpack
 
 from tiflow.base.counting import array_length
-from tiflow.master.replica.ending import ends_work
+from tiflow.master.replica.disk_reserve import ends_work
 from tiflow.master.work import outcomes, payloads
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions import attempts, logs
+from tiflow.sched.actions import attempts
 from tiflow.sched.actions.attempts import Report
+from tiflow.sched.actions.data import log_ends
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.retries import FREE_FAULTS
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Outcome
@@ -99,7 +100,7 @@ def keep_log_ends(state: State, *, fence: int, data: bytes, is_final: bool = Fal
     for end in ends:
         item = end.task - location.index
         if item >= 0 and call.lease.left >> item & 1:
-            logs.keep_end(state, location.job, call, end, is_final=is_final)
+            log_ends.keep_end(state, location.job, call, end, is_final=is_final)
 
 
 @ends_work

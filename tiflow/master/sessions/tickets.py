@@ -2,7 +2,7 @@
 
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
-from tiflow.security.signed import Ticket, sign_ticket
+from tiflow.security.task_tokens_and_tickets import Ticket, sign_ticket
 
 TICKET_MS = 600_000
 

@@ -1,4 +1,4 @@
-"""What an executor has measured of its running tasks (see `tiflow.exec.run.sampler`).
+"""What an executor has measured of its running tasks (see `tiflow.exec.run.usage_sampler`).
 
 Like progress, usage is not replicated. A sample arrives with a heartbeat, replaces the previous one, and is lost with
 its session. It stays a protobuf message until someone reads it, so 1,000 executors cost the leader almost nothing.

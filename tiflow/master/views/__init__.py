@@ -8,7 +8,7 @@ job, which is loaded as a small state of its own.
     task_states.py, tasks.py   the state of each task, pages of tasks, and the grid of the dashboard
     values.py, item_pages.py   the previews of arguments and results
     history.py, attempts.py    the events and the attempts of a job, and the measurements that executors add
-    explanations.py            why the tasks of a job wait
+    why_waiting.py             why the tasks of a job wait
     error_groups.py            groups the failures of a job that have similar messages
     job_index.py               finds and counts jobs by their states; it follows the log, as does `failed_jobs.py`
     problems.py                the failures of the overview, which are similar, and which are acknowledged

@@ -16,7 +16,7 @@ from tiflow.master.views.tasks import executor_name
 from tiflow.master.views.values import TaskValues
 from tiflow.master.work import payloads
 from tiflow.master.work.outcomes import TASK_FAILURES
-from tiflow.sched.actions import results
+from tiflow.sched.actions.data import results
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import CHUNK_ITEMS, ResultRange, Step
 from tiflow.sched.state.state import State

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
-from tiflow.sched.actions.faults import UNSTARTED_FUNCTIONS
+from tiflow.sched.actions.executor_exclusion import UNSTARTED_FUNCTIONS
 from tiflow.sched.state.cluster import Executor, Faults
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Principal

@@ -18,7 +18,7 @@ from tiflow.master.views.schedules import no_items_warning
 from tiflow.master.views.tasks import executor_name
 from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, code_text, tasks_text
 from tiflow.master.work.steps import rows_of, warnings_of
-from tiflow.sched.actions import results
+from tiflow.sched.actions.data import results
 from tiflow.sched.state import calls
 from tiflow.sched.state.calls import Call, Code, Event, Kind, Note, Phase
 from tiflow.sched.state.state import State

@@ -13,7 +13,7 @@ from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
-from tiflow.master.work.rounds import arguments_of_round
+from tiflow.master.work.round_versions import arguments_of_round
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import Call, CallRequest, Kind, Phase
 from tiflow.sched.state.loads import add_to

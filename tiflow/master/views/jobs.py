@@ -9,12 +9,12 @@ from tiflow.master.views.results import next_row, outcome_at, results_from, task
 from tiflow.master.work import payloads
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.outcomes import TASK_FAILURES, code_text, error_text
-from tiflow.master.work.rounds import version_warnings
+from tiflow.master.work.round_versions import version_warnings
 from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
-from tiflow.python import texts
-from tiflow.sched.actions import results
+from tiflow.python import previews
 from tiflow.sched.actions.calls import OUTCOME_IS_LOST, has_lost_steps, missed_job
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Phase
@@ -99,7 +99,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         labels=labels,
         is_map=progress is not None,
         function=job_function(job, task, labels),
-        command=texts.command_text(task.work.argv) if type(task.work) is Command else "",
+        command=previews.command_text(task.work.argv) if type(task.work) is Command else "",
         version=version,
         start_at_ms=end_of_delay(job) or None,
         unique=request.unique,

@@ -10,8 +10,8 @@ from tiflow.base.terminal import size
 from tiflow.errors import FailedPrecondition
 from tiflow.master.views.jobs import full_error, job_state
 from tiflow.master.work import payloads
-from tiflow.python import texts
-from tiflow.sched.actions import published
+from tiflow.python import previews
+from tiflow.sched.actions.data import published
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.parts import Published
 from tiflow.sched.state.state import State
@@ -44,7 +44,7 @@ def with_previews(state: State, job: Call, info: JobInfo) -> JobInfo:
 def _text_of(data: bytes) -> str:
     if has_more_values(data, PREVIEW_VALUES_MAX):
         return f"<{size(len(data))}>"
-    return texts.result_text(data)
+    return previews.result_text(data)
 
 
 def page_of(state: State, job: Call, name: str, start: int | None) -> ValuePage:

@@ -7,7 +7,7 @@ from collections import Counter
 
 from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.master.work.repairs import Plan, WorkflowRepair, path_text, version_of
-from tiflow.sched.actions.repairs import selection
+from tiflow.sched.actions.repairs import repeated_steps
 from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
@@ -31,7 +31,7 @@ def describe_retry(state: State, plan: Plan) -> Repair:
         rewind = change.move.rewind
         renewed = _renewed(state, change)
         new_keys += len(renewed)
-        chosen = selection.Selection(rewind, selection.last_steps(state, change.move.job.uid))
+        chosen = repeated_steps.Selection(rewind, repeated_steps.last_steps(state, change.move.job.uid))
         signals |= {row.spec.name for row in change.preview.repeated if row.signal and not chosen.is_unclaimed(row)}
         if position == 0 or rewind.from_step or rewind.child_step:  # other children only repeat their failures
             lines += _lines(state, change, renewed)

@@ -4,7 +4,7 @@ from tiflow.master.views.jobs import ENDED_STATES, job_state
 from tiflow.master.work import payloads
 from tiflow.master.work.outcomes import code_text
 from tiflow.sched.actions.schedules import history, runs
-from tiflow.sched.actions.schedules.firing import STUCK_MS
+from tiflow.sched.actions.schedules.due_runs import STUCK_MS
 from tiflow.sched.state.calls import Call, Code, Outcome, Role
 from tiflow.sched.state.schedules import Backfill, BackfillStop, Firing, Schedule
 from tiflow.sched.state.state import State

@@ -16,7 +16,7 @@ from tiflow.base import bitsets
 from tiflow.errors import Unavailable
 from tiflow.master.views.results import items_in_chunk, unqueued_items
 from tiflow.master.work.outcomes import TASK_FAILURES
-from tiflow.sched.actions import results
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.lookup import newest_step, rows_of_items
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, PastAttempt, Phase
 from tiflow.sched.state.parts import CHUNK_ITEMS, Page, ResultRange, Step

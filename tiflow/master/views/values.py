@@ -1,4 +1,4 @@
-"""Finds the texts for the arguments and the results of jobs and tasks; see `tiflow.python.texts`."""
+"""Finds the texts for the arguments and the results of jobs and tasks; see `tiflow.python.previews`."""
 
 from contextlib import suppress
 
@@ -10,8 +10,8 @@ from tiflow.base.secret_patterns import masked_text
 from tiflow.master.views.task_states import last_pages, rows_between
 from tiflow.master.work import payloads, steps
 from tiflow.master.work.outcomes import decode_result
-from tiflow.python import texts
-from tiflow.sched.actions import results
+from tiflow.python import previews
+from tiflow.sched.actions.data import results
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import Page, ResultRange
 from tiflow.sched.state.state import State
@@ -27,7 +27,7 @@ _decode_items = msgpack.Decoder(list[Raw]).decode
 def work_text(work: Work, words: int | None = None) -> str:
     """Return the name of a function, or a command. `words` limits the words of the command."""
     if isinstance(work, Command):
-        return texts.command_text(work.argv[:words])
+        return previews.command_text(work.argv[:words])
     return (work.deployed or work.function)[:TEXT_CHARS_MAX]
 
 
@@ -38,9 +38,9 @@ def with_outcome(state: State, job: Call, info: JobInfo) -> JobInfo:
         return info
     value = decode_result(outcome.values[0])
     if info.state == "failed":
-        return replace(info, traceback=texts.traceback_text(value))
+        return replace(info, traceback=previews.traceback_text(value))
     if info.state == "succeeded" and payloads.task_spec_of(state, job).show_values:
-        return replace(info, result=texts.result_text(value))
+        return replace(info, result=previews.result_text(value))
     return info
 
 
@@ -95,10 +95,10 @@ class TaskValues:
         if not self._spec.show_values:
             return ""
         if isinstance(self._spec.work, Python):
-            return texts.item_text(self.arguments.parameters, item)
+            return previews.item_text(self.arguments.parameters, item)
         if not has_more_values(item):
             with suppress(ValueError):
-                return masked_text(item_text(item)[: texts.SEARCHED_CHARS])[:TEXT_CHARS_MAX]
+                return masked_text(item_text(item)[: previews.SEARCHED_CHARS])[:TEXT_CHARS_MAX]
         return ""
 
     def result(self, index: int, result: ResultRange) -> str:
@@ -110,4 +110,4 @@ class TaskValues:
             return "" if step is None else step_result(steps.step_of(self._state, step), show_values=True)
         if not self._spec.show_values or not isinstance(self._spec.work, Python):
             return ""
-        return texts.result_text(decode_result(results.outcome_of_item(result, index).values[0]))
+        return previews.result_text(decode_result(results.outcome_of_item(result, index).values[0]))

@@ -19,6 +19,6 @@ For workflows, which the leader, eager mode and the simulator all serve with the
     step_requests.py  checks the requests of a workflow's processes, carries them out, and replies
     children.py       admits the jobs that a workflow starts
     steps.py          converts between the rows of steps and the records that replays and clients read
-    rounds.py         chooses the version with which a workflow continues as new
+    round_versions.py chooses the version with which a workflow continues as new
     repairs.py        plans retries and upgrades, and describes the jobs that check new code
 """

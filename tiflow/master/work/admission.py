@@ -19,13 +19,14 @@ from msgspec.structs import replace
 from tiflow.base.ids import is_new_id
 from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
-from tiflow.master.work import options, payloads, signals
+from tiflow.master.work import options, payloads, signal_types
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.input_jobs import check_command_has_results
 from tiflow.sched.actions import calls, jobs, limits
 from tiflow.sched.actions.admin.secrets import find_secret
+from tiflow.sched.actions.duplicates import repeated_starts, unique_jobs
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.jobs import Token
 from tiflow.sched.actions.lookup import find_callee, find_template
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.templates import put_template
@@ -39,7 +40,7 @@ from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.deployed.apps import DESCRIBE_APP, app_of, deployed_work
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed, follow_ups
-from tiflow.spec.keys import derive_key, id_is_taken, id_was_canceled
+from tiflow.spec.idempotency_keys import derive_key, id_is_taken, id_was_canceled
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
     TOKEN_CHARS_MAX,
@@ -572,7 +573,7 @@ def send_signal(state: State, signal: StartSignal, job: Call, start_id: str) -> 
             f"signal: job {job.request.id} has already ended, so it cannot receive the signal; if this repeats an "
             "earlier start, that start has delivered the signal; otherwise, use a new id for each signal"
         )
-    signals.send(state, job.request.id, job.uid, token, signal.name, signal.data, is_of_start=True)
+    signal_types.send(state, job.request.id, job.uid, token, signal.name, signal.data, is_of_start=True)
 
 
 def _has_started(state: State, token: Token, job: Call) -> bool:
@@ -616,10 +617,10 @@ def _earlier_job(state: State, admitted: Admitted, token: Token, holder: Call | 
     if token.is_idempotency_key and token.client in state.receipts:
         return None
     has_key = request.unique and holder.request.unique == request.unique and holder.outcome is None
-    if has_key and jobs.if_exists_of(state, request) == "join":
+    if has_key and unique_jobs.if_exists_of(state, request) == "join":
         return None
     if is_generated_id(request.id):  # after AlreadyExists, the client would start the same work with another id
-        jobs.check_not_forgotten(state, request, token, state.receipts.get(token.client))
+        repeated_starts.check_not_forgotten(state, request, token, state.receipts.get(token.client))
     if not request.digest:
         raise id_is_taken(request.id)
     if (holder.request.function, holder.request.digest) != (request.function, request.digest):

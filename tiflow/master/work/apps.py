@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, escape
 from tiflow.master.work import admission, options, payloads
+from tiflow.sched.actions import app_versions
 from tiflow.sched.actions import templates as template_actions
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.quotas import Level
@@ -101,12 +102,12 @@ def deploy(
     *,
     is_rollback: bool = False,
 ) -> App:
-    """An action that makes a version current, with its limits and schedules. See `templates.deploy`."""
+    """An action that makes a version current, with its limits and schedules. See `app_versions.deploy`."""
     release = replace(admitted.release, token=token, by=by)
     stored = state.releases.get((release.app, release.version))
     if stored is not None and stored.token == token and release.app in state.apps:
         return state.apps[release.app]
-    app = template_actions.deploy(state, release, admitted.functions, replaces, summary, is_rollback=is_rollback)
+    app = app_versions.deploy(state, release, admitted.functions, replaces, summary, is_rollback=is_rollback)
     for template in admitted.follow_ups:
         template_actions.put_template(state, template, Level.DONE)  # a project that is full of calls can deploy
     for task in admitted.version.task_specs():

@@ -18,7 +18,7 @@ from tiflow.master.work import admission, options, payloads
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.apps import find_app
 from tiflow.master.work.cache import Cache
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.cluster import App, Template
@@ -297,9 +297,9 @@ def _with_arguments(checked: _Checked, template: Template, arguments: EncodedArg
     shown_parameters: tuple[str, ...] = ()
     if count is not None:
         request = replace(request, items=count)
-        shown_parameters = checked.parameters[: texts.ARGUMENTS_MAX]
+        shown_parameters = checked.parameters[: previews.ARGUMENTS_MAX]
     elif arguments.texts and checked.task_spec.show_values:
-        request = replace(request, preview=texts.join_arguments(checked.parameters, arguments.texts))
+        request = replace(request, preview=previews.join_arguments(checked.parameters, arguments.texts))
     encoded = Arguments(items, arguments.attachments, arguments.positional, arguments.keywords, shown_parameters)
     if arguments.classes:
         encoded = replace(encoded, classes=arguments.classes)

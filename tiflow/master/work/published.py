@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.work.locations import location_of
-from tiflow.sched.actions import published
+from tiflow.sched.actions.data import published
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.parts import Published

@@ -13,16 +13,16 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.master.work import outcomes, payloads, rounds, steps
+from tiflow.master.work import outcomes, payloads, round_versions, steps
 from tiflow.master.work.input_jobs import with_results
-from tiflow.sched.actions.repairs import retrying, selection, upgrading
-from tiflow.sched.actions.repairs.retrying import Move, WorkflowRetry
-from tiflow.sched.actions.repairs.selection import Preview
+from tiflow.sched.actions.repairs import repeated_steps, upgrading, workflow_retries
+from tiflow.sched.actions.repairs.repeated_steps import Preview
+from tiflow.sched.actions.repairs.workflow_retries import Move, WorkflowRetry
 from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
 from tiflow.spec import names
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import CheckedRun, JobSpec, Python, TaskSpec
 from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, RecordedStep, Verdict
 
@@ -43,7 +43,7 @@ Plan: TypeAlias = list[WorkflowRepair]  #: the run comes first, and each child a
 
 def preview_of(state: State, job: Call, rewind: Rewind) -> Preview:
     """Return what a retry does with the steps of a workflow. This takes time in proportion to their number."""
-    return selection.preview(state.workflows[job.uid], steps.rows_of(state, job.uid), rewind)
+    return repeated_steps.preview(state.workflows[job.uid], steps.rows_of(state, job.uid), rewind)
 
 
 def compared_steps(state: State, job: Call, from_step: int, after: int) -> Iterator[RecordedStep]:
@@ -81,22 +81,22 @@ def plan_retry(state: State, job: Call, how: WorkflowRetry) -> Plan:
     Raises:
         Rejected: The workflow cannot be retried now, or not in this way.
     """
-    root, *on_path = retrying.plan(state, job, how)
+    root, *on_path = workflow_retries.plan(state, job, how)
     plan = [_with_preview(state, _change_of(state, root))]
     for parent in plan:  # the list grows during the loop
         assert parent.preview is not None
         _check_jobs_may_repeat(state, parent.move, parent.preview)
-        retrying.check_ids_are_free(state, parent.move.job, parent.preview.renewed)
+        workflow_retries.check_ids_are_free(state, parent.move.job, parent.preview.renewed)
         for row in parent.preview.continued:
             child = state.calls.get(row.call)
             if child is None or child.kind is not Kind.WORKFLOW or child.phase is Phase.SUCCEEDED:
                 continue
             move = next((move for move in on_path if move.job.uid == child.uid), None)
-            if move is None and selection.cleanup_step(state, child.uid) is not None:
+            if move is None and repeated_steps.cleanup_step(state, child.uid) is not None:
                 continue  # it has undone its work, so it keeps its outcome
             if move is None:
-                version = retrying.version_of_child(state, child, parent.move.version)
-                move = Move(child, version, retrying.pending_rewind(state.workflows[child.uid]))
+                version = workflow_retries.version_of_child(state, child, parent.move.version)
+                move = Move(child, version, workflow_retries.pending_rewind(state.workflows[child.uid]))
             plan.append(_with_preview(state, _change_of_child(state, move, parent)))
     return plan
 
@@ -128,7 +128,7 @@ def _change_of(state: State, move: Move) -> WorkflowRepair:
     job = replace(move.job, version=move.version)
     is_new_code = move.version != move.job.version
     if is_new_code:
-        refusal = payloads.refusal_of(state, job, rounds.arguments_to_run(state, job))
+        refusal = payloads.refusal_of(state, job, round_versions.arguments_to_run(state, job))
         if refusal:
             raise FailedPrecondition(f"job {job.request.id} cannot use the current version: {refusal}")
     return WorkflowRepair(move, payloads.task_spec_of(state, job), is_new_code)
@@ -229,8 +229,8 @@ def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
     `state` may be that of an archived job, so the caller passes the `key` of the workflow.
     """
     job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.task_spec)
-    arguments = payloads.with_event(state, job, key, rounds.arguments_to_run(state, job))
-    digest = derive_key(key, retrying.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
+    arguments = payloads.with_event(state, job, key, round_versions.arguments_to_run(state, job))
+    digest = derive_key(key, workflow_retries.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
     received = with_results(state, job, change.task_spec, arguments.input_jobs)
     checked = CheckedRun(job.request.id, job.uid, key, from_step, _work_of(received).input_jobs)
     task = replace(

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from tiflow.base.counting import VALUES_MAX, has_more_values
 from tiflow.base.parts import in_parts
 from tiflow.errors import AlreadyExists, InvalidArgument, Rejected, TiflowError, Unavailable
-from tiflow.master.work import admission, children, outcomes, payloads, rounds, steps
+from tiflow.master.work import admission, children, outcomes, payloads, round_versions, steps
 from tiflow.master.work.admission import Admitted
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.sched.actions import attempts, workflows
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.inputs import InputSource
@@ -35,7 +35,7 @@ from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.blocks import items_in
 from tiflow.spec.data.items import check_items, check_texts
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.limits import check_keys
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TEXT_CHARS_MAX, Attachment, Python, TaskSpec, Work
 from tiflow.spec.steps import (
@@ -281,7 +281,7 @@ def take_steps(state: State, admitted: CheckedSteps) -> None:
     for finished in request.finished:
         spec, outcome = finished.spec, steps.stored(finished.outcome)
         if spec.kind == CONTINUE:
-            rounds.continue_as_new(state, holder, spec, outcome)
+            round_versions.continue_as_new(state, holder, spec, outcome)
         elif spec.kind == PUBLISH:
             assert isinstance(finished.outcome.data, bytes)
             workflows.publish(state, holder, spec, finished.outcome.data)
@@ -380,7 +380,7 @@ def _begin_without_work(state: State, admitted: CheckedSteps, spec: StepSpec) ->
 def _send_message(state: State, holder: LeaseHolder, spec: StepSpec, message: StepMessage) -> None:
     """The step keeps only a preview, because the value is in the row of the signal."""
     if options_of(state, state.calls[holder.uid]).show_values:
-        preview = texts.result_text(message.data)
+        preview = previews.result_text(message.data)
         if spec.kind == SEND:
             preview = f"to={message.to!r}, value={preview}"
         spec = replace(spec, arguments=preview[:TEXT_CHARS_MAX])

@@ -9,7 +9,7 @@ from types import CoroutineType
 from typing import Any
 
 from tiflow.python.pickling.pickler import Pickler
-from tiflow.python.texts import parameter_names
+from tiflow.python.previews import parameter_names
 
 PARTS_MAX = 10_000  #: how many parts of a value are searched for the culprit
 KEY_CHARS_MAX = 60  #: a longer key is left out, because a shortened secret could not be masked

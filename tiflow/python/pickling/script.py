@@ -31,7 +31,7 @@ from weakref import WeakSet
 
 from msgspec import Struct, msgpack
 
-from tiflow.python import hints, running
+from tiflow.python import error_hints, running
 from tiflow.python.pickling import classes, manifest, reducers, singletons
 from tiflow.python.runner import Function
 
@@ -69,7 +69,7 @@ class WithheldArguments(list[str]):
 
 def _refuse_globals() -> Never:
     """Replaces the builtin `globals`, in whose result a global that was not sent would silently be missing."""
-    raise RuntimeError(f"globals() is not available in the functions of a script: {hints.NAME_THE_GLOBAL}")
+    raise RuntimeError(f"globals() is not available in the functions of a script: {error_hints.NAME_THE_GLOBAL}")
 
 
 class Main(ModuleType):
@@ -91,7 +91,7 @@ class Main(ModuleType):
         problem = f"module '__main__' has no attribute {name!r}"
         if name.startswith("__") or not name.isidentifier():
             raise AttributeError(problem)
-        problem += f": {hints.NAME_THE_GLOBAL}"
+        problem += f": {error_hints.NAME_THE_GLOBAL}"
         # Libraries probe all modules. But for the script's own code, `hasattr` must not give a wrong answer.
         if sys._getframe(1).f_globals is vars(self):
             raise RuntimeError(problem)
@@ -99,7 +99,7 @@ class Main(ModuleType):
 
     def __repr__(self) -> str:
         """pickle shows this text if it cannot find a definition."""
-        return f"<module '__main__': {hints.NAME_THE_GLOBAL}>"
+        return f"<module '__main__': {error_hints.NAME_THE_GLOBAL}>"
 
 
 class _MainOfCall(Main):

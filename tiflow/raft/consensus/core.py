@@ -20,7 +20,7 @@ from pysyncobj.transport import Transport
 from tiflow.raft.api import ExternalState, StateMachine
 from tiflow.raft.consensus.library import FOLLOWER, LEADER, Fatal, Peer, RaftLimits, RaftTiming, now_s
 from tiflow.raft.consensus.replication import Replication
-from tiflow.raft.storage.disk import is_no_space, is_shortage
+from tiflow.raft.storage.disk_space import is_no_space, is_shortage
 from tiflow.raft.storage.snapshot import Snapshot, SnapshotStore
 from tiflow.raft.storage.wal import ENTRY_BYTES_MAX, WriteAheadLog
 from tiflow.raft.wire.codec import NO_OP, REGULAR, Message

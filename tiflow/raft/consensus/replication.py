@@ -11,7 +11,7 @@ from typing import Final
 
 from tiflow.raft.consensus.election import Election
 from tiflow.raft.consensus.library import LEADER, Fatal, Peer, RaftLimits, now_s
-from tiflow.raft.storage.disk import is_shortage
+from tiflow.raft.storage.disk_space import is_shortage
 from tiflow.raft.storage.wal import Entry
 from tiflow.raft.wire.codec import BadMessage, Message
 

@@ -4,8 +4,8 @@
 sorts first opens the stream, in these steps:
 
 1. It calls the peer over gRPC (`channel`). The peer's gRPC server passes the call on through `handlers`.
-2. Both sides exchange a Hello. `handshake` refuses a peer that does not belong to this cluster, and `copies` detects
-   two processes that run as the same member.
+2. Both sides exchange a Hello. `handshake` refuses a peer that does not belong to this cluster, and `clone_detection`
+   finds two processes that run as the same member.
 3. The members switch to a direct TCP connection (`direct`), which needs a fraction of the CPU time. If the port for
    this connection cannot be reached, they keep using gRPC. `streams` defines the interface of both kinds of streams.
 

@@ -23,7 +23,7 @@ from tiflow.errors import TiflowError
 from tiflow.raft.api import Member, Security
 from tiflow.raft.consensus.library import Peer
 from tiflow.raft.consensus.persist_first import HeldTransport
-from tiflow.raft.network import copies
+from tiflow.raft.network import clone_detection
 from tiflow.raft.network.channel import open_channel
 from tiflow.raft.network.direct import TICKET_BYTES, DirectConnection, Listener, connect
 from tiflow.raft.network.handshake import Greeting, refusal
@@ -249,16 +249,16 @@ class PeerTransport(HeldTransport):
         """
         connected = link.other_process(hello)
         if connected is not None:
-            return copies.runs_twice(link.member, connected, hello.process)
+            return clone_detection.runs_twice(link.member, connected, hello.process)
         if hello.process.id == link.process_id:
             return None
-        found = await copies.identify(link.member, self._security, self.slowness.extend(IDENTIFY_TIMEOUT_S))
+        found = await clone_detection.identify(link.member, self._security, self.slowness.extend(IDENTIFY_TIMEOUT_S))
         if found is None:
-            return copies.not_at_address(link.member, hello.process)
+            return clone_detection.not_at_address(link.member, hello.process)
         link.process_id = found.process.id
         if found.process.id == hello.process.id:
             return None
-        return copies.runs_twice(link.member, found.process, hello.process)
+        return clone_detection.runs_twice(link.member, found.process, hello.process)
 
     def identify(self) -> pb.Hello:
         own = self._greet()

@@ -8,7 +8,7 @@
   chunks for a follower that is too far behind, and assembles the chunks there.
 - `identity` records the cluster and the member that the directory belongs to, and locks the directory.
 - `roster` defines how the members accept a new machine that replaces one of them.
-- `disk` measures the free space, so that a master stops accepting work before its disk is full.
+- `disk_space` measures the free space, so that a master stops accepting work before its disk is full.
 
 After a crash, a torn record at the end of the write-ahead log is dropped, because it was never acknowledged. Any
 other damage stops the master instead of silently losing entries.

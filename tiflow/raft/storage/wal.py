@@ -33,7 +33,7 @@ from msgspec import Struct
 
 from tiflow.base.files import sync_directory
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.storage.disk import DiskSpace, is_no_space, is_shortage
+from tiflow.raft.storage.disk_space import DiskSpace, is_no_space, is_shortage
 
 MAGIC: Final = b"TIFLOGv1"
 ENTRY_BYTES_MAX: Final = 8 << 20

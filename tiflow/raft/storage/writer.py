@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tiflow.daemon.histogram import Histogram
-from tiflow.raft.storage.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
+from tiflow.raft.storage.disk_space import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
 from tiflow.raft.storage.wal import Op, WalFile
 
 #: how long the event loop may block for a write; on a busy machine, a wakeup from the writer thread takes longer

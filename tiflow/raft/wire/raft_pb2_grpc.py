@@ -47,7 +47,7 @@ class RaftServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Identify(self, request, context):
-        """which process answers at this address (raft/network/copies.py)
+        """which process answers at this address (raft/network/clone_detection.py)
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import calls, faults, limits, retries
+from tiflow.sched.actions import calls, executor_exclusion, limits, retries
 from tiflow.sched.actions.busy import spare_quantum
 from tiflow.sched.actions.lookup import leased_call, options_of
 from tiflow.sched.state.calls import (
@@ -73,7 +73,7 @@ def record(state: State, executor: str, report: Report) -> bool:
         report = replace(report, outcome=replace(outcome, message=outcome.message[:ERROR_CHARS_MAX]))
     _update_run_time(state, call, call.lease, report, outcome.code)
     if state.faults or outcome.code is Code.NOT_STARTED:
-        faults.count_attempt(state, call, executor, outcome)
+        executor_exclusion.count_attempt(state, call, executor, outcome)
     end_items(state, call, report)
     return True
 

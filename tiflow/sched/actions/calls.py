@@ -12,8 +12,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import limits, published, results
+from tiflow.sched.actions import limits
 from tiflow.sched.actions.busy import grace, spare_quantum
+from tiflow.sched.actions.data import published, results
 from tiflow.sched.actions.lookup import earlier_call, first_in_lines, on_failure_of, options_of, template_of
 from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import (
@@ -30,8 +31,8 @@ from tiflow.sched.state.calls import (
     Phase,
 )
 from tiflow.sched.state.index import OWNER_KINDS
+from tiflow.sched.state.interning import shared_keys
 from tiflow.sched.state.parts import WHOLE, Chore, ResultRange, Work
-from tiflow.sched.state.sharing import shared_keys
 from tiflow.sched.state.state import State
 
 NOTES_KEPT = 20

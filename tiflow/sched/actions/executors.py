@@ -5,7 +5,7 @@ from bisect import bisect_left
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
-from tiflow.sched.actions import attempts, calls, faults
+from tiflow.sched.actions import attempts, calls, executor_exclusion
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.lookup import is_app_paused
 from tiflow.sched.state.calls import Call, Code, Outcome
@@ -42,7 +42,7 @@ def register(state: State, executor: Executor) -> Executor:
         )
     most = state.bounds.executors_max
     if old is not None:
-        faults.count_crash(state, old, Ending.REPLACED)
+        executor_exclusion.count_crash(state, old, Ending.REPLACED)
     elif len(state.index.executors) >= most:
         raise ResourceExhausted(f"at most {most} executors can be alive; stop some")
     if len(state.executors) >= 2 * most:
@@ -66,7 +66,7 @@ def expire(state: State, uid: str, incarnation: int, ending: Ending = Ending.LEA
     if executor is None or not executor.is_alive or executor.incarnation != incarnation:
         return
     if ending not in (Ending.SHUT_DOWN, Ending.MASTERS_ABSENT, Ending.LAPSED):
-        faults.count_crash(state, executor, ending)
+        executor_exclusion.count_crash(state, executor, ending)
     executor = replace(executor, ending=ending, ended_revision=state.revision + 1)
     clock = state.clock
     ended = replace(executor, is_alive=False, ended_at_ms=clock.wall_ms, ended_before=state.next_uid)

@@ -10,7 +10,7 @@ from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Event, Foll
 from tiflow.sched.state.options import CallOptions, FollowUp, Overrides
 from tiflow.sched.state.state import State
 from tiflow.spec.follow_ups import DEPTH_MAX
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 
 _NAME_CHARS_MAX = 100  #: of the ended job's id in the id of its follow-up, which leaves room for the suffix
 _OWN_WORK = "the handler itself has caused this job, so it could start itself without end"

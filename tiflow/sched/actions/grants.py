@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from tiflow.sched.actions import calls, limits
-from tiflow.sched.actions.busy import holding, spare_quantum
+from tiflow.sched.actions.busy import held_workflows, spare_quantum
 from tiflow.sched.actions.quotas import is_crowded, is_short_of_memory
 from tiflow.sched.state.calls import Allocation, Call, Code, Hold, Kind, Lease, Outcome, Phase
 from tiflow.sched.state.cluster import Template
@@ -36,7 +36,7 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
     if call.count > 1 and not call.attempt and _must_finish_rows_first(state, call):
         calls.wait(state, replace(call, retry_at_ms=state.clock.now_ms + POSTPONE_MS))
         return True
-    if call.kind is Kind.WORKFLOW and holding.move_if_held(state, call):
+    if call.kind is Kind.WORKFLOW and held_workflows.move_if_held(state, call):
         return True
     if not options.limits and not call.keys:
         return False
@@ -124,7 +124,7 @@ def grant(
         rest = calls.wait(state, _without_first(state, call, count))
 
     if call.hold is Hold.HELD:
-        call = holding.released(state, call)
+        call = held_workflows.released(state, call)
     holds = call.holds
     is_first_holder = bool(options.limits) and not holds
     if is_first_holder:

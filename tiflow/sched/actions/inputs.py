@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.actions import results
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.lookup import rows_of_items
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import WHOLE, Chore, Input, Work

@@ -1,45 +1,32 @@
-"""Creates calls, and lets users start, cancel, pause, resume and delete jobs."""
+"""Starts jobs and creates calls, with their priorities, delays and deadlines."""
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from operator import attrgetter
 
-from msgspec import Struct, msgpack
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.sched.actions import calls, inputs, limits, ordering
-from tiflow.sched.actions.busy import grace, newest_arguments
+from tiflow.sched.actions import calls, inputs, limits, ordered_limits
+from tiflow.sched.actions.duplicates.repeated_starts import Token, check_not_forgotten, drop_oldest_receipt, take_id
+from tiflow.sched.actions.duplicates.unique_jobs import join_or_make_way
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import duplicates_of, find_job, find_template, handlers_above, options_of
+from tiflow.sched.actions.lookup import find_template, handlers_above, options_of
 from tiflow.sched.actions.quotas import Level, check_quota, is_only_call
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Kind, Outcome
-from tiflow.sched.state.cluster import Receipt, TakenId, Template
+from tiflow.sched.state.calls import ENDED, Call, CallRequest, Kind
+from tiflow.sched.state.cluster import Receipt, Template
 from tiflow.sched.state.options import DEFAULT_PRIORITY, CallOptions, Overrides, overridden
 from tiflow.sched.state.parts import WHOLE, Chore, Map, Work, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.gangs import GANG_TASKS_MAX
-from tiflow.spec.keys import derive_key, id_is_taken, key_was_reused
-from tiflow.spec.model import IfExists, Millis
+from tiflow.spec.idempotency_keys import derive_key, id_is_taken
+from tiflow.spec.model import Millis
 from tiflow.spec.rules import is_generated_id
 
 _RECEIPT_STEP_MS = 1_000  #: receipts expire at multiples of this time, so most starts need not move a timer
 _encode = msgpack.Encoder().encode
 _limit_id = attrgetter("name")
-
-
-class Token(Struct, frozen=True):
-    """Identifies one `start`, which a client repeats until it gets an answer.
-
-    A client has one unanswered `start` at a time under each of its names, and numbers them in ascending order. For
-    a request with an idempotency key, `client` is that key, and `number` is a digest of the request.
-    """
-
-    client: str  #: includes the project, so that one project cannot make the starts of another look repeated
-    number: int
-    at_ms: Millis  #: log time at which the client first sent the request
-    is_idempotency_key: bool = False
 
 
 def start(
@@ -74,115 +61,13 @@ def start(
             request = replace(request, key=derive_key(state.cluster_row.origin, token.client, token.number))
         job = create(state, request, sources, level, waited_ms=waited_ms)
     elif job.request.id != request.id and not is_generated_id(request.id):
-        _take_id(state, request, job, level)
+        take_id(state, request, job, level)
 
     if receipt is None and len(state.receipts) >= state.bounds.receipts_max:
-        _drop_oldest_receipt(state)
+        drop_oldest_receipt(state)
     expiry_ms = state.clock.now_ms + state.bounds.repeat_window_ms
     check_at_ms = expiry_ms - expiry_ms % _RECEIPT_STEP_MS + _RECEIPT_STEP_MS
     return state.receipts.put(Receipt(token.client, token.number, job.uid, job.request.id, is_new, check_at_ms))
-
-
-def check_not_forgotten(state: State, request: CallRequest, token: Token, receipt: Receipt | None) -> None:
-    """Refuse a request that may have been answered before, if its receipt no longer exists."""
-    if receipt is not None and token.is_idempotency_key:
-        raise key_was_reused(receipt.job_id)
-    if receipt is not None and token.number < receipt.number:
-        raise FailedPrecondition(
-            f"job {request.id}: the request is outdated; its client has started a newer job since"
-        )
-    if receipt is not None:
-        return
-    age_ms = state.clock.now_ms - token.at_ms
-    if age_ms > state.bounds.repeat_window_ms or token.at_ms < state.cluster_row.receipts_from_ms:
-        raise FailedPrecondition(
-            f"job {request.id}: the request is {age_ms // 1_000} s old, so the cluster cannot tell whether the job "
-            "has already run; check that the clocks of the client and the masters agree"
-        )
-
-
-def _take_id(state: State, request: CallRequest, joined: Call, level: Level) -> None:
-    """Remember the id of a call that has joined a job, so that a user can safely start it again after a timeout."""
-    if request.id not in state.index.jobs and request.id not in state.taken_ids:
-        check_quota(state, request.project, min(level, Level.RUNNING), sizes.ROW_BYTES)
-        check_at_ms = state.clock.now_ms + state.bounds.repeat_window_ms
-        state.taken_ids.put(TakenId(request.id, joined.uid, check_at_ms, request.project))
-
-
-def _drop_oldest_receipt(state: State) -> None:
-    check_at_ms, _, client = state.index.receipts.first
-    state.receipts.delete(client)
-    written_before_ms = min(check_at_ms - state.bounds.repeat_window_ms, state.clock.now_ms + 1)
-    if written_before_ms > state.cluster_row.receipts_from_ms:
-        state.cluster.put(replace(state.cluster_row, receipts_from_ms=written_before_ms))
-
-
-def join_or_make_way(
-    state: State, request: CallRequest, starter: int, level: Level, *, has_inputs: bool = False
-) -> Call | None:
-    """Return the existing job that does the work of a request, or None if the request needs a new job.
-
-    That job has the id and the arguments of the request, or it has the function and the `unique` key, and
-    `if_exists` lets the request join it. With "replace", such jobs are canceled instead. A new job waits until all
-    jobs with its key have ended, whatever their functions are.
-
-    Args:
-        starter: The uid of the job that makes the request, or 0. It neither joins nor replaces itself or its parents.
-        has_inputs: Whether jobs are among the arguments of the request.
-    """
-    if request.digest and request.id in state.index.jobs:
-        job = state.calls[state.index.jobs[request.id]]
-        is_same_call = (job.request.function, job.request.digest) == (request.function, request.digest)
-        if is_same_call and not calls.is_given_up(job):
-            return _join(state, job, request)
-    if not request.unique:
-        return None
-    others = [job for job in duplicates_of(state, request) if not _is_within(state, starter, job)]
-    if_exists = if_exists_of(state, request)
-    for job in reversed(others):
-        if if_exists == "replace":
-            _replace(state, job, request)
-        elif calls.is_given_up(job):
-            continue
-        elif if_exists == "join":
-            return _join(state, job, request)
-        else:  # only the last job in line may take the newest arguments
-            updated = newest_arguments.update(state, job, request, level, has_inputs=has_inputs)
-            if updated is None:
-                return None
-            return _join(state, updated, request)
-    return None
-
-
-def _join(state: State, job: Call, request: CallRequest) -> Call:
-    """Return the joined job. Its failure skips a handler only if all of the job's callers work for that handler."""
-    if not job.request.handlers or job.phase in ENDED:
-        return job
-    handlers = tuple(handler for handler in job.request.handlers if handler in request.handlers)
-    shared = replace(job.request, handlers=handlers)
-    return state.calls.put(replace(job, request=shared, request_bytes=len(_encode(shared))))
-
-
-def if_exists_of(state: State, request: CallRequest) -> IfExists:
-    if request.overrides is not None and "if_exists" in request.overrides.names:
-        return request.overrides.values.if_exists
-    template = state.index.current.get(request.function)
-    if template is None:  # it is not stored yet, so it is the template of a script, which has no options of jobs
-        return "join"
-    return template.options.if_exists
-
-
-def _is_within(state: State, uid: int, job: Call) -> bool:
-    """Whether a call is a job, or one of its descendants."""
-    while uid != job.uid and uid in state.calls:
-        uid = state.calls[uid].owner
-    return uid == job.uid
-
-
-def _replace(state: State, job: Call, request: CallRequest) -> None:
-    if job.stop is None and not job.cleanup_from:
-        job = calls.with_note(state, job, Event.REPLACED, request.by, request.id)
-        cancel_call(state, job, Outcome(Code.CANCELED))
 
 
 def create(
@@ -228,7 +113,7 @@ def create(
         _check_keys(state, call, template, options, owner)
     is_ordered = not state.index.ordered_limits.isdisjoint(map(_limit_id, options.limits))
     if is_ordered:
-        ordering.check_can_be_ordered(state, call, options, level)
+        ordered_limits.check_can_be_ordered(state, call, options, level)
 
     if options.gang and call.kind is Kind.MAP:
         _check_gang(call, options)
@@ -255,7 +140,7 @@ def create(
     store = calls.wait if call.kind is Kind.CALL else store_owner
     call = store(state, call)
     if is_ordered:
-        return ordering.line_up(state, call, template)
+        return ordered_limits.line_up(state, call, template)
     return call
 
 
@@ -372,79 +257,6 @@ def new_items(state: State, owner: Call, start: int, stop: int) -> Call:
         position=start,
         count=stop - start,
     )
-
-
-# ---- what users do with a job
-
-
-def cancellation(*, force: bool, running: bool) -> Callable[..., None]:
-    """Return the action for the arguments of `Job.cancel`. Raises InvalidArgument."""
-    if running:
-        return partial(cancel, force=force)
-    if force:
-        raise InvalidArgument("force: applies only to a job that has begun, which running=False spares; remove one")
-    return withdraw
-
-
-def cancel(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str = "", force: bool = False) -> None:
-    """Cancel a job. With `force`, a workflow and its children do not clean up. Raises NotFound."""
-    job = find_job(state, job_id, uid)
-    if job.phase in ENDED or job.stop is not None or (job.cleanup_from and not force):
-        return
-    job = calls.with_note(state, job, Event.CANCELED, by, reason)
-    cancel_call(state, job, Outcome(Code.KILLED if force else Code.CANCELED))
-
-
-def withdraw(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str = "") -> None:
-    """Cancel a job unless it has begun. Raises NotFound.
-
-    Executors do not report the start of a short call, so only the executor knows whether a job with a lease has
-    begun. It is asked to give the job back, and the answer decides.
-    """
-    job = find_job(state, job_id, uid)
-    lease = job.lease
-    if job.uid in state.maps and job.started_at_ms:
-        return
-    if lease is None and not job.attempt:
-        cancel(state, job_id, uid, by=by, reason=reason)
-    elif lease is not None and job.attempt == 1 and not lease.begun and lease.withdrawal is None:
-        lease = replace(lease, withdrawal=(by, reason[: calls.NOTE_CHARS_MAX]))
-        calls.interrupt(state, state.calls.put(replace(job, lease=lease)), Code.GIVEN_BACK)
-
-
-def cancel_call(state: State, call: Call, outcome: Outcome) -> None:
-    """Stop a call. A workflow that has started first gets its grace period to clean up, unless it is killed.
-
-    The function is replayed, and receives the cancellation at `cancel_order`. The steps of a plain function are
-    stopped first, whereas an async function stops its steps itself.
-    """
-    if call.kind is not Kind.WORKFLOW or not call.started_at_ms or outcome.code is Code.KILLED:
-        calls.stop(state, call, outcome)
-        return
-    if call.phase in ENDED or call.stop is not None or call.cleanup_from:
-        return
-    workflow = state.workflows[call.uid]
-    state.workflows.put(replace(workflow, cancel_order=workflow.order + 1, needs_slot_after=0, holds_steps=True))
-    call = grace.begin(state, call)
-    call = replace(call, cleanup_from=state.next_uid, expires_at_ms=0, is_paused=False, retry_at_ms=0)
-    calls.review_owned(state, call.uid)
-    if call.lease is None:
-        calls.wait(state, call)
-    else:
-        calls.interrupt(state, state.calls.put(call), Code.CANCELED)
-
-
-def set_paused(
-    state: State, job_id: str, uid: int = 0, *, is_paused: bool, by: str = "", reason: str = "", missed_job: str = ""
-) -> None:
-    """Pause or resume a job. Attempts that have begun continue. See `Note` for `missed_job`. Raises NotFound."""
-    job = find_job(state, job_id, uid)
-    if job.is_paused == is_paused or job.phase in ENDED or job.stop is not None or job.cleanup_from:
-        return
-    event = Event.PAUSED if is_paused else Event.RESUMED
-    job = calls.with_note(state, job, event, by, reason, missed_job)
-    calls.reconsider(state, replace(job, is_paused=is_paused))
-    calls.review_owned(state, job.uid)
 
 
 def check_settled(state: State, job: Call, verb: str) -> None:

@@ -9,7 +9,7 @@ from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import CallOptions, FollowUp, overridden
 from tiflow.sched.state.parts import LinePlace, Step
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT
 
 _NO_OPTIONS = CallOptions()

@@ -6,7 +6,8 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import Unavailable
-from tiflow.sched.actions import at_most_once, calls, inputs, jobs, ordering, results
+from tiflow.sched.actions import at_most_once, calls, inputs, jobs, ordered_limits
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.lookup import options_of, rows_of_items, template_of
 from tiflow.sched.state.calls import CANCELLATIONS, HELD_BACK, Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.parts import CHUNK_ITEMS, Chore, Map, ResultRange, Work
@@ -183,6 +184,6 @@ def requeue_slice(state: State, uid: int) -> None:
         items = replace(jobs.new_items(state, owner, range_start, range_stop), attempt=progress.attempt)
         if not owner.request.id and options_of(state, owner).at_most_once:  # nobody can retry a submitted map
             items = replace(items, stop=at_most_once.LOST_RESULT)
-        ordering.line_up(state, calls.wait(state, items), template_of(state, items))
+        ordered_limits.line_up(state, calls.wait(state, items), template_of(state, items))
     if later:
         state.chores.put(Chore(uid, Work.REQUEUE_ITEMS))

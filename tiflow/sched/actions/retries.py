@@ -5,8 +5,8 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from tiflow.sched.actions import at_most_once, calls
+from tiflow.sched.actions.data.published import note_forgiven_losses
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.actions.published import note_forgiven_losses
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import (

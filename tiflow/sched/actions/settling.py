@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import calls, follow_ups, inputs, jobs, maps, workflows
+from tiflow.sched.actions import calls, cancel_and_pause, follow_ups, inputs, jobs, maps, workflows
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state import sizes
@@ -63,7 +63,7 @@ def _follow_owner(state: State, call: Call) -> None:
     if stop is None:
         calls.reconsider(state, call)
     elif call.request.id:
-        jobs.cancel_call(state, call, stop)
+        cancel_and_pause.cancel_call(state, call, stop)
     elif call.outcome is None:
         calls.stop(state, call, stop)
     elif not calls.is_unsettled(state, call):

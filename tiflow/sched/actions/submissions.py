@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from tiflow.sched.actions import calls, jobs
+from tiflow.sched.actions import calls, cancel_and_pause, jobs
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kind, Outcome
@@ -91,7 +91,7 @@ def cancel(state: State, uid: int, position: int, *, stops_running: bool) -> boo
         return call.outcome.code in CANCELLATIONS and not call.started_at_ms  # this answers a repeat
     may_have_begun = call.attempt > 0 or call.uid in state.index.owned_running
     if stops_running or not may_have_begun:
-        jobs.cancel_call(state, call, Outcome(Code.CANCELED))
+        cancel_and_pause.cancel_call(state, call, Outcome(Code.CANCELED))
     else:
         calls.withdraw_prefetched(state, call)
     return not call.started_at_ms

@@ -1,8 +1,8 @@
 """Answers one question about a slot that is in use: would other work get this slot if it were free now?
 
-If so, the allocation takes no further calls (`allocations`), its prefetched calls are taken back (`recalls`), and its
-workflow gives way before the next timed step. Changing hands has a cost, so each of these holders first has a
-**quantum**, during which it gives way only to a higher priority.
+If so, the allocation takes no further calls (`executor_choice`), its prefetched calls are taken back
+(`prefetch_recalls`), and its workflow gives way before the next timed step. Changing hands has a cost, so each of
+these holders first has a **quantum**, during which it gives way only to a higher priority.
 """
 
 from itertools import islice
@@ -10,7 +10,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from tiflow.sched.plan import fit, shares
+from tiflow.sched.plan import fit, project_shares
 from tiflow.sched.plan.demands import Conditions, Demand, demand_of
 from tiflow.sched.plan.fair_queuing import RoundRobinTree
 from tiflow.sched.plan.wait_channels import Awaited
@@ -66,7 +66,7 @@ class Contenders:
             if sched_class.priority < holder.priority:
                 break
             is_equal = sched_class.priority == holder.priority
-            if is_equal and (is_in_quantum or not shares.is_owed_slot(state, sched_class, holder)):
+            if is_equal and (is_in_quantum or not project_shares.is_owed_slot(state, sched_class, holder)):
                 continue
             # The tree already has the scheduling classes of an entry that is not committed.
             if sched_class not in state.index.sched_classes:

@@ -6,7 +6,7 @@ Placing, reserving, autoscaling and the explanations of waiting calls use only t
 
 from collections.abc import Container, Mapping
 
-from tiflow.sched.actions.busy import holding
+from tiflow.sched.actions.busy import held_workflows
 from tiflow.sched.actions.quotas import has_room_to_run
 from tiflow.sched.plan import gpus, limit_admission
 from tiflow.sched.plan.demands import Conditions, Demand
@@ -31,7 +31,7 @@ def class_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obst
     project = demand.sched_class.project
     if not has_room_to_run(state, demand.call):
         return Obstacle(Reason.PROJECT_MEMORY, project, state.clock.now_ms + MEMORY_CHECK_MS)
-    if demand.call.kind is Kind.WORKFLOW and holding.must_wait(state, demand.call):
+    if demand.call.kind is Kind.WORKFLOW and held_workflows.must_wait(state, demand.call):
         return Obstacle(Reason.RUN_HELD, project, state.clock.now_ms + MEMORY_CHECK_MS)
     stalled = state.index.usage[project].stalled
     if stalled and stalled >= _stalled_max(state, demand.call):

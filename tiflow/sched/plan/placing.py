@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions import gangs, grants
 from tiflow.sched.actions.lookup import options_of, template_of
-from tiflow.sched.plan import allocations, fit, limit_admission, warmth
-from tiflow.sched.plan.allocations import IsWanted
+from tiflow.sched.plan import executor_choice, fit, limit_admission, warmth
 from tiflow.sched.plan.demands import ROUNDS_MIN, Conditions, Demand
+from tiflow.sched.plan.executor_choice import IsWanted
 from tiflow.sched.plan.obstacles import Obstacle, Reason
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Allocation, Call
 from tiflow.sched.state.cluster import Template
@@ -81,11 +81,11 @@ def _place_calls(
     state: State, conditions: Conditions, demand: Demand, waiting: int, is_wanted: IsWanted, serial: Bucket | None
 ) -> bool:
     """Fill one allocation. Async calls prefer a process that is running, and other calls prefer a free slot."""
-    calls_max = allocations.capacity(state, demand)
+    calls_max = executor_choice.capacity(state, demand)
     shunned = fit.shunned_executors(state, conditions, demand)
     load = None
     if state.index.free and fit.project_obstacle(state, conditions, demand) is None:
-        candidates = allocations.ranked_executors(state, conditions, demand)
+        candidates = executor_choice.ranked_executors(state, conditions, demand)
         if serial is not None:
             warmth.prefer(conditions, candidates, serial)
         for candidate in candidates:
@@ -95,23 +95,23 @@ def _place_calls(
     is_async = demand.options.calls_per_worker > 1
 
     if load is None or is_async:
-        use = allocations.find_shared(state, conditions, demand, calls_max, shunned, is_wanted)
+        use = executor_choice.find_shared(state, conditions, demand, calls_max, shunned, is_wanted)
         if use is not None:
             count = calls_max - use.items
             if not is_async:
-                shared_count = allocations.count_shared(state, demand)
-                count = min(count, allocations.batch_size(state, demand.sched_class, waiting, shared_count))
+                shared_count = executor_choice.count_shared(state, demand)
+                count = min(count, executor_choice.batch_size(state, demand.sched_class, waiting, shared_count))
             _fill(state, conditions, demand, use.allocation, count)
             return True
     if load is None:
         return False
-    allocation = allocations.open_allocation(state, conditions, load, demand, is_shared=calls_max > 1)
+    allocation = executor_choice.open_allocation(state, conditions, load, demand, is_shared=calls_max > 1)
     if serial is not None:
         warmth.remember(conditions, serial, allocation.executor)
     count = calls_max if allocation.sharing_key else 1
     if not is_async and min(count, waiting) > 1:
         free_slots = sum(map(_free_slots, state.index.free.values()))
-        count = min(count, allocations.batch_size(state, demand.sched_class, waiting, free_slots))
+        count = min(count, executor_choice.batch_size(state, demand.sched_class, waiting, free_slots))
     _fill(state, conditions, demand, allocation, count)
     return True
 
@@ -132,7 +132,7 @@ def _fill(state: State, conditions: Conditions, demand: Demand, allocation: Allo
         if rounds >= ROUNDS_MIN and conditions.is_entry_late():
             return
         call = state.calls[state.index.sched_classes[sched_class][first.keys].head]
-        if (call.request.unique or call.lost_on) and allocations.capacity(state, replace(demand, call=call)) == 1:
+        if (call.request.unique or call.lost_on) and executor_choice.capacity(state, replace(demand, call=call)) == 1:
             return
         if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):
             return
@@ -152,9 +152,9 @@ def _place_gang(state: State, conditions: Conditions, demand: Demand) -> bool:
     gangs.open_attempt(state, demand.call.owner, demand.slots)
     rest: Call | None = demand.call
     while rest is not None:
-        ranked = allocations.ranked_executors(state, conditions, demand)
+        ranked = executor_choice.ranked_executors(state, conditions, demand)
         load = next(load for load in ranked if load.executor is not None and rooms[load.executor.uid])
-        allocation = allocations.open_allocation(state, conditions, load, demand, is_shared=False)
+        allocation = executor_choice.open_allocation(state, conditions, load, demand, is_shared=False)
         rooms[allocation.executor] -= 1
         rest = grants.grant(state, rest, 1, allocation, demand.template, demand.options)
     return True

@@ -5,17 +5,17 @@ from itertools import chain, islice
 from operator import attrgetter
 
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.plan import allocations, placing
+from tiflow.sched.plan import executor_choice, placing
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.demands import ROUNDS_MIN, Conditions
 from tiflow.sched.plan.fair_queuing import COMPARED_MAX, Path, RoundRobinTree, WaitChannel
 from tiflow.sched.plan.limit_admission import queue_obstacle
 from tiflow.sched.plan.obstacles import UNLIMITED, Reason
 from tiflow.sched.plan.placing import Blocked
-from tiflow.sched.plan.recalls import Recalls
+from tiflow.sched.plan.prefetch_recalls import Recalls
+from tiflow.sched.plan.project_shares import Shares, slots_of
 from tiflow.sched.plan.reserve_or_preempt import is_new_and_large, may_preempt, reserve
-from tiflow.sched.plan.shares import Shares, slots_of
-from tiflow.sched.plan.spares import Spares
+from tiflow.sched.plan.spare_processes import Spares
 from tiflow.sched.plan.wait_channels import Awaited, Waker, channel_of
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.queues import SchedulingClass, sched_class_of
@@ -79,7 +79,7 @@ class Planner:
         self.is_behind, self.is_idle = True, False
 
     def classes_by_function(self) -> Iterator[Collection[SchedulingClass]]:
-        """Yield the scheduling classes of each function and priority, for `scaling`."""
+        """Yield the scheduling classes of each function and priority, for `autoscaling`."""
         return self._tree.siblings(depth=3)
 
     def must_yield_slot(self, uid: int) -> bool:
@@ -217,7 +217,7 @@ class Planner:
         if self._lifted:  # queues are woken in the order in which they were set aside, so a served one must be last
             classes.sort(key=lambda sched_class: (-sched_class.priority, not self._is_in_line(sched_class)))
         for sched_class in classes:
-            may_start = may_preempt(state, conditions, sched_class) or allocations.has_shared(state, sched_class)
+            may_start = may_preempt(state, conditions, sched_class) or executor_choice.has_shared(state, sched_class)
             needs_visit = may_start or is_new_and_large(state, conditions, sched_class)
             if not (needs_visit or self._waits_for_key(sched_class)):
                 continue

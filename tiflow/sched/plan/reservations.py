@@ -5,7 +5,7 @@
 
 from msgspec import Struct
 
-from tiflow.sched.plan.shares import slots_per_weight
+from tiflow.sched.plan.project_shares import slots_per_weight
 from tiflow.sched.state.calls import Allocation
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.loads import Load

@@ -1,8 +1,8 @@
 """Reserves room for a call that smaller calls would overtake forever, and preempts calls for a higher priority.
 
-Both choose the best `vacancies` for the head of a scheduling class. If calls only need to be preempted, they are
-preempted now. Otherwise the call waits for its vacancies, and nothing is preempted until the preemption lets the call
-start.
+Both choose the best vacancies (see `preemption_victims`) for the head of a scheduling class. If calls only need to be
+preempted, they are preempted now. Otherwise the call waits for its vacancies, and nothing is preempted until the
+preemption lets the call start.
 
 A reservation stays on its executors, where no new call can get in its way. It may move to better executors, because
 a call in its way may never end. But the time between two moves doubles, so it stays long enough for any call that
@@ -18,13 +18,13 @@ from operator import attrgetter, itemgetter
 from msgspec.structs import replace
 
 from tiflow.sched.actions import calls
-from tiflow.sched.plan import allocations, fit, gpus, limit_admission
+from tiflow.sched.plan import executor_choice, fit, gpus, limit_admission
 from tiflow.sched.plan.demands import Conditions, Demand, demand_of
 from tiflow.sched.plan.limit_reservations import LimitReservation
 from tiflow.sched.plan.obstacles import UNLIMITED, Reason
 from tiflow.sched.plan.placing import Blocked
+from tiflow.sched.plan.preemption_victims import Departure, Occupant, Vacancy, in_the_way, vacancies_on
 from tiflow.sched.plan.reservations import PATIENCE_MS, Reservation
-from tiflow.sched.plan.vacancies import Departure, Occupant, Vacancy, in_the_way, vacancies_on
 from tiflow.sched.state.calls import Allocation, Call, Code, Phase
 from tiflow.sched.state.loads import Load
 from tiflow.sched.state.queues import SchedulingClass
@@ -265,7 +265,7 @@ def _wanted_allocations(state: State, demand: Demand) -> int:
     if demand.options.gang or demand.buckets:
         return demand.slots
     waiting = state.index.sched_classes[demand.sched_class][demand.call.keys].items
-    wanted = ceil(waiting / allocations.capacity(state, demand))
+    wanted = ceil(waiting / executor_choice.capacity(state, demand))
     return min(wanted, fit.free_quota(state, demand.sched_class.project), PREEMPTED_ALLOCATIONS_MAX)
 
 

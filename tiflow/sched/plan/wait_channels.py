@@ -13,7 +13,7 @@ from enum import Enum, auto
 from heapq import heappop, heappush
 from itertools import count
 
-from tiflow.sched.plan import allocations, fit
+from tiflow.sched.plan import executor_choice, fit
 from tiflow.sched.plan.demands import Conditions, Demand
 from tiflow.sched.plan.fair_queuing import ChannelGroup, Path, RoundRobinTree, WaitChannel
 from tiflow.sched.plan.obstacles import LIMIT_REASONS, ROOM_REASONS, UNLIMITED, Obstacle, Reason
@@ -61,7 +61,7 @@ def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
     # A scheduling class has a line of its own if its room differs from that of similar classes. Only few classes can
     # be in this case.
     is_capped = options.max_per_executor and demand.call.owner in state.index.owned_running
-    if is_capped or sched_class in conditions.reservations.by_class or allocations.count_shared(state, demand):
+    if is_capped or sched_class in conditions.reservations.by_class or executor_choice.count_shared(state, demand):
         return Awaited.ROOM, sched_class
     resources = tuple((name, _rounded(amount)) for name, amount in options.resources)
     avoided = sched_class.avoided, conditions.refusing.get(sched_class.function)

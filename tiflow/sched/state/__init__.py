@@ -12,7 +12,7 @@ The rows are defined in five modules:
 `state.State` holds one `table.Table` for each type of row. A table records each write in the undo log, from which the
 leader makes a log entry. It also passes the old and the new row to `index.Index`, which keeps the `queues` of waiting
 calls, the `loads` of the executors, the timers, and the memory that each project uses (`sizes`).
-`sharing` reduces that memory. `callees` tells whether two templates run the same function.
+`interning` reduces that memory. `callees` tells whether two templates run the same function.
 
 The rows are the format of the log and of snapshots. A new field needs a default; see `tiflow.spec.record`.
 """

@@ -224,7 +224,8 @@ class Allocation(Record, frozen=True):
     refill_until_ms: Millis = 0  #: log time until which calls may join although other work waits for the slot
     is_preemptible: bool = False
     is_spread: bool = False  #: whether its calls have `spread_over` or `max_per_executor`; see `Load.items_by_owner`
-    #: Whether this is the executor's spare process for woken workflows, which takes no slot; see `plan.spares`.
+    #: Whether this is the executor's spare process for woken workflows, which takes no slot; see
+    #: `plan.spare_processes`.
     is_spare: Annotated[bool, Since(2)] = False
 
 
@@ -257,7 +258,7 @@ class Lease(Record, frozen=True):
     quantum_ends_at_ms: Annotated[Millis, Since(2)] = 0  #: in a spare process, the log time at which it is stopped
     #: The items that wait behind another item of the allocation, as far as the leader knows. Users see them waiting.
     #: They may have begun a moment ago, so only their executor can promise that they never run. See
-    #: `plan.succession`.
+    #: `plan.prefetch_succession`.
     prefetched: Annotated[int, Since(2)] = 0
     slot_at_ms: Annotated[Millis, Since(2)] = 0  #: wall clock at which a prefetched call got its slot
     withdrawn: Annotated[int, Since(2)] = 0  #: the items that are canceled if they are given back; see `withdrawal`
@@ -265,7 +266,7 @@ class Lease(Record, frozen=True):
     #: executor gives the call back at that time.
     expires_at_ms: Annotated[Millis, Since(2)] = 0
     #: How long the attempt may run after the last heartbeat of its executor; 0 if it has only the executor's lease.
-    #: The executor relies on this duration, so it never decreases. See `actions.recovery.leases`.
+    #: The executor relies on this duration, so it never decreases. See `actions.recovery.long_leases`.
     ttl_ms: Annotated[Millis, Since(2)] = 0
     extends_at_ms: Annotated[Millis, Since(2)] = 0  #: log time at which the attempt gets the automatic long lease
 
@@ -328,7 +329,7 @@ class Role(IntEnum):
 
 
 class Hold(IntEnum):
-    """How a call is treated while its project is short of memory; see `actions.busy.holding`."""
+    """How a call is treated while its project is short of memory; see `actions.busy.held_workflows`."""
 
     NONE = 0
     HELD = 1  #: a new run that waits in a scheduling class of held runs

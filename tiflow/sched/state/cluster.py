@@ -32,7 +32,7 @@ class Hold(Record, frozen=True):
 class History(Record, frozen=True):
     """A period of a cluster, from its creation or from a restore until the next restore.
 
-    Executors and blob stores keep the data of each history separately (`exec.data.lineage`).
+    Executors and blob stores keep the data of each history separately (`exec.data.set_aside`).
     """
 
     #: "" until the first leader names it. Two restores of one backup need different ids, but the masters of one
@@ -163,7 +163,7 @@ class App(Record, frozen=True):
 
 
 class StatsRow(Record, frozen=True):
-    """The calls of a deployed function during a span of time. `master.monitoring.stats` encodes its periods.
+    """The calls of a deployed function during a span of time. `master.monitoring.function_stats` encodes its periods.
 
     The log carries only the fields that change. So the newest period, which changes often, has a field of its own.
     """

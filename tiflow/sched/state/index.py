@@ -74,7 +74,7 @@ shared_step_key = lru_cache(maxsize=1_024)(tuple[int, int])
 
 
 class Timer(IntEnum):
-    """What is due. `actions.duties` has the handler of each timer."""
+    """What is due. `actions.timers_and_chores` has the handler of each timer."""
 
     DELAY = 0
     RETRY = 1

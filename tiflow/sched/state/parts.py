@@ -290,7 +290,7 @@ class Work(IntEnum):
     PROCEED = 11  #: let a call proceed, because an earlier call that it was waiting for has ended
     PASS_ON_SIGNALS = 12  #: move the signals of `start` from a run that is closing to the next run
     COUNT_OUTAGE = 13  #: shorten deadlines, because an outage was longer than log time has counted
-    MARK_AWAITED = 14  #: record that begun work waits for a call; see `actions.busy.holding`
+    MARK_AWAITED = 14  #: record that begun work waits for a call; see `actions.busy.held_workflows`
     END_BACKOFFS = 15  #: let the steps or items of a job retry now; see `actions.repairs.run_now`
 
 

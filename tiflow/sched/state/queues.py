@@ -32,7 +32,7 @@ class SchedulingClass(Struct, frozen=True, cache_hash=True):
     avoided: tuple[str, ...] = ()  #: the uids of the executors on which the calls were recently lost
     is_alone: bool = False
     has_limits_already: bool = False  #: whether the calls are workflows that have acquired their limits earlier
-    is_held: bool = False  #: whether the calls are new runs that wait for memory; see `actions.busy.holding`
+    is_held: bool = False  #: whether the calls are new runs that wait for memory; see `actions.busy.held_workflows`
 
 
 class Queue(Struct, gc=False):

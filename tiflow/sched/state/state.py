@@ -46,7 +46,7 @@ from tiflow.sched.state.parts import (
 )
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.table import Change, Row, Table, Write
-from tiflow.spec.keys import first_fence
+from tiflow.spec.idempotency_keys import first_fence
 from tiflow.spec.model import Millis
 from tiflow.spec.record import Record
 

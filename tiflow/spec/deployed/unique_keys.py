@@ -18,7 +18,7 @@ from tiflow.spec.deployed.signatures import (
     Parameter,
 )
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import UNIQUE_CHARS_MAX
 
 #: How positional arguments reach a function: as they are, through a decorator that may add arguments, or through a

@@ -28,8 +28,8 @@ from tiflow.rpc.api.request import Count, Request
 from tiflow.rpc.api.schedules import CreateSchedule
 from tiflow.rpc.api.starts import SubmitJob
 from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.idempotency_keys import key_was_reused
 from tiflow.spec.job_file import JobFile, parse_job, with_dashes
-from tiflow.spec.keys import key_was_reused
 from tiflow.spec.model import JobSpec
 from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job

@@ -6,9 +6,9 @@ from msgspec import msgpack
 
 from tests.unit.sched.support import Cluster
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.master.views.explanations import explain_job
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.tasks import task_infos
+from tiflow.master.views.why_waiting import explain_job
 from tiflow.sched.actions import templates, workflows
 from tiflow.sched.leader import SchedulerLeader
 from tiflow.sched.state.calls import Call, CallRequest

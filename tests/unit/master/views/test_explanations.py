@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tests.unit.master.views.support import Viewed
-from tiflow.sched.actions import executors, jobs
+from tiflow.sched.actions import cancel_and_pause, executors
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.limits import LimitSpec, Rate
@@ -79,7 +79,7 @@ def test_a_reservation_is_shown_to_both_sides(cluster: Viewed):
 def test_a_canceled_workflow_says_why_its_cleanup_waits_and_that_grace_has_ended_it(cluster: Viewed):
     uid = cluster.start(cluster.function("w", is_workflow=True, grace_ms=9_000, resources=(("cpu", 1),)))
     cluster.start(cluster.function(priority=90), items=4)
-    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     cluster.report(uid, Code.STOPPED)
     cluster.advance(60_000)
 

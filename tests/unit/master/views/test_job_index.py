@@ -9,7 +9,7 @@ from tests.unit.master.views.support import Viewed
 from tests.unit.sched.runs import Run
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex, Shape
-from tiflow.sched.actions import archive, jobs
+from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Template
@@ -27,9 +27,9 @@ async def test_the_index_equals_a_scan_of_the_jobs(monkeypatch: pytest.MonkeyPat
         cluster.start(items=random.choice((None, 2)), delay_ms=random.choice((0, 0, 3_000)))
         job_id = random.choice(list(cluster.state.index.jobs))
         if random.random() < 0.4:
-            cluster.run(jobs.set_paused, job_id, is_paused=random.random() < 0.5)
+            cluster.run(cancel_and_pause.set_paused, job_id, is_paused=random.random() < 0.5)
         elif random.random() < 0.3:
-            cluster.run(jobs.cancel, job_id)
+            cluster.run(cancel_and_pause.cancel, job_id)
         for call in cluster.running()[:2]:
             cluster.report(call, random.choice((Code.SUCCEEDED, Code.RAISED, None)))
         cluster.advance(500)
@@ -80,7 +80,7 @@ def test_the_waiting_calls_of_an_app_are_counted_by_their_arguments():
     assert index.waiting_calls("app") == {Shape("app/f", 1, ("to",)): 7}
 
     cluster.join()
-    cluster.run(jobs.cancel, cluster.id_of(uids[2]))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uids[2]))
     assert index.waiting_calls("app") == {Shape("app/f", 1, ("to",)): 1}
     assert index.jobs_of_app("app") == {"": 1, "v1": 1}
 

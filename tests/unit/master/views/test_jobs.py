@@ -10,7 +10,7 @@ from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.jobs import full_error, placed_count
 from tiflow.master.views.values import with_outcome
 from tiflow.master.work import outcomes
-from tiflow.sched.actions import jobs, workflows
+from tiflow.sched.actions import cancel_and_pause, workflows
 from tiflow.sched.actions.executors import expire
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Outcome
@@ -187,7 +187,7 @@ def test_a_paused_map_is_pausing_until_its_tasks_have_ended(cluster: Viewed):
     cluster.join()
     uid = cluster.start(items=3)
     cluster.report(cluster.running()[0], None)
-    cluster.run(jobs.set_paused, cluster.id_of(uid), is_paused=True)
+    cluster.run(cancel_and_pause.set_paused, cluster.id_of(uid), is_paused=True)
     assert cluster.info(uid).state == "pausing"
 
     cluster.report(cluster.running()[0])

@@ -8,13 +8,13 @@ from tests.unit.master.views.support import Viewed
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import own
 from tiflow.master.monitoring.durations import percentile
-from tiflow.master.monitoring.stats import total
-from tiflow.master.monitoring.work import WorkMetrics
+from tiflow.master.monitoring.function_stats import total
+from tiflow.master.monitoring.job_metrics import WorkMetrics
 from tiflow.master.views.executors import placed_count
 from tiflow.master.views.job_index import JobIndex
-from tiflow.sched.actions import attempts, jobs, maps, submissions, workflows
+from tiflow.sched.actions import attempts, cancel_and_pause, maps, submissions, workflows
 from tiflow.sched.actions.busy import grace
-from tiflow.sched.plan.scaling import group_loads
+from tiflow.sched.plan.autoscaling import group_loads
 from tiflow.sched.state.calls import CallRequest, Code, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.spec.model import ExecutorGroup
@@ -90,7 +90,7 @@ def test_a_canceled_job_has_had_no_attempt_and_needs_no_cleanup(cluster: Viewed,
     cluster.report(cluster.start("g"), run_us=1_000)
     _, uid = prefetch(cluster, "g")
 
-    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     cluster.report(uid, Code.STOPPED)
 
     job = cluster[uid]
@@ -193,7 +193,7 @@ def test_a_prefetched_step_pauses_the_grace_period(cluster: Viewed):
     ahead = cluster.start()
     cluster.join("e1")
     uid = cluster.start(cluster.function("flow", is_workflow=True))
-    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     cluster.report(uid, Code.STOPPED)
     cluster.begin_step(cluster[uid], 1)
     cluster.run(workflows.suspend, workflows.LeaseHolder(uid, cluster[uid].lease.fence), 1)

@@ -11,7 +11,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.master.views import history
 from tiflow.master.views.task_states import STATE_NAMES
 from tiflow.master.views.tasks import get_grid
-from tiflow.sched.actions import jobs, maps, submissions
+from tiflow.sched.actions import cancel_and_pause, maps, submissions
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import CallRequest, Code
 from tiflow.sched.state.parts import CHUNK_ITEMS
@@ -28,7 +28,7 @@ def change_something(cluster: Viewed, uid: int, random: Random) -> None:
         if cluster.info(uid).state != "succeeded":
             cluster.run(manual_retries.retry, cluster.id_of(uid), uid, str(random.random()))
     elif random.random() < 0.03:
-        cluster.run(jobs.cancel, cluster.id_of(uid))
+        cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     elif random.random() < 0.05:
         start = random.randrange(60)
         cluster.run(maps.cancel_items, uid, start, start + 3, stops_running=True)

@@ -14,7 +14,7 @@ from tiflow.master.views.apps.versions import changes, deploy_info
 from tiflow.master.work import admission, apps, named_calls, payloads
 from tiflow.python.signatures import parameters_of
 from tiflow.rpc.api.arguments import EncodedArguments
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import Deploy
@@ -202,7 +202,7 @@ def test_an_id_returns_the_job_that_makes_the_same_call_unless_it_was_canceled()
     assert call(cluster, id="order-7").uid == job.uid
     with pytest.raises(AlreadyExists, match="different arguments"):
         call(cluster, replace(ADA, items=items_encode(["bob"])), id="order-7")
-    cluster.run(jobs.cancel, "order-7")
+    cluster.run(cancel_and_pause.cancel, "order-7")
     with pytest.raises(AlreadyExists, match="canceled"):
         call(cluster, id="order-7")
 

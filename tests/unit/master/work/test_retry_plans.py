@@ -15,7 +15,7 @@ from tiflow.master.views.retry_plan import describe_retry
 from tiflow.master.work import repairs
 from tiflow.sched.actions import archive, workflows
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.actions.repairs.retrying import WorkflowRetry
+from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
 from tiflow.sched.state.calls import CallRequest, Code
 from tiflow.spec.model import Attachment, Blob
 from tiflow.spec.steps import START, StepSpec

@@ -15,7 +15,7 @@ from tiflow.master.work import admission, step_requests, steps
 from tiflow.master.work.outcomes import encode_result
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.archive import delete_job
-from tiflow.sched.actions.jobs import Token
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.data.items import items_encode

@@ -1,7 +1,7 @@
 """Which failures lengthen the backoff."""
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.actions import published
+from tiflow.sched.actions.data import published
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.parts import Published
 from tiflow.spec.published import CHECKPOINTS

@@ -4,7 +4,8 @@ import pytest
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import NotFound, ResourceExhausted
-from tiflow.sched.actions import archive, inputs, jobs, maps, results
+from tiflow.sched.actions import archive, cancel_and_pause, inputs, maps
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code, Outcome, Phase
@@ -32,7 +33,7 @@ def test_an_unsuccessful_input_ends_a_chain_of_calls_but_not_a_call_that_only_wa
     values = (b"exception",)
     if code is Code.STOPPED:
         values = ()  # an exception would mean that its cleanup has failed
-        cluster.run(jobs.cancel, cluster.id_of(source))
+        cluster.run(cancel_and_pause.cancel, cluster.id_of(source))
     if has_ended:
         cluster.report(source, code, values=values)
     second = cluster.start("f", InputSource(source))
@@ -67,7 +68,7 @@ def test_an_item_of_a_map_can_be_an_input_in_each_of_its_states(has_ended: bool)
     cluster.function("later", resources=(("missing", 1),))
     source = cluster.start(items=300)
     cluster.report(cluster.running()[0], values=(b"0",), run_us=100)
-    cluster.run(jobs.set_paused, cluster.id_of(source), is_paused=True)
+    cluster.run(cancel_and_pause.set_paused, cluster.id_of(source), is_paused=True)
     batch, *later = cluster.running()  # the first lease has the items from 1 to 64
     cluster.commit(*(cluster.reporting(call, Code.GIVEN_BACK) for call in later))
 

@@ -6,7 +6,8 @@ import pytest
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause, jobs
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.repairs import manual_retries
@@ -50,12 +51,12 @@ def unblock(cluster: Cluster) -> None:
 def test_a_job_can_be_paused_and_resumed_in_every_phase(phase: Phase, items: int | None) -> None:
     cluster, uid = job_in(phase, items)
     for _ in range(2):
-        cluster.run(jobs.set_paused, cluster.id_of(uid), is_paused=True)
+        cluster.run(cancel_and_pause.set_paused, cluster.id_of(uid), is_paused=True)
     unblock(cluster)
     assert cluster[uid].phase is Phase.PAUSED
     assert not cluster.running()
 
-    cluster.run(jobs.set_paused, cluster.id_of(uid), is_paused=False)
+    cluster.run(cancel_and_pause.set_paused, cluster.id_of(uid), is_paused=False)
     assert len(cluster.drain_work()) == 1
     assert cluster[uid].phase is Phase.SUCCEEDED
     assert len(cluster[uid].notes) == 2
@@ -66,7 +67,7 @@ def test_a_job_can_be_paused_and_resumed_in_every_phase(phase: Phase, items: int
 def test_a_job_can_be_canceled_and_retried_in_every_phase(phase: Phase, items: int | None) -> None:
     cluster, uid = job_in(phase, items)
     for _ in range(2):
-        cluster.run(jobs.cancel, cluster.id_of(uid))
+        cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     assert (cluster[uid].outcome is None) == (phase is Phase.RUNNING)
     unblock(cluster)
     assert cluster[uid].phase is Phase.CANCELED
@@ -92,7 +93,7 @@ def test_time_limits_count_from_the_end_of_the_delay_which_a_retry_cannot_skip()
     cluster = Cluster()
     cluster.function(expires_ms=500)
     expiring, canceled = cluster.start(delay_ms=1_000), cluster.start(delay_ms=1_000)
-    cluster.run(jobs.cancel, cluster.id_of(canceled))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(canceled))
     with pytest.raises(FailedPrecondition, match="too early"):
         cluster.run(manual_retries.retry, cluster.id_of(canceled), 0, "token")
     cluster.advance(1_499)
@@ -116,7 +117,7 @@ def test_no_job_runs_after_an_outage_during_which_it_has_expired(items: int | No
 
 def test_an_attempt_that_succeeds_before_it_is_stopped_keeps_its_result() -> None:
     cluster, uid = job_in(Phase.RUNNING, None)
-    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     cluster.report(uid, values=(b"paid",))
 
     assert cluster[uid].outcome.values == (b"paid",)
@@ -130,7 +131,7 @@ def test_a_unique_key_belongs_to_one_unfinished_job_of_a_project() -> None:
     joining = cluster.starting(unique="key", id="joined")
     assert (cluster.run(joining).uid, cluster.run(joining).is_new) == (first, False)
 
-    cluster.run(jobs.cancel, cluster.id_of(first))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(first))
     second = cluster.start(unique="key")
     assert cluster[second].phase is Phase.AWAITING_EARLIER
     cluster.report(first, Code.STOPPED)
@@ -152,9 +153,9 @@ def test_a_taken_id_returns_its_job_only_for_the_same_call_that_will_be_done() -
         with pytest.raises(AlreadyExists):
             cluster.start(id="invoice", digest=digest)
     with pytest.raises(NotFound):
-        cluster.run(jobs.cancel, "invoice", uid + 1)
+        cluster.run(cancel_and_pause.cancel, "invoice", uid + 1)
 
-    cluster.run(jobs.cancel, "invoice", uid)
+    cluster.run(cancel_and_pause.cancel, "invoice", uid)
     with pytest.raises(AlreadyExists):
         cluster.start(id="invoice", digest=7)
 
@@ -162,13 +163,13 @@ def test_a_taken_id_returns_its_job_only_for_the_same_call_that_will_be_done() -
 def test_a_repeat_whose_receipt_is_gone_is_refused_instead_of_running_twice() -> None:
     cluster = Cluster(receipts_max=1)
     cluster.function()
-    old = partial(jobs.start, request=CallRequest("f", id="old"), token=jobs.Token("a", 1, cluster.now_ms))
+    old = partial(jobs.start, request=CallRequest("f", id="old"), token=repeated_starts.Token("a", 1, cluster.now_ms))
     cluster.run(old)
-    cluster.run(jobs.start, CallRequest("f", id="newer"), jobs.Token("a", 2, cluster.now_ms))
+    cluster.run(jobs.start, CallRequest("f", id="newer"), repeated_starts.Token("a", 2, cluster.now_ms))
     with pytest.raises(FailedPrecondition, match="outdated"):
         cluster.run(old)
 
-    cluster.run(jobs.start, CallRequest("f", id="other"), jobs.Token("b", 1, cluster.now_ms))
+    cluster.run(jobs.start, CallRequest("f", id="other"), repeated_starts.Token("b", 1, cluster.now_ms))
     with pytest.raises(FailedPrecondition, match="cannot tell"):
         cluster.run(old)
 
@@ -206,7 +207,7 @@ def test_only_an_on_abort_that_asks_for_it_follows_a_cancellation(follows_cancel
     cluster = Cluster()
     cluster.function("notify")
     cluster.function(on_failure=FollowUp("notify"), on_abort=FollowUp("notify", follows_cancel=follows_cancel))
-    cluster.run(jobs.cancel, cluster.id_of(cluster.start()))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(cluster.start()))
     cluster.join()
 
     assert [call.request.cause.reason for call in cluster.drain_work()] == reasons
@@ -241,7 +242,9 @@ def test_the_work_of_a_handler_can_have_another_handler_but_the_chain_ends() -> 
         cluster.function(name)
         id = f"job-{len(followed)}"
         request = CallRequest("f", id=id, overrides=own(on_failure=FollowUp(name)))
-        uid = cluster.run(partial(jobs.start, starter=starter), request, jobs.Token(id, 1, cluster.now_ms)).uid
+        uid = cluster.run(
+            partial(jobs.start, starter=starter), request, repeated_starts.Token(id, 1, cluster.now_ms)
+        ).uid
         cluster.report(uid, Code.RAISED)
         starter = max(call.uid for call in cluster.running())
         followed.append(starter > uid)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
-from tiflow.sched.actions import archive, jobs, limits
+from tiflow.sched.actions import archive, cancel_and_pause, limits
 from tiflow.sched.actions.quotas import QuotaExceeded
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import KeyParameter, Project, Template
@@ -20,7 +20,7 @@ def test_a_limit_is_held_until_the_attempt_has_ended_but_not_during_the_backoff(
     cluster.function(limits=(LimitSpec(ID, 1),), retries=1)
     first, second, third = (cluster.start() for _ in range(3))
     cluster.report(first, Code.RAISED)
-    cluster.run(jobs.cancel, cluster.id_of(second))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(second))
     assert [call.uid for call in cluster.running()] == [second]
 
     cluster.report(second, Code.STOPPED)
@@ -157,7 +157,7 @@ def test_a_project_beyond_its_quota_can_deploy_roll_back_cancel_and_delete_and_d
     with pytest.raises(QuotaExceeded):
         cluster.deploy("v3", Template("app/f", payload=bytes(15_000)))
     cluster.commit(
-        lambda state: jobs.cancel(state, cluster.id_of(uid)),
+        lambda state: cancel_and_pause.cancel(state, cluster.id_of(uid)),
         lambda state: archive.delete_job(state, cluster.id_of(uid)),
     )
     assert uid not in cluster.state.calls

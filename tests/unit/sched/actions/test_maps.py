@@ -8,7 +8,8 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.base import bitsets
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.sched.actions import gangs, jobs, maps, results
+from tiflow.sched.actions import cancel_and_pause, gangs, maps
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Call, Code, Phase
 from tiflow.sched.state.cluster import Template
@@ -240,7 +241,7 @@ def test_a_canceled_gang_ends_after_its_last_member() -> None:
     cluster, uid = started_map(2, slots=2, gang=True)
     first, second = cluster.running()
     cluster.report(first)
-    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     assert cluster[uid].phase is Phase.CLOSING
     cluster.report(second, Code.STOPPED)
 

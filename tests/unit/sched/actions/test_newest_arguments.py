@@ -3,8 +3,8 @@
 import pytest
 
 from tests.unit.sched.support import Cluster, own
+from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.jobs import Token
 from tiflow.spec.model import ScheduledTime
 
 QUEUE = {"unique": "key", "overrides": own(if_exists="queue")}

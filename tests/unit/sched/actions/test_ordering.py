@@ -5,9 +5,9 @@ import pytest
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.master.views.jobs import job_state
-from tiflow.sched.actions import jobs, limits, ordering, retries, workflows
+from tiflow.sched.actions import cancel_and_pause, limits, ordered_limits, retries, workflows
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.recovery import code, takeover
+from tiflow.sched.actions.recovery import code, rebuild
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.actions.workflows import LeaseHolder
@@ -74,7 +74,7 @@ def test_a_repeated_step_does_not_get_its_canceled_job(cluster: Cluster) -> None
     workflow = cluster.start(cluster.function("flow", is_workflow=True))
     request = CallRequest("f", id="started")
     cluster.run(workflows.start_job, holder(cluster, workflow), StepSpec(1, START), request)
-    cluster.run(jobs.cancel, "started")
+    cluster.run(cancel_and_pause.cancel, "started")
     with pytest.raises(AlreadyExists, match="was canceled"):  # the step has the same key, as after a retry
         cluster.run(workflows.start_job, holder(cluster, workflow), StepSpec(2, START), request)
 
@@ -86,13 +86,13 @@ def test_a_restore_keeps_keys_and_lines_even_before_the_app_is_deployed(cluster:
     uids += [cluster.start("app/ordered", limit_keys=keys("ann")) for _ in range(2)]
 
     restored = Cluster()
-    restored.run(takeover.begin, "lost", "origin", cluster.state.next_uid)
+    restored.run(rebuild.begin, "lost", "origin", cluster.state.next_uid)
     for uid in uids:
-        restored.run(takeover.restore_job, {"calls": [cluster[uid]], **code.code_of(cluster.state, cluster[uid])})
-    restored.run(takeover.finish)
+        restored.run(rebuild.restore_job, {"calls": [cluster[uid]], **code.code_of(cluster.state, cluster[uid])})
+    restored.run(rebuild.finish)
     restored.deploy("v1", template)
     restored.join(slots=4)
-    restored.run(takeover.resume, with_limits=True)
+    restored.run(rebuild.resume, with_limits=True)
     assert running(restored) == uids[::2]
 
 
@@ -122,7 +122,7 @@ def test_calls_keep_their_order_across_functions_priorities_retries_and_lost_exe
 def test_the_items_of_a_map_keep_their_order_also_when_the_map_is_retried(cluster: Cluster) -> None:
     uid = cluster.start("ordered", items=4, limit_keys=keys("ann", "ann", "bob", "ann"))
     assert sorted(call.position for call in cluster.running()) == [0, 2]
-    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
     cluster.drain_work(code=Code.STOPPED)
     cluster.run(manual_retries.retry, cluster.id_of(uid), 0, "token")
     cluster.report(next(call for call in cluster.running() if call.position == 0), Code.RAISED)
@@ -152,7 +152,7 @@ def test_a_step_cannot_stand_behind_a_call_that_waits_for_its_workflow(cluster: 
 
 def test_schedules_and_large_maps_refuse_an_ordered_limit(cluster: Cluster) -> None:
     with pytest.raises(InvalidArgument, match="at most 1000 items"):
-        cluster.start("ordered", items=ordering.ITEMS_MAX + 1, limit_keys=keys("ann"))
+        cluster.start("ordered", items=ordered_limits.ITEMS_MAX + 1, limit_keys=keys("ann"))
     schedule = Schedule("nightly", Timing("0 0 * * *", "UTC", "skip", "skip"), CallRequest("ordered"))
     with pytest.raises(InvalidArgument, match="a schedule orders its own runs"):
         cluster.run(definitions.put_schedule, schedule)
@@ -167,19 +167,19 @@ def test_schedules_and_large_maps_refuse_an_ordered_limit(cluster: Cluster) -> N
 )
 def test_the_executor_decides_whether_a_job_is_withdrawn(cluster: Cluster, answer: Code | None, state: str) -> None:
     uid = cluster.start(unique="key")
-    cluster.run(jobs.withdraw, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.withdraw, cluster.id_of(uid))
     assert (job_state(cluster.state, cluster[uid]), cluster[uid].lease.stop) == ("canceling", Code.GIVEN_BACK)
     assert cluster.start(unique="key") != uid
     cluster.elect()
     cluster.report(uid, answer)
-    cluster.run(jobs.withdraw, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.withdraw, cluster.id_of(uid))
     assert job_state(cluster.state, cluster[uid]) == state
     assert bool(cluster[uid].notes) == (state == "canceled")
 
 
 def test_a_withdrawn_job_that_may_have_begun_on_a_lost_executor_runs_again(cluster: Cluster) -> None:
     uid = cluster.start()
-    cluster.run(jobs.withdraw, cluster.id_of(uid))
+    cluster.run(cancel_and_pause.withdraw, cluster.id_of(uid))
     cluster.lose()
     cluster.join("e1")
     assert (running(cluster), cluster[uid].lease.stop) == ([uid], None)

@@ -7,7 +7,8 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.sched import leader
-from tiflow.sched.actions import jobs, maps, results, submissions
+from tiflow.sched.actions import cancel_and_pause, maps, submissions
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import CallRequest, Code, Phase
@@ -109,13 +110,13 @@ def test_pausing_the_job_holds_back_all_its_calls_and_maps() -> None:
     client = Client(slots=0)
     cluster = client.cluster
     client.submit(0, items=2)
-    cluster.run(jobs.set_paused, cluster.id_of(client.job), is_paused=True)
+    cluster.run(cancel_and_pause.set_paused, cluster.id_of(client.job), is_paused=True)
     for position in range(2, 6):
         client.submit(position)
     cluster.join()
     assert not cluster.running()
 
-    cluster.run(jobs.set_paused, cluster.id_of(client.job), is_paused=False)
+    cluster.run(cancel_and_pause.set_paused, cluster.id_of(client.job), is_paused=False)
     assert len(cluster.drain_work()) == 6
 
 
@@ -145,7 +146,7 @@ def test_a_client_that_stays_connected_keeps_only_its_newest_failures(monkeypatc
     assert client.cluster.state.maps[client.job].failed == 4
 
 
-@pytest.mark.parametrize("halt", [jobs.cancel, partial(jobs.set_paused, is_paused=True)])
+@pytest.mark.parametrize("halt", [cancel_and_pause.cancel, partial(cancel_and_pause.set_paused, is_paused=True)])
 def test_a_submitted_map_starts_nothing_after_its_job_was_halted_while_chores_are_behind(halt, monkeypatch) -> None:
     client = Client()
     cluster = client.cluster

@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
-from tiflow.sched.actions import jobs, templates, workflows
+from tiflow.sched.actions import app_versions, cancel_and_pause, templates, workflows
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Release, Template
@@ -62,13 +62,13 @@ def test_a_call_whose_function_was_removed_still_reports_its_failure(items: int 
 
 def test_a_late_repeat_or_a_concurrent_deploy_undoes_nothing() -> None:
     cluster = Cluster()
-    first = cluster.run(templates.deploy, Release("app", "v1", token="first"), [F], 0)
+    first = cluster.run(app_versions.deploy, Release("app", "v1", token="first"), [F], 0)
     cluster.deploy("v2", F)
-    cluster.run(templates.deploy, Release("app", "v1", token="first"), [F], 0)
+    cluster.run(app_versions.deploy, Release("app", "v1", token="first"), [F], 0)
     with pytest.raises(FailedPrecondition):
-        cluster.run(templates.deploy, Release("app", "v3", token="concurrent"), [F], first.deploy)
+        cluster.run(app_versions.deploy, Release("app", "v3", token="concurrent"), [F], first.deploy)
     with pytest.raises(FailedPrecondition):
-        cluster.run(templates.delete_app, "app", first.deploy)
+        cluster.run(app_versions.delete_app, "app", first.deploy)
 
     assert cluster.state.apps["app"].versions == ("v2", "v1")
 
@@ -78,11 +78,11 @@ def test_the_history_of_an_app_is_bounded_and_ends_with_the_app() -> None:
     for version in ("v1", "v2", "v3", "v4"):
         cluster.deploy(version, F)
     app = cluster.state.apps["app"]
-    cluster.run(templates.deploy, cluster.state.releases["app", "v4"], [F], app.deploy)  # a repeat
+    cluster.run(app_versions.deploy, cluster.state.releases["app", "v4"], [F], app.deploy)  # a repeat
 
     history = [(one.number, one.previous, one.version) for one in cluster.state.deploys.values()]
     assert sorted(history) == [(2, "v1", "v2"), (3, "v2", "v3"), (4, "v3", "v4")]
-    cluster.run(templates.delete_app, "app", app.deploy)
+    cluster.run(app_versions.delete_app, "app", app.deploy)
     assert not cluster.state.deploys
 
 
@@ -106,11 +106,11 @@ def test_nothing_is_left_after_the_last_call_and_nothing_is_deleted_before() -> 
     cluster.advance(3 * DAY_MS)
     deploy = cluster.state.apps["app"].deploy
     with pytest.raises(FailedPrecondition, match="unfinished"):
-        cluster.run(templates.delete_app, "app", deploy)
+        cluster.run(app_versions.delete_app, "app", deploy)
     cluster.join()
     assert len(cluster.drain_work(run_us=500)) == 3
 
-    cluster.run(templates.delete_app, "app", deploy)
+    cluster.run(app_versions.delete_app, "app", deploy)
     cluster.lose()
     cluster.advance(31 * DAY_MS)
 
@@ -140,7 +140,7 @@ def test_a_paused_app_finishes_what_has_begun_and_starts_nothing_even_after_a_de
     begun, granted = cluster.start("app/f"), cluster.start("app/f")
     cluster.report(begun, None)
 
-    cluster.run(templates.set_paused, "app", is_paused=True)
+    cluster.run(app_versions.set_paused, "app", is_paused=True)
     assert [call.lease.stop for call in cluster.running()] == [None, Code.GIVEN_BACK]
     cluster.report(granted, Code.GIVEN_BACK)
     cluster.report(begun, Code.RAISED)
@@ -151,7 +151,7 @@ def test_a_paused_app_finishes_what_has_begun_and_starts_nothing_even_after_a_de
     assert [call.uid for call in cluster.running()] == [other]
 
     cluster.report(other, Code.SUCCEEDED)
-    cluster.run(templates.set_paused, "app", is_paused=False)
+    cluster.run(app_versions.set_paused, "app", is_paused=False)
     assert [call.uid for call in cluster.running()] == [begun, granted]
 
 
@@ -163,13 +163,13 @@ def test_a_pause_does_not_use_up_the_grace_period_of_a_canceled_workflow() -> No
     holder = workflows.LeaseHolder(uid, cluster[uid].lease.fence)
     cluster.run(workflows.begin_wait, holder, StepSpec(1, SIGNAL, "paid"))
     cluster.run(workflows.suspend, holder, 1)
-    cluster.run(templates.set_paused, "app", is_paused=True)
-    cluster.run(jobs.cancel, cluster.id_of(uid))
+    cluster.run(app_versions.set_paused, "app", is_paused=True)
+    cluster.run(cancel_and_pause.cancel, cluster.id_of(uid))
 
     for passed_ms in (1_000, 999):
         cluster.now_ms += passed_ms
         cluster.settle()
-    cluster.run(templates.set_paused, "app", is_paused=False)
+    cluster.run(app_versions.set_paused, "app", is_paused=False)
     cluster.now_ms += 999
     cluster.settle()
     assert cluster[uid].phase is Phase.RUNNING

@@ -11,8 +11,8 @@ from tiflow.exec.agent.batch_size import Paces, pace_key
 from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.decisions.yielding import Yielding
-from tiflow.exec.agent.devices import choose
 from tiflow.exec.agent.gangs import GangReservations
+from tiflow.exec.agent.gpu_choice import choose
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.slots import Slots

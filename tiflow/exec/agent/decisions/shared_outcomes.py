@@ -4,11 +4,11 @@ from collections.abc import Iterable, Sequence
 
 from tiflow.exec.agent.actions import Action, CallEnd
 from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.calls_per_worker import Death, ForcedOutcome, SentCall, SharedProcess
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.decisions.requeue import Requeue
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.report_queue import TaskEnd, Used
-from tiflow.exec.agent.shared import Death, ForcedOutcome, SentCall, SharedProcess
 from tiflow.exec.agent.slots import Slots
 
 

@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 from tiflow.exec.agent.actions import Action, Stage
 from tiflow.exec.agent.batches import Batch, Timeout
+from tiflow.exec.agent.calls_per_worker import silence_error
 from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.decisions.requeue import Requeue
@@ -15,7 +16,6 @@ from tiflow.exec.agent.decisions.termination import Termination
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.report_queue import ReportQueue
-from tiflow.exec.agent.shared import silence_error
 from tiflow.exec.agent.slots import Slots
 
 #: By slot, the number of the batch, its current task, and when that task entered its stage.

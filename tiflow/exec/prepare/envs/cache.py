@@ -26,7 +26,7 @@ from tiflow.daemon.tasks import first
 from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import disk, layout
+from tiflow.exec.data import disk_monitor, layout
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
@@ -194,11 +194,14 @@ class Environments:
             if time.monotonic() - started_s > config.packages.build_timeout.seconds:
                 raise CannotRun(f"{name}: not built within {config.packages.build_timeout} (packages.build-timeout)")
             # stop before the disk reserve is reached, because tasks are killed at that point
-            if disk.missing_bytes(self._data_dir, 2 * config.retention.disk_reserve.bytes):
+            if disk_monitor.missing_bytes(self._data_dir, 2 * config.retention.disk_reserve.bytes):
                 self._evict(0)
                 raise NoSpace(f"{name} cannot be built: the disk of the executor is full")
             if config.limits.disk and time.monotonic() - measured_s > SIZE_CHECK_S:
-                if await asyncio.to_thread(disk.used_bytes, sandbox.path, sandbox.uid) > config.limits.disk.bytes:
+                if (
+                    await asyncio.to_thread(disk_monitor.used_bytes, sandbox.path, sandbox.uid)
+                    > config.limits.disk.bytes
+                ):
                     raise CannotRun(f"{name}: the build needs more than {config.limits.disk} (limits.disk)")
                 measured_s = time.monotonic()
 

@@ -25,7 +25,7 @@ from tiflow.base.files import memory_file, sync_directory
 from tiflow.errors import NoSpace, redact
 from tiflow.exec.agent.actions import Assignment, Container, Mount
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import disk, layout
+from tiflow.exec.data import disk_monitor, layout
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.images import contents, pull
@@ -182,7 +182,7 @@ class Images:
                     raise OSError(
                         f"image = {name}: not pulled within {self._config.pull_timeout} (images.pull-timeout)"
                     )
-                if draft and disk.missing_bytes(self._directory, needed_bytes):
+                if draft and disk_monitor.missing_bytes(self._directory, needed_bytes):
                     self._evict(0)
                     raise NoSpace(f"image = {name} cannot be pulled: the disk of the executor is full")
                 await asyncio.sleep(POLL_S)

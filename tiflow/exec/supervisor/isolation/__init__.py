@@ -1,6 +1,6 @@
 """Keeps tasks away from their executor and from each other (docs/operate/sandbox.md).
 
-At startup, the agent process probes what the kernel offers, and `policy.decide` selects the kernel features
+At startup, the agent process probes what the kernel offers, and `sandbox_levels.decide` selects the kernel features
 that the configured level needs. The supervisor receives the resulting `Policy`. Each child of the supervisor
 applies the policy to itself after the fork, before it runs any code of a task. A child cannot undo that.
 

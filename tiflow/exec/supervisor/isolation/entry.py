@@ -22,7 +22,7 @@ from tiflow.exec.linux.recipes import Recipe, instruction
 from tiflow.exec.linux.task_user import TaskUser
 from tiflow.exec.supervisor.isolation import container as containers
 from tiflow.exec.supervisor.isolation import landlock, namespaces, private_paths, seccomp
-from tiflow.exec.supervisor.isolation.policy import Policy
+from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
 
 #: time after which a sandbox is built again, because hidden paths and their neighbors may have changed
 BUILT_S_MAX = 5.0

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import msgpack
 
-from tiflow.python import calls, hints
+from tiflow.python import calls, error_hints
 from tiflow.python.encoding import CALL, call_parts
 from tiflow.python.pickling import initializer, input_jobs, manifest, packing, pickler, script, states
 from tiflow.python.raised import InitializerFailed
@@ -163,7 +163,7 @@ class Calls:
             initializer.initialize(function, args)
         except Exception as error:  # noqa: BLE001  whatever the user raises
             sys.stderr.write(traceback_of(error))
-            reason = describe_with(error, hints.add_note(error))
+            reason = describe_with(error, error_hints.add_note(error))
             raise InitializerFailed(f"the initializer failed: {reason}") from None
         self._initialized = True
 
@@ -239,5 +239,5 @@ def _load(what: str, load: Callable[..., Any], *arguments: Any) -> Any:
     except _Outdated:
         raise
     except BaseException as error:  # noqa: BLE001  a module that it imports may raise anything
-        reason = describe_with(error, hints.for_load(error))
+        reason = describe_with(error, error_hints.for_load(error))
         raise CannotRun(f"{what} cannot be loaded here: {reason}") from None

@@ -16,7 +16,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.worker.loading.modules import Modules, shadowed
 from tiflow.exec.worker.loading.pages import MemoryPages
 from tiflow.exec.worker.protocol.messages import Batch
-from tiflow.python import code, hints, middleware, texts
+from tiflow.python import code, error_hints, middleware, previews
 from tiflow.python.encoding import ARGUMENTS, CALL, EVENT, JSON, SCALARS, call_parts, encode_plain, json_text_of
 from tiflow.python.pickling import packing
 from tiflow.python.raised import CallFailed, Raised
@@ -288,7 +288,7 @@ class Functions:
                 found: Any = importlib.import_module(module_name)
         except BaseException as error:  # noqa: BLE001  a module may raise anything
             sys.stderr.write(traceback_of(error))
-            reason = describe_with(error, hints.add_note(error))
+            reason = describe_with(error, error_hints.add_note(error))
             raise CannotRun(f"module {module_name!r} cannot be imported: {reason}") from None
         for part in qualified.split("."):
             try:
@@ -363,7 +363,7 @@ def long_preview(batch: Batch, loaded: tuple[Any, ...]) -> str:
         args, kwargs = _decode(item.data)
     elif item is not None and not kind:
         args = (item,)
-    return texts.long_arguments_text(function, args, kwargs)
+    return previews.long_arguments_text(function, args, kwargs)
 
 
 def name_in(batch: Batch) -> str:

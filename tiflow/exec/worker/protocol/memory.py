@@ -389,7 +389,7 @@ class SharedMemory:
         return self._words[_RESIDENT_BYTES]
 
     def allow_size(self, room_bytes: int) -> None:
-        """Tell the worker how large it may grow; see `tiflow.exec.worker.lifetime`."""
+        """Tell the worker how large it may grow; see `tiflow.exec.worker.recycling`."""
         self._words[_ALLOWED_BYTES] = max(0, room_bytes)
 
     @property

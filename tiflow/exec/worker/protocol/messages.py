@@ -15,7 +15,7 @@ from msgspec import Raw, Struct, msgpack
 from msgspec.structs import astuple
 
 from tiflow.exec.agent.output_masking import Mask
-from tiflow.python import texts
+from tiflow.python import previews
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.model import TaskSpec
 
@@ -71,7 +71,7 @@ class Batch(BatchTasks, frozen=True):
     def has_texts(self) -> bool:
         """Whether results come with a text for display. Without it, a master could show a secret in a result."""
         spec = self.spec
-        return spec.show_values and (spec.count <= texts.TEXTS_TASKS_MAX or bool(spec.secrets))
+        return spec.show_values and (spec.count <= previews.TEXTS_TASKS_MAX or bool(spec.secrets))
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""

@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 
-from tiflow.exec.data import layout, outputs
+from tiflow.exec.data import layout, output_files
 from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings.resources import WorkDirectory
@@ -61,7 +61,7 @@ class Workspace:
         spec = batch.spec
         kept = layout.new_files(self._settings.sandbox, index, batch.attempt)
         start, spared = (self.sent.start, self.sent.spared) if self.sent else (None, set())
-        return outputs.collect(self._settings.work_dir, spec.outputs, kept, start, spared, spec.is_attached)
+        return output_files.collect(self._settings.work_dir, spec.outputs, kept, start, spared, spec.is_attached)
 
     def after_shared_calls(self) -> None:
         """Clean up after the last of the calls that have run side by side."""

@@ -10,7 +10,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.master.api.cluster.masters import MasterService
 from tiflow.master.auth.authentication import wrong_token
 from tiflow.master.context import Context
-from tiflow.master.replica.ending import ends_work
+from tiflow.master.replica.disk_reserve import ends_work
 from tiflow.rpc.api.access import (
     Authenticate,
     CreateToken,

@@ -8,7 +8,7 @@ from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.sched.actions.repairs.run_now import can_run_now
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import first_fence
+from tiflow.spec.idempotency_keys import first_fence
 from tiflow.spec.model import Millis
 from tiflow.views.bulk import selected_states
 from tiflow.views.records import JobInfo

@@ -20,7 +20,7 @@ from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.jobs import WaitJobs
 from tiflow.rpc.api.repairs import RetryJob
 from tiflow.sched.actions import archive as archiving
-from tiflow.sched.actions import jobs
+from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.repairs import run_now
 from tiflow.sched.leader import REQUEST_WRITES_MAX
 from tiflow.sched.state.state import State
@@ -112,8 +112,10 @@ def _action_of(request: ChangeJobs, by: str) -> Callable[..., None]:
     if request.action == "run_now":
         return partial(run_now.run_now, token=f"cutoff-{request.cutoff}", by=by)
     if request.action == "cancel":
-        return partial(jobs.cancellation(force=request.force, running=request.running), by=by, reason=request.reason)
-    return partial(jobs.set_paused, is_paused=request.action == "pause", by=by, reason=request.reason)
+        return partial(
+            cancel_and_pause.cancellation(force=request.force, running=request.running), by=by, reason=request.reason
+        )
+    return partial(cancel_and_pause.set_paused, is_paused=request.action == "pause", by=by, reason=request.reason)
 
 
 class _Slice:

@@ -21,9 +21,9 @@ from tiflow.rpc.api.cluster import (
     ResumeCluster,
 )
 from tiflow.sched.actions.admin.cluster import extend_hold
-from tiflow.sched.actions.recovery import takeover
+from tiflow.sched.actions.recovery import rebuild
 from tiflow.sched.state.cluster import FORMAT
-from tiflow.security import expiry
+from tiflow.security import certificate_expiry
 from tiflow.security.principal import Caller
 from tiflow.store.holder import Holder
 from tiflow.views.health import mark_silent
@@ -73,7 +73,7 @@ class MasterService:
             restoring=self._context.restoring,
             format=FORMAT,
             auth=self._context.identity.auth,
-            certificate_due_ms=expiry.due_ms(self._context.identity.tls),
+            certificate_due_ms=certificate_expiry.due_ms(self._context.identity.tls),
             executor_certificates_due_ms=self._context.executor_certificates_due_ms(),
             data_bytes=self._holder.store.size_bytes(),
             leaders=tuple(self._raft.leaders),
@@ -110,7 +110,7 @@ class MasterService:
                 f"the jobs of these apps would fail: {', '.join(report.missing_apps)}; deploy the apps first, or "
                 "pause or cancel their jobs"
             )
-        await self._proposer.propose(takeover.resume, with_limits=request.limits)
+        await self._proposer.propose(rebuild.resume, with_limits=request.limits)
         return await rebuild_report(self._context.state, self._context.archive)
 
     async def hold_cluster(self, request: HoldCluster, caller: Caller) -> None:

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
-from tiflow.master.leader.reserve import is_running_task
-from tiflow.master.replica.ending import ends_work
+from tiflow.master.leader.quota_reserve import is_running_task
+from tiflow.master.replica.disk_reserve import ends_work
 from tiflow.master.work import admission, named_calls
 from tiflow.master.work.admission import Admitted
 from tiflow.rpc.api.arguments import EncodedArguments
@@ -24,7 +24,8 @@ from tiflow.rpc.api.call_streams import (
 )
 from tiflow.rpc.api.request import Refusal
 from tiflow.rpc.status import class_name
-from tiflow.sched.actions import calls, jobs, limits, maps, results, submissions
+from tiflow.sched.actions import calls, cancel_and_pause, limits, maps, submissions
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import options_of, rows_of_items
 from tiflow.sched.actions.quotas import Level
@@ -238,7 +239,7 @@ def change_calls(state: State, submitter: Submitter, message: SubmitCalls) -> tu
     for uid in message.abort:
         job = submitter.job(state, uid)
         if job is not None:
-            jobs.cancel(state, job.request.id, uid, by=submitter.principal.name)
+            cancel_and_pause.cancel(state, job.request.id, uid, by=submitter.principal.name)
     return tuple(spared)
 
 

@@ -12,14 +12,14 @@ from tiflow.config.settings import TTL_PER_STRETCH
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import TiflowError
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
-from tiflow.master.sessions.absence import Absence
 from tiflow.master.sessions.hold import HoldTimer
 from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.master_absence import Absence
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
-from tiflow.sched.actions.recovery.leases import end_expired, set_cluster_lease
+from tiflow.sched.actions.recovery.long_leases import end_expired, set_cluster_lease
 from tiflow.sched.state.cluster import Ending
 
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds

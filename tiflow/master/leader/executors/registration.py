@@ -18,7 +18,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
 from tiflow.sched.state.cluster import Ending, Executor
 from tiflow.security.principal import Caller
-from tiflow.security.signed import KEY_BYTES
+from tiflow.security.task_tokens_and_tickets import KEY_BYTES
 from tiflow.spec.model import IMAGES_LABEL, IMAGES_LABEL_CHARS_MAX, LABEL_CHARS_MAX, LABELS_MAX, TOKEN_CHARS_MAX
 from tiflow.spec.rules import Between, Length, check_id
 from tiflow.spec.validate import check_resources

@@ -16,7 +16,7 @@ from tiflow.master.views.error_groups import failed_rows, similar_rows
 from tiflow.master.views.jobs import full_error
 from tiflow.master.work import payloads, steps
 from tiflow.master.work.outcomes import code_text
-from tiflow.sched.actions.repairs import selection
+from tiflow.sched.actions.repairs import repeated_steps
 from tiflow.sched.actions.schedules import history
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Phase
 from tiflow.sched.state.parts import Rewind, Step
@@ -106,7 +106,7 @@ def job_failures(state: State, job: Call, info: JobInfo, name: str, most: int) -
     repeated: list[Step] = []
     continued: set[int] = set()
     if job.kind is Kind.WORKFLOW:
-        preview = selection.preview(state.workflows[job.uid], steps.rows_of(state, job.uid), Rewind())
+        preview = repeated_steps.preview(state.workflows[job.uid], steps.rows_of(state, job.uid), Rewind())
         repeated, continued = preview.repeated, {step.call for step in preview.continued}
 
     if names.bare(job.request.function) == name:

@@ -2,6 +2,5 @@
 
 - `grace` times the cleanup of a canceled workflow, and pauses that time while the cleanup waits in a queue.
 - `spare_quantum` limits how long a woken workflow may use the spare process of an executor.
-- `holding` holds back new runs while their project is short of memory.
-- `newest_arguments` updates a job that waits behind another job with its `unique` key.
+- `held_workflows` holds back new runs while their project is short of memory.
 """

@@ -1,4 +1,4 @@
-"""Decides when a workflow may use the spare process of an executor, and for how long. See `plan.spares`."""
+"""Decides when a workflow may use the spare process of an executor, and for how long. See `plan.spare_processes`."""
 
 from msgspec.structs import replace
 

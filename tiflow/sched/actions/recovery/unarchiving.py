@@ -24,7 +24,7 @@ from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Unarchiving
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import id_is_taken
+from tiflow.spec.idempotency_keys import id_is_taken
 
 BATCH_BYTES, BATCH_ROWS = 512 << 10, 300
 ABANDONED_AFTER_MS = 60_000

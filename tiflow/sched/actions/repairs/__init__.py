@@ -2,8 +2,8 @@
 
 `manual_retries` runs any ended job again. The repair of a workflow has three stages:
 
-1. The leader asks for a `Move` of each job (`retrying.plan`, `upgrading.plan`), which changes nothing.
-   `selection.preview` tells it which steps the move keeps, which steps it repeats, and which children continue.
+1. The leader asks for a `Move` of each job (`workflow_retries.plan`, `upgrading.plan`), which changes nothing.
+   `repeated_steps.preview` tells it which steps the move keeps, which steps it repeats, and which children continue.
 2. The leader shows that to the user, and lets an executor replay any new code against the steps that are kept.
 3. The action (`manual_retries.retry`, `upgrading.upgrade`) receives the digest of the move that was checked.
    It is refused if the job or its app has changed since.

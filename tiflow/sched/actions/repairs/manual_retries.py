@@ -1,4 +1,4 @@
-"""Runs a job again after it has ended, because a user has asked for that. `retrying` has the rules for workflows."""
+"""Runs an ended job again, because a user has asked for that. `workflow_retries` has the rules for workflows."""
 
 from collections.abc import Sequence
 
@@ -6,11 +6,12 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.sched.actions import at_most_once, calls, inputs, jobs, ordering, results
+from tiflow.sched.actions import at_most_once, calls, inputs, jobs, ordered_limits
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.lookup import find_job, jobs_with_key, options_of, template_of
 from tiflow.sched.actions.quotas import Level, check_quota
-from tiflow.sched.actions.repairs import retrying
-from tiflow.sched.actions.repairs.retrying import PLAIN_RETRY, WorkflowRetry
+from tiflow.sched.actions.repairs import workflow_retries
+from tiflow.sched.actions.repairs.workflow_retries import PLAIN_RETRY, WorkflowRetry
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import ENDED, Call, Event, Kind, Note, Outcome, Phase
@@ -53,12 +54,12 @@ def retry(
     if job.kind is Kind.WORKFLOW and ranges:
         raise InvalidArgument(f"tasks: job {job_id} is a workflow; use --from STEP to choose what it repeats")
     if job.kind is Kind.WORKFLOW:
-        job = retrying.prepare(state, job, how)
+        job = workflow_retries.prepare(state, job, how)
         job = replace(job, is_paused=calls.has_lost_steps(job))  # only a resume may repeat those steps
         return reopen(state, job, token, by, how.path_text)
     if how != PLAIN_RETRY:
         raise InvalidArgument(f"--from and --same-version apply only to workflows, and job {job_id} is not one")
-    retrying.check_is_root(state, job, "retry")
+    workflow_retries.check_is_root(state, job, "retry")
     jobs.check_settled(state, job, "retry")
     ranges = _selected(state, job, ranges)
     if job.kind is Kind.MAP:
@@ -89,7 +90,7 @@ def recompute(state: State, uid: int, ranges: Ranges, token: str = "", by: str =
         _recompute_submitted(state, owner, replace(call, retry_token=token), ranges)
         return
     if call.kind is Kind.CALL and call.phase is Phase.SUCCEEDED and call.request.id and token:
-        retrying.check_is_root(state, call, "retry")
+        workflow_retries.check_is_root(state, call, "retry")
         jobs.check_settled(state, call, "retry")
         reopen(state, call, token, by)
         return
@@ -215,7 +216,7 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
     )
     job = jobs.with_deadlines(job, options_of(state, job), state.clock.now_ms)
     job = jobs.with_inputs(state, job, inputs.relink_failures(state, job))
-    return ordering.line_up(state, calls.wait(state, job), template_of(state, job))
+    return ordered_limits.line_up(state, calls.wait(state, job), template_of(state, job))
 
 
 def _note_of_end(job: Call) -> Note:

@@ -9,7 +9,7 @@ from tiflow.sched.actions.lookup import find_job, options_of
 from tiflow.sched.state.calls import Call, Event, Phase
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import first_fence
+from tiflow.spec.idempotency_keys import first_fence
 
 _NOT_DUE = (1,)  #: a cursor for `Index.retrying` that skips the calls whose backoff is over
 

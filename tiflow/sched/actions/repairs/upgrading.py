@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.sched.actions import calls
 from tiflow.sched.actions.lookup import find_job, newest_step
-from tiflow.sched.actions.repairs import retrying
-from tiflow.sched.actions.repairs.retrying import Move
+from tiflow.sched.actions.repairs import workflow_retries
+from tiflow.sched.actions.repairs.workflow_retries import Move
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
@@ -24,7 +24,7 @@ def plan(state: State, job: Call) -> Iterator[Move]:
     Raises:
         FailedPrecondition: One of the jobs cannot be upgraded now.
     """
-    retrying.check_is_root(state, job, "upgrade")
+    workflow_retries.check_is_root(state, job, "upgrade")
     _check_is_upgradable(state, job)
     uids = [job.uid]
     for uid in uids:  # the list grows during the loop
@@ -48,9 +48,9 @@ def upgrade(state: State, job_id: str, uid: int, checked: str, by: str = "") -> 
     move = _move_of(state, job)
     if move is None:
         return
-    retrying.check_digest(move, checked)
-    retrying.begin_rewind(state, job.uid, move.rewind)
-    calls.wait(state, retrying.with_version(state, job, move.version, by))
+    workflow_retries.check_digest(move, checked)
+    workflow_retries.begin_rewind(state, job.uid, move.rewind)
+    calls.wait(state, workflow_retries.with_version(state, job, move.version, by))
 
 
 def _check_is_upgradable(state: State, job: Call) -> None:
@@ -78,7 +78,7 @@ def _follows(call: Call, root: Call) -> bool:
 def _move_of(state: State, job: Call) -> Move | None:
     if not job.version:
         return None  # it gets the current version when it starts
-    version = retrying.current_version(state, job)
+    version = workflow_retries.current_version(state, job)
     if version == job.version:
         return None
     if job.phase is Phase.RUNNING or job.uid in state.index.owned_running:
@@ -95,5 +95,5 @@ def _move_of(state: State, job: Call) -> Move | None:
         )
     digest = ""
     if progress.steps:
-        digest = retrying.digest_of(state, job, version)
+        digest = workflow_retries.digest_of(state, job, version)
     return Move(job, version, Rewind(is_upgrade=True), digest)

@@ -19,7 +19,7 @@ from tiflow.sched.state.schedules import Backfill, BackfillStop, Period, Schedul
 from tiflow.sched.state.state import State
 from tiflow.spec import cron
 from tiflow.spec.deployed.apps import Timing
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import Millis
 
 TIMES_MAX = 10_000

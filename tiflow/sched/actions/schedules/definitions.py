@@ -6,7 +6,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, ResourceExhausted
-from tiflow.sched.actions import limits, ordering
+from tiflow.sched.actions import limits, ordered_limits
 from tiflow.sched.actions.lookup import find_template
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.schedules import history, runs
@@ -135,7 +135,7 @@ def _store(state: State, new: Schedule, level: Level) -> Schedule:
     wall_ms = state.clock.wall_ms
     timing = replace(new.timing, cron=cron.normalize(new.timing.cron))
     cron.next_fire_ms(timing.cron, timing.timezone, wall_ms)  # refuses a line that never fires
-    ordering.check_schedule(state, new.request)
+    ordered_limits.check_schedule(state, new.request)
     request_bytes = len(msgpack.encode(new.request))
     old = state.schedules.get(new.name)
     if old is None:

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from tiflow.errors import Unavailable
 from tiflow.sched.actions import calls, jobs, limits
 from tiflow.sched.actions.lookup import find_template
-from tiflow.sched.actions.repairs import manual_retries, retrying, selection
+from tiflow.sched.actions.repairs import manual_retries, repeated_steps, workflow_retries
 from tiflow.sched.state.calls import Call, CallRequest, Event, Kind, Phase
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import id_is_taken
+from tiflow.spec.idempotency_keys import id_is_taken
 
 
 def find_earlier(state: State, request: CallRequest) -> Call | None:
@@ -61,7 +61,7 @@ def _may_continue(state: State, child: Call) -> bool:
         return False
     if child.kind is not Kind.WORKFLOW or state.workflows[child.uid].rewind is not None:
         return True
-    return selection.cleanup_step(state, child.uid) is None
+    return repeated_steps.cleanup_step(state, child.uid) is None
 
 
 def _with_request(state: State, parent: Call, child: Call, request: CallRequest) -> Call:
@@ -71,7 +71,7 @@ def _with_request(state: State, parent: Call, child: Call, request: CallRequest)
         raise id_is_taken(request.id, " with another function")
     if request.overrides is not None:
         limits.define(state, request.project, request.overrides.values.limits)
-    child = retrying.with_version(state, child, template.version)
+    child = workflow_retries.with_version(state, child, template.version)
     return replace(child, request=request, request_bytes=len(msgpack.encode(request)))
 
 
@@ -80,5 +80,5 @@ def _continue(state: State, child: Call) -> Call:
     if child.uid in state.index.open_children:
         raise Unavailable(f"the children of job {child.request.id} are still stopping; try again")
     if child.kind is Kind.WORKFLOW:
-        retrying.begin_rewind(state, child.uid, retrying.pending_rewind(state.workflows[child.uid]))
+        workflow_retries.begin_rewind(state, child.uid, workflow_retries.pending_rewind(state.workflows[child.uid]))
     return manual_retries.reopen(state, child, token="")

@@ -10,8 +10,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Rejected
-from tiflow.sched.actions import attempts, calls, inputs, jobs, published, retries
-from tiflow.sched.actions.busy import holding, spare_quantum
+from tiflow.sched.actions import attempts, calls, cancel_and_pause, inputs, jobs, retries
+from tiflow.sched.actions.busy import held_workflows, spare_quantum
+from tiflow.sched.actions.data import published
+from tiflow.sched.actions.duplicates import unique_jobs
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, level_of_start
@@ -30,7 +32,7 @@ from tiflow.sched.state.calls import CANCELLATIONS, Call, CallRequest, Code, Kin
 from tiflow.sched.state.parts import JOINED, Chore, LocalStep, Published, Step, Work
 from tiflow.sched.state.state import State
 from tiflow.spec import names
-from tiflow.spec.keys import derive_key, id_was_canceled
+from tiflow.spec.idempotency_keys import derive_key, id_was_canceled
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import END, JOB, SIGNAL, StepSpec
 
@@ -150,7 +152,7 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
         raise id_was_canceled(request.id)
     level = level_of_start(state.workflows[workflow.uid].order)
     if job is None:
-        job = jobs.join_or_make_way(state, request, workflow.uid, level)
+        job = unique_jobs.join_or_make_way(state, request, workflow.uid, level)
     if job is None:
         job = jobs.create(state, replace(request, is_replayed=True), level=level)
     outcome = Outcome()
@@ -190,7 +192,9 @@ def pause_at_lost_outcome(state: State, holder: LeaseHolder, spec: StepSpec, job
         suspend(state, holder, 0, retry_after_ms=LOST_RETRY_MS, reason=f"{reason}; delete that job to run it again")
         return
     _replay(state, holder)
-    jobs.set_paused(state, workflow.request.id, workflow.uid, is_paused=True, reason=reason, missed_job=shown_id)
+    cancel_and_pause.set_paused(
+        state, workflow.request.id, workflow.uid, is_paused=True, reason=reason, missed_job=shown_id
+    )
 
 
 def forget_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, start: Step) -> None:
@@ -218,7 +222,7 @@ def await_job(state: State, holder: LeaseHolder, spec: StepSpec, source: InputSo
     runs.check_can_wait(state, workflow, source.uid)
     step = add_step(state, replace(new_step(state, workflow, spec), job_id=job_id), Level.ADDED)
     inputs.link(state, workflow.uid, step.project, [source], spec.number)
-    holding.mark_awaited(state, source.uid)
+    held_workflows.mark_awaited(state, source.uid)
     outcome = state.inputs[workflow.uid, spec.number, 0].outcome
     if outcome is not None:
         end_step(state, step, outcome)
@@ -352,7 +356,7 @@ def _cancel_open_step(state: State, step: Step, canceled_by: int, *, stops_runni
         step = put_step(state, step)
     outcome = cancellation_of(state.calls[step.uid], step)
     if call is not None:
-        jobs.cancel_call(state, call, outcome)
+        cancel_and_pause.cancel_call(state, call, outcome)
     is_cleaning_up = stops_running and call is not None and call.kind is Kind.WORKFLOW and call.started_at_ms
     if not (is_running or is_cleaning_up):
         end_step(state, step, outcome)
@@ -386,7 +390,7 @@ def suspend(
         calls.wait(state, workflow)
     else:
         state.workflows.put(replace(state.workflows[holder.uid], awaits=awaits, needs_slot_after=0))
-        state.calls.put(replace(holding.suspended(state, workflow), phase=Phase.SUSPENDED))
+        state.calls.put(replace(held_workflows.suspended(state, workflow), phase=Phase.SUSPENDED))
 
 
 def wait_for_slot(state: State, holder: LeaseHolder) -> None:

@@ -6,8 +6,9 @@ also runs to its end if the workflow is stopped meanwhile, so another retry neve
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import calls, published
-from tiflow.sched.actions.repairs import selection
+from tiflow.sched.actions import calls
+from tiflow.sched.actions.data import published
+from tiflow.sched.actions.repairs import repeated_steps
 from tiflow.sched.actions.workflows import signals, steps
 from tiflow.sched.state.calls import Code, Outcome
 from tiflow.sched.state.parts import Chore, Rewind, Step
@@ -47,7 +48,7 @@ def _delete_waiting_calls(state: State, some_steps: list[Step]) -> None:
 
 
 def _delete_repeated(state: State, uid: int, rewind: Rewind, some_steps: list[Step]) -> None:
-    chosen = selection.Selection(rewind, selection.last_steps(state, uid))
+    chosen = repeated_steps.Selection(rewind, repeated_steps.last_steps(state, uid))
     deleted = []
     for step in some_steps:
         has_lost_input = any((uid, number) not in state.steps for number in step.spec.needs)
@@ -62,4 +63,4 @@ def _delete_repeated(state: State, uid: int, rewind: Rewind, some_steps: list[St
     renewed = [step for step in deleted if chosen.renews(step)]
     if renewed:
         progress = state.workflows[uid]
-        state.workflows.put(replace(progress, renewals=selection.with_renewals(progress.renewals, renewed)))
+        state.workflows.put(replace(progress, renewals=repeated_steps.with_renewals(progress.renewals, renewed)))

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import published
+from tiflow.sched.actions.data import published
 from tiflow.sched.actions.workflows import signals, steps
 from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State

@@ -18,7 +18,7 @@ from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Event, Kind
 from tiflow.sched.state.parts import Chore, Signal, Work
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 
 SLICE_BYTES = 256 << 10
 _NAME_CHARS_MAX = 100  #: of the first run's id in the id of a later run, which leaves room for the suffix

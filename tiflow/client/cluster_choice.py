@@ -5,7 +5,8 @@
 3. the current context;
 4. `tiflow dev`, or the default address.
 
-Before that, `connect` decides whether to inherit the cluster of an open connection, or to start a local cluster.
+Without those arguments, `tiflow.connect` first inherits the arguments of an open connection (`inherit`). If no
+cluster is configured or running, it starts a local cluster (`needs_local_cluster`).
 
 Addresses that are passed together with a context select some of its masters. Credentials that are passed as arguments
 are always used. Other credentials come from the context if there is one, and otherwise from the environment, but
@@ -16,21 +17,54 @@ it applies only together with the task's cluster and token. Without a project, t
 """
 
 import os
+import socket
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.base.values import DEFAULT_ADDRESS, parse_addresses
+from tiflow.base.values import DEFAULT_ADDRESS, parse_address, parse_addresses
 from tiflow.client.contexts import ClientContext, config_path, read_config
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.security.tokens import TOKEN_VARIABLES
 from tiflow.spec.rules import check_id
 
+CONNECT_S = 1.0
+_IDENTITY = ("token", "cert_path", "key_path")
 _PATH_VARIABLES = {"ca_path": "TIFLOW_CA_PATH", "cert_path": "TIFLOW_CERT_PATH", "key_path": "TIFLOW_KEY_PATH"}
 CLUSTER_VARIABLES = ("TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT")
 CREDENTIAL_VARIABLES = (*TOKEN_VARIABLES, *_PATH_VARIABLES.values())
+
+
+def inherit(outer: dict[str, Any], named: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments for a connection that names no cluster, given the arguments of the open connection."""
+    if named.get("token") or named.get("cert_path"):  # the new identity replaces the whole old one
+        outer = {key: value for key, value in outer.items() if key not in _IDENTITY}
+    return outer | named
+
+
+def needs_local_cluster(named: dict[str, Any], *, local: bool | None) -> bool:
+    """Whether `tiflow.connect` starts a cluster on this machine."""
+    if local is not None:
+        return local
+    return not (named or is_configured() or is_dev_running())
+
+
+def is_configured() -> bool:
+    """Whether the user has chosen a cluster. Starting a local cluster would hide that the chosen one is down."""
+    if any(name in os.environ for name in (*CLUSTER_VARIABLES, *CREDENTIAL_VARIABLES)):
+        return True
+    return bool(read_config().current_context)
+
+
+def is_dev_running() -> bool:
+    """Whether something listens at the addresses that clients use by default."""
+    for address in choose(ClientContext(()))[1].master_addrs:
+        with suppress(OSError), socket.create_connection(parse_address(address, "address"), CONNECT_S):
+            return True
+    return False
 
 
 def choose(given: ClientContext, name: str | None = None) -> tuple[str, ClientContext]:

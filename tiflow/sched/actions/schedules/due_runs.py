@@ -3,7 +3,8 @@
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.actions import follow_ups, jobs
+from tiflow.sched.actions import cancel_and_pause, follow_ups, jobs
+from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.schedules import backfills, history, runs
 from tiflow.sched.actions.schedules.definitions import find_schedule, planned
 from tiflow.sched.actions.schedules.runs import Items
@@ -14,7 +15,7 @@ from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.schedules import Firing, Schedule
 from tiflow.sched.state.state import State
 from tiflow.spec import cron
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import Millis, ScheduledTime
 
 MISSED_AFTER_MS = 60_000  #: a run that is later than this was missed; an election takes less time
@@ -139,7 +140,7 @@ def _start(state: State, schedule: Schedule, request: CallRequest, items: Items 
         return created
     if schedule.timing.overlap == "replace":
         for run in overlapping:
-            jobs.cancel_call(state, run, Outcome(Code.CANCELED))
+            cancel_and_pause.cancel_call(state, run, Outcome(Code.CANCELED))
     return None
 
 
@@ -225,7 +226,9 @@ def supply_items(state: State, name: str, token: str, items: Items) -> None:
         backfills.start_next_run(state, name, items)
 
 
-def trigger(state: State, name: str, token: jobs.Token, by: str = "", items: Items | None = None) -> Receipt:
+def trigger(
+    state: State, name: str, token: repeated_starts.Token, by: str = "", items: Items | None = None
+) -> Receipt:
     """Start a run by hand, even if the schedule is paused. See `jobs.start` for the token and for further errors.
 
     Raises:

@@ -5,7 +5,8 @@ environment variables, its attempt, its logs, and its version of the client's sc
 event loop is stopped, because `setup` and imported modules may run an event loop themselves.
 
 A call has ended once its function and its work in the loop's default executor (`asyncio.to_thread`) have ended. All
-other threads, subprocesses and asyncio tasks belong to the process. `tiflow.exec.agent.shared` limits the wait.
+other threads, subprocesses and asyncio tasks belong to the process. `tiflow.exec.agent.calls_per_worker` limits the
+wait.
 """
 
 import asyncio
@@ -38,7 +39,7 @@ from tiflow.python.pickling import script
 from tiflow.python.raised import is_failed_cleanup
 from tiflow.python.runner import check_async, name_of
 from tiflow.spec.failures import cut
-from tiflow.spec.keys import item_key
+from tiflow.spec.idempotency_keys import item_key
 from tiflow.spec.model import CALLS_PER_WORKER_MAX, COLLECTED_INLINE_BYTES_MAX, Python
 from tiflow.spec.steps import StepSpec
 

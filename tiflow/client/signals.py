@@ -12,7 +12,7 @@ from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.python.signals import Signal, checked_name
 from tiflow.rpc.api.workflows import SendSignal, WatchReply
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.patience import Wait
+from tiflow.rpc.request_timeouts import Wait
 from tiflow.spec.steps import WAIT_MS_MAX, signal_token
 
 

@@ -6,10 +6,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.sched.actions import (
+    app_versions,
     archive,
     calls,
+    executor_exclusion,
     executors,
-    faults,
     gangs,
     limits,
     maps,
@@ -17,10 +18,10 @@ from tiflow.sched.actions import (
     templates,
     workflows,
 )
-from tiflow.sched.actions.busy import holding, spare_quantum
-from tiflow.sched.actions.recovery import leases, outages
+from tiflow.sched.actions.busy import held_workflows, spare_quantum
+from tiflow.sched.actions.recovery import long_leases, outages
 from tiflow.sched.actions.repairs import run_now
-from tiflow.sched.actions.schedules import backfills, firing, runs
+from tiflow.sched.actions.schedules import backfills, due_runs, runs
 from tiflow.sched.state.index import ChoreKey, Timer
 from tiflow.sched.state.parts import Work
 from tiflow.sched.state.state import State
@@ -57,9 +58,9 @@ def do_chore(state: State, key: ChoreKey) -> None:
         case Work.PROCEED:
             calls.proceed(state, chore.uid)
         case Work.MARK_AWAITED:
-            holding.mark_awaited(state, chore.uid)
+            held_workflows.mark_awaited(state, chore.uid)
         case Work.REWIND_SCHEDULES:
-            firing.rewind_slice(state)
+            due_runs.rewind_slice(state)
         case Work.END_BACKOFFS:
             run_now.end_backoffs_slice(state, chore)
         case Work.COUNT_OUTAGE:
@@ -79,15 +80,15 @@ TIMER_HANDLERS: dict[Timer, Callable[[State, Any], object]] = {
     Timer.EXPIRY: calls.stop_if_overdue,
     Timer.SLEEP: workflows.end_sleep,
     Timer.SPARE_QUANTUM: spare_quantum.end_quantum,
-    Timer.LONG_LEASE: leases.extend,
+    Timer.LONG_LEASE: long_leases.extend,
     Timer.TEMPLATE: templates.delete_template_if_unused,
-    Timer.RELEASE: templates.delete_release_if_unused,
+    Timer.RELEASE: app_versions.delete_release_if_unused,
     Timer.LIMIT: limits.delete_if_unused,
     Timer.STARTS: limits.delete_if_expired,
     Timer.DRAIN: executors.pass_drain_deadline,
     Timer.UNARCHIVING: archive.abandon_unarchiving,
-    Timer.EXCLUSION: faults.end_exclusion,
-    Timer.SCHEDULE: firing.fire,
+    Timer.EXCLUSION: executor_exclusion.end_exclusion,
+    Timer.SCHEDULE: due_runs.fire,
     Timer.BACKFILL: backfills.start_next_run,
     Timer.DELETED_SCHEDULE: lambda state, name: state.deleted_schedules.delete(name),
     Timer.EXECUTOR: lambda state, uid: state.executors.delete(uid),

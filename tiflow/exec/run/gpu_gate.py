@@ -1,4 +1,4 @@
-"""Enforces the agent's choice of GPUs (`tiflow.exec.agent.devices`).
+"""Enforces the agent's choice of GPUs (`tiflow.exec.agent.gpu_choice`).
 
 Only the exit of a process frees its memory on a GPU. So an idle worker process keeps its share, and `DeviceGate`
 holds a batch back until the processes whose shares it needs are dead. A gang waits for that before it joins its
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 
 from tiflow.exec.agent.actions import Action, Run, call_id
-from tiflow.exec.agent.devices import Share, load_of
+from tiflow.exec.agent.gpu_choice import Share, load_of
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import ACTIVITIES_MAX

@@ -18,7 +18,7 @@ from msgspec import msgpack
 from tiflow.base.files import atomic_writer
 from tiflow.daemon.eventloop import next_round
 from tiflow.exec.agent.actions import Assignment
-from tiflow.exec.data import disk, layout
+from tiflow.exec.data import disk_monitor, layout
 
 SHARE = 4
 CHECK_S = 0.5
@@ -78,7 +78,7 @@ class DiskShares:
             return []
         sizes = Counter[str]()
         for uid, project in self._projects.items():
-            sizes[project] += sum(disk.size_bytes(f"{self._data_dir}/{kind}/{uid}") for kind in layout.KINDS)
+            sizes[project] += sum(disk_monitor.size_bytes(f"{self._data_dir}/{kind}/{uid}") for kind in layout.KINDS)
         # running tasks may have left almost no space, which must not stop the projects that have used little
         limit_bytes = max(limit_bytes, max(sizes.values(), default=0) // 2)
         return [project for project, size_bytes in sizes.items() if size_bytes > limit_bytes]

@@ -13,14 +13,14 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.actions import at_most_once, calls, inputs, jobs, limits, ordering
+from tiflow.sched.actions import at_most_once, calls, inputs, jobs, limits, ordered_limits
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.recovery.code import Rows, restore_code
 from tiflow.sched.actions.recovery.sources import restore_input
 from tiflow.sched.state.calls import Call, Code, Event, Kind, Note, Outcome
 from tiflow.sched.state.cluster import History, Project, Receipt
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import id_is_taken
+from tiflow.spec.idempotency_keys import id_is_taken
 from tiflow.spec.model import DEFAULT_PROJECT
 
 
@@ -111,7 +111,7 @@ def restore_job(state: State, rows: Rows) -> Call:
     job = store(state, job)
     for workflow in rows.get("workflows", ()):  # a service would ignore a deliberate repeat that had its old key
         state.workflows.put(replace(state.workflows[job.uid], renewals=workflow.renewals))
-    return ordering.line_up(state, job, saved)
+    return ordered_limits.line_up(state, job, saved)
 
 
 def _at_beginning(state: State, lost: Call) -> Call:

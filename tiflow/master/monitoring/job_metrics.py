@@ -1,7 +1,8 @@
 """Counts what happens to jobs and tasks, by comparing the old and the new rows of each log entry.
 
 All masters apply each entry, and apply it again after a restart. Only the leader counts it for the metrics, so the
-sum over all masters contains an event at most once. Every master counts the calls of deployed functions for `stats`.
+sum over all masters contains an event at most once. Every master counts the calls of deployed functions for
+`function_stats`.
 
 Every call passes through `WorkMetrics.count` on every master, so that method only adds to a `_Tally`. Equal events
 share an entry of the tally, which is added to the metrics when somebody reads them, or when a period ends.
@@ -14,8 +15,8 @@ from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.monitoring.activity import PERIOD_MS, Activity
 from tiflow.master.monitoring.durations import add_duration
+from tiflow.master.monitoring.function_stats import FunctionStats
 from tiflow.master.monitoring.projects import ProjectMetrics
-from tiflow.master.monitoring.stats import FunctionStats
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.apps.functions import function_of, function_of_step
 from tiflow.master.views.history import outcome_name
@@ -23,7 +24,7 @@ from tiflow.master.views.jobs import ENDED_STATES
 from tiflow.master.views.schedules import firing_outcome
 from tiflow.master.views.task_states import is_task
 from tiflow.master.work.outcomes import TASK_FAILURES
-from tiflow.sched.actions import results
+from tiflow.sched.actions.data import results
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import Call, Code, Event, Kind, Outcome, PastAttempt, Phase

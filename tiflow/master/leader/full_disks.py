@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 
 from tiflow.master.leader.term import Term
-from tiflow.master.leader.waits import Waits
+from tiflow.master.leader.waiting_tasks import Waits
 from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.plan import fit

@@ -25,7 +25,7 @@ from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.work.locations import location_of, running_call
 from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions import attempts, limits
-from tiflow.sched.actions.busy import holding
+from tiflow.sched.actions.busy import held_workflows
 from tiflow.sched.actions.lookup import call_with_fence, options_of
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
@@ -173,7 +173,7 @@ class Waits:
 
     async def _commit(self, changes: list[Blocking]) -> None:
         actions = [partial(attempts.set_blocked, **one._asdict()) for one in changes]
-        actions += [partial(holding.mark_awaited, uid=uid) for uid in self._unmarked_jobs()]
+        actions += [partial(held_workflows.mark_awaited, uid=uid) for uid in self._unmarked_jobs()]
         replies = [self._term.proposer.enqueue(action) for action in actions]
         errors = await asyncio.gather(*replies, return_exceptions=True)
         for error in errors:
@@ -184,7 +184,7 @@ class Waits:
 
     def _unmarked_jobs(self) -> set[int]:
         """Return the uids of the jobs that tasks wait for, and that a full project could still hold back."""
-        return {uid for _, uid in self._waits if holding.needs_mark(self._term.state, uid)}
+        return {uid for _, uid in self._waits if held_workflows.needs_mark(self._term.state, uid)}
 
     def changes(self) -> list[Blocking]:
         """Return the changes that block exactly the tasks that wait, as far as their executors have room."""

@@ -9,7 +9,7 @@ from itertools import islice
 import structlog
 
 from tiflow.daemon.eventloop import next_round
-from tiflow.exec.agent.devices import load_of
+from tiflow.exec.agent.gpu_choice import load_of
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.gpus import Card, Measured, measure
 from tiflow.exec.linux.usage import Reading, read_trees

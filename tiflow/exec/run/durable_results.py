@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, InvalidArgument, NoSpace, NotFound, ResourceExhausted, TiflowError
 from tiflow.exec.agent.actions import Assignment, Perform
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import layout, outputs
+from tiflow.exec.data import layout, output_files
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python.raised import Raised
 from tiflow.rpc.api.blobs import CopyBlobs, KeepResult
@@ -89,7 +89,7 @@ class ResultCopies:
         """Return an exception without its long preview, if it then needs no blob. Return None for a result."""
         path = layout.result_path(self._context.data_dir, file.job_uid, file.index, file.attempt, result.sha256)
         try:
-            with outputs.open_kept(*os.path.split(path)) as stored:
+            with output_files.open_kept(*os.path.split(path)) as stored:
                 raised = Raised.decode(stored.read(PART_BYTES))
         except (OSError, ValueError, RecursionError):  # the task may have written anything
             return None

@@ -8,8 +8,8 @@ from collections import Counter
 
 from tiflow.base import bitsets
 from tiflow.sched.actions import calls
-from tiflow.sched.plan.allocations import is_overdue
 from tiflow.sched.plan.contenders import Contenders
+from tiflow.sched.plan.executor_choice import is_overdue
 from tiflow.sched.state.calls import Allocation, Code
 from tiflow.sched.state.queues import SchedulingClass, sched_class_of
 from tiflow.sched.state.state import State

@@ -37,7 +37,7 @@ class StoredLogs:
 
     def __init__(self, url: str) -> None:
         self.url = url and f"{url.rstrip('/')}/logs"
-        self.lineage: Sequence[tuple[str, int]] = ()  #: of the cluster; see `lineage.Lineage`
+        self.lineage: Sequence[tuple[str, int]] = ()  #: of the cluster; see `set_aside.Lineage`
         self.pending: asyncio.Queue[tuple[str, Sequence[str]]] = asyncio.Queue(PENDING_MAX)
         self._threads = ThreadPoolExecutor(COPIERS, thread_name_prefix="tiflow-logs")
 

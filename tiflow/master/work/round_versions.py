@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from tiflow.master.work import payloads
 from tiflow.sched.actions import limits, workflows
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.actions.repairs import retrying
+from tiflow.sched.actions.repairs import workflow_retries
 from tiflow.sched.actions.workflows import LeaseHolder
 from tiflow.sched.state.calls import Call, Outcome, Phase
 from tiflow.sched.state.state import State
@@ -27,7 +27,7 @@ def continue_as_new(state: State, holder: LeaseHolder, spec: StepSpec, arguments
     if not has_continued or job.cleanup_from or spec.round_arguments is None:
         return
     if _is_outdated(state, job) and not _obstacle(state, job, spec.round_arguments):
-        state.calls.put(retrying.with_version(state, job, retrying.current_version(state, job)))
+        state.calls.put(workflow_retries.with_version(state, job, workflow_retries.current_version(state, job)))
 
 
 def arguments_to_run(state: State, job: Call) -> Arguments:

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.lookup import find_template, key_of
-from tiflow.sched.actions.repairs import selection
+from tiflow.sched.actions.repairs import repeated_steps
 from tiflow.sched.state.calls import Call, Event, Kind, Phase
 from tiflow.sched.state.parts import Chore, Rewind, Step, Work, WorkflowRow
 from tiflow.sched.state.state import State
-from tiflow.spec.keys import derive_key
+from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.names import bare
 from tiflow.spec.steps import ALL_CALLS
 
@@ -119,11 +119,11 @@ def _find_failed_child(state: State, parent: Call, number: int) -> tuple[Step, C
 def _check_has_not_reacted(state: State, parent: Call, step: Step) -> None:
     """Refuse to continue a child if its parent has taken steps that may depend on the failure. These steps cannot be
     kept, and cannot be repeated under their old keys either, because other steps may now take their place."""
-    last = selection.last_steps(state, parent.uid)
-    newest = selection.newest_taken(last)
+    last = repeated_steps.last_steps(state, parent.uid)
+    newest = repeated_steps.newest_taken(last)
     if newest is None or newest.number <= max(step.number, step.newest_at_end):
         return
-    if not selection.Selection(Rewind(), last).repeats(step, has_lost_input=False):
+    if not repeated_steps.Selection(Rewind(), last).repeats(step, has_lost_input=False):
         raise FailedPrecondition(
             f"job {step.job_id} cannot continue, because its parent {parent.request.id} has taken further steps "
             "after the failure; choose a step of the parent with --from, which starts its later children again"
@@ -133,7 +133,7 @@ def _check_has_not_reacted(state: State, parent: Call, step: Step) -> None:
 def _last_rewind(state: State, job: Call, path: tuple[int, ...]) -> Rewind:
     if not path:
         return Rewind()
-    last = selection.last_steps(state, job.uid)
+    last = repeated_steps.last_steps(state, job.uid)
     next_number = last[-1].number + 1 if last else 1
     if not 1 <= path[-1] <= next_number:
         job_id = job.request.id
@@ -145,7 +145,7 @@ def _check_may_continue(state: State, move: Move) -> None:
     uid, job_id, rewind = move.job.uid, move.job.request.id, move.rewind
     if uid in state.index.open_children:
         raise FailedPrecondition(f"job {job_id} has children that are still stopping; retry it after they have ended")
-    cleanup = selection.cleanup_step(state, uid)
+    cleanup = repeated_steps.cleanup_step(state, uid)
     if cleanup is None:
         return
     first = state.steps.get((uid, rewind.from_step))

@@ -1,4 +1,7 @@
-"""Predicts how an executor can make room for a call: which calls must end or be preempted first."""
+"""Chooses the calls that make room for another call: as few as possible, and the lowest priority first.
+
+A call that may not be preempted makes room by ending, so reservations use the same ranking of vacancies.
+"""
 
 from collections.abc import Callable, Iterator
 from enum import IntEnum

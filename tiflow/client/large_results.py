@@ -24,7 +24,7 @@ from tiflow.rpc.api.cluster import GetResultStore
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import RerunLost
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
-from tiflow.rpc.patience import UNLIMITED, Wait
+from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy

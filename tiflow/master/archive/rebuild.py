@@ -23,13 +23,13 @@ from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.connection import reader_of
 from tiflow.meta.job_records import PAGE_JOBS
+from tiflow.meta.rebuild import LostCluster, adopt, find, foreign_jobs
 from tiflow.meta.records import JobRecord
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.sql import chunks, reason
-from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
-from tiflow.sched.actions.recovery import takeover
+from tiflow.sched.actions.recovery import rebuild
 from tiflow.sched.state.cluster import Receipt
-from tiflow.spec.keys import FENCES_PER_MS
+from tiflow.spec.idempotency_keys import FENCES_PER_MS
 from tiflow.views.alerts import CLUSTER_IS_PAUSED
 
 RETRY_S = 0.5
@@ -68,7 +68,7 @@ class Takeover:
         if state.cluster_row.restored_from:
             if state.cluster_row.is_restoring:
                 await self._take_over(required=True)
-        elif takeover.has_had_jobs(state):
+        elif rebuild.has_had_jobs(state):
             if wanted:
                 log.warning("restore_ignored", reason="this cluster already has jobs")
         elif wanted or self._config.metadata.on_lost_data == "restore":
@@ -81,7 +81,7 @@ class Takeover:
         jobs = await _retry_while_unavailable(count, "metadata_check_delayed")
         if not jobs:
             return
-        if takeover.has_had_jobs(self._machine.state):  # an exit would stop these jobs, too
+        if rebuild.has_had_jobs(self._machine.state):  # an exit would stop these jobs, too
             log.error(
                 "jobs_not_restored", jobs=jobs, reason="this cluster accepted jobs before it reached the database"
             )
@@ -100,7 +100,7 @@ class Takeover:
                 break
             await asyncio.sleep(RETRY_S)
         if self._machine.state.cluster_row.is_restoring:
-            await self._proposer.propose(takeover.finish)
+            await self._proposer.propose(rebuild.finish)
 
     async def _import(self, lost: LostCluster) -> bool:
         """Import the jobs. Return False if the database has changed in the meantime."""
@@ -112,10 +112,10 @@ class Takeover:
                 f"cluster {restored_from}: another cluster has taken over the database; stop one of the two"
             )
         check_clock_for_restore(self._config, self._proposer.wall_ms(), lost.next_fence // FENCES_PER_MS)
-        await self._proposer.propose(takeover.begin, lost.cluster_id, lost.origin, lost.next_fence)
+        await self._proposer.propose(rebuild.begin, lost.cluster_id, lost.origin, lost.next_fence)
         history = reader_of(self._engine, lost.cluster_id)
         for part in chunks(await asyncio.to_thread(history.receipts, state.bounds.receipts_max)):
-            await self._proposer.propose(takeover.restore_receipts, list(map(_decode_receipt, part)))
+            await self._proposer.propose(rebuild.restore_receipts, list(map(_decode_receipt, part)))
 
         uids = await asyncio.to_thread(history.unfinished)
         unrestored: list[int] = []
@@ -142,7 +142,7 @@ class Takeover:
         except Unavailable as error:
             return str(error)
         try:
-            await self._proposer.propose_internal(takeover.restore_job, job_rows)
+            await self._proposer.propose_internal(rebuild.restore_job, job_rows)
         except Rejected as error:
             return str(error)
         return ""

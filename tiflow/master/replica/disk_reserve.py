@@ -4,9 +4,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from tiflow.sched.actions import archive, executors, jobs, maps, submissions, templates
+from tiflow.sched.actions import (
+    app_versions,
+    archive,
+    cancel_and_pause,
+    executors,
+    maps,
+    submissions,
+)
 from tiflow.sched.actions.admin import cluster, joining, projects, secrets, tokens
-from tiflow.sched.actions.recovery import leases, outages
+from tiflow.sched.actions.recovery import long_leases, outages
 from tiflow.sched.actions.schedules import backfills, definitions
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -21,10 +28,10 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         definitions.delete_schedule,
         executors.drain,
         executors.expire,
-        jobs.cancel,
-        jobs.withdraw,
+        cancel_and_pause.cancel,
+        cancel_and_pause.withdraw,
         joining.close_joining,
-        leases.end_expired,
+        long_leases.end_expired,
         maps.cancel_items,
         outages.begin_term,  # timers end work too, and need the right time
         outages.record_clocks,
@@ -36,7 +43,7 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         submissions.expire_client,
         submissions.expire_job,
         submissions.release,
-        templates.delete_app,
+        app_versions.delete_app,
         tokens.revoke_certificates,
         tokens.revoke_token,
     }

@@ -1,4 +1,4 @@
-"""The driver of async calls that share worker processes. `tiflow.exec.worker.shared` is the code at the other end."""
+"""The driver of async calls that share worker processes. `tiflow.exec.worker.shared_worker` is the other end."""
 
 import asyncio
 import contextlib
@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, Stage, call_id
+from tiflow.exec.agent.calls_per_worker import Death
 from tiflow.exec.agent.output_masking import Mask
-from tiflow.exec.agent.shared import Death
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import persist
 from tiflow.exec.data.task_logs import AttemptOutput

@@ -21,9 +21,9 @@ from tiflow.master.work.outcomes import limit_text
 from tiflow.sched.actions.busy import grace
 from tiflow.sched.actions.lookup import earlier_call, find_project, options_of, template_of
 from tiflow.sched.actions.quotas import memory_quota, memory_remedy
-from tiflow.sched.actions.recovery.leases import durations_ms
+from tiflow.sched.actions.recovery.long_leases import durations_ms
 from tiflow.sched.actions.schedules import runs
-from tiflow.sched.plan import explain, fit, gpus, spares
+from tiflow.sched.plan import explain, fit, gpus, spare_processes
 from tiflow.sched.plan.demands import Conditions, Demand
 from tiflow.sched.plan.obstacles import Obstacle, Reason
 from tiflow.sched.state.calls import HELD_BACK, Call, Code, Kind, Phase
@@ -286,7 +286,7 @@ def _explain_workflow(
 
 def _spare_text(state: State, job: Call) -> str:
     """Say why a workflow that has begun, and finds no slot, is not in a spare process either."""
-    if spares.needs_more_than_a_process(state, job):
+    if spare_processes.needs_more_than_a_process(state, job):
         return "the workflow needs resources or limits, which a spare process does not provide"
     if job.spare_at_ms:
         return "the workflow also waits for its turn in a spare process"

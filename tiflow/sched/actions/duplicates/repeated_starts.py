@@ -1,0 +1,60 @@
+"""Keeps a repeated `start` from creating a second job. `jobs.start` answers the repeat from a receipt."""
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition
+from tiflow.sched.actions.quotas import Level, check_quota
+from tiflow.sched.state import sizes
+from tiflow.sched.state.calls import Call, CallRequest
+from tiflow.sched.state.cluster import Receipt, TakenId
+from tiflow.sched.state.state import State
+from tiflow.spec.idempotency_keys import key_was_reused
+from tiflow.spec.model import Millis
+
+
+class Token(Struct, frozen=True):
+    """Identifies one `start`, which a client repeats until it gets an answer.
+
+    A client has one unanswered `start` at a time under each of its names, and numbers them in ascending order. For
+    a request with an idempotency key, `client` is that key, and `number` is a digest of the request.
+    """
+
+    client: str  #: includes the project, so that one project cannot make the starts of another look repeated
+    number: int
+    at_ms: Millis  #: log time at which the client first sent the request
+    is_idempotency_key: bool = False
+
+
+def check_not_forgotten(state: State, request: CallRequest, token: Token, receipt: Receipt | None) -> None:
+    """Refuse a request that may have been answered before, if its receipt no longer exists."""
+    if receipt is not None and token.is_idempotency_key:
+        raise key_was_reused(receipt.job_id)
+    if receipt is not None and token.number < receipt.number:
+        raise FailedPrecondition(
+            f"job {request.id}: the request is outdated; its client has started a newer job since"
+        )
+    if receipt is not None:
+        return
+    age_ms = state.clock.now_ms - token.at_ms
+    if age_ms > state.bounds.repeat_window_ms or token.at_ms < state.cluster_row.receipts_from_ms:
+        raise FailedPrecondition(
+            f"job {request.id}: the request is {age_ms // 1_000} s old, so the cluster cannot tell whether the job "
+            "has already run; check that the clocks of the client and the masters agree"
+        )
+
+
+def take_id(state: State, request: CallRequest, joined: Call, level: Level) -> None:
+    """Remember the id of a call that has joined a job, so that a user can safely start it again after a timeout."""
+    if request.id not in state.index.jobs and request.id not in state.taken_ids:
+        check_quota(state, request.project, min(level, Level.RUNNING), sizes.ROW_BYTES)
+        check_at_ms = state.clock.now_ms + state.bounds.repeat_window_ms
+        state.taken_ids.put(TakenId(request.id, joined.uid, check_at_ms, request.project))
+
+
+def drop_oldest_receipt(state: State) -> None:
+    check_at_ms, _, client = state.index.receipts.first
+    state.receipts.delete(client)
+    written_before_ms = min(check_at_ms - state.bounds.repeat_window_ms, state.clock.now_ms + 1)
+    if written_before_ms > state.cluster_row.receipts_from_ms:
+        state.cluster.put(replace(state.cluster_row, receipts_from_ms=written_before_ms))

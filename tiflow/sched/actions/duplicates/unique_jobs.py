@@ -1,0 +1,83 @@
+"""Decides whether a new job joins, replaces or waits behind a job with the same id or `unique` key (`if_exists`)."""
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.sched.actions import calls
+from tiflow.sched.actions.cancel_and_pause import cancel_call
+from tiflow.sched.actions.duplicates import newest_arguments
+from tiflow.sched.actions.lookup import duplicates_of
+from tiflow.sched.actions.quotas import Level
+from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Outcome
+from tiflow.sched.state.state import State
+from tiflow.spec.model import IfExists
+
+_encode = msgpack.Encoder().encode
+
+
+def join_or_make_way(
+    state: State, request: CallRequest, starter: int, level: Level, *, has_inputs: bool = False
+) -> Call | None:
+    """Return the existing job that does the work of a request, or None if the request needs a new job.
+
+    That job has the id and the arguments of the request, or it has the function and the `unique` key, and
+    `if_exists` lets the request join it. With "replace", such jobs are canceled instead. A new job waits until all
+    jobs with its key have ended, whatever their functions are.
+
+    Args:
+        starter: The uid of the job that makes the request, or 0. It neither joins nor replaces itself or its parents.
+        has_inputs: Whether jobs are among the arguments of the request.
+    """
+    if request.digest and request.id in state.index.jobs:
+        job = state.calls[state.index.jobs[request.id]]
+        is_same_call = (job.request.function, job.request.digest) == (request.function, request.digest)
+        if is_same_call and not calls.is_given_up(job):
+            return _join(state, job, request)
+    if not request.unique:
+        return None
+    others = [job for job in duplicates_of(state, request) if not _is_within(state, starter, job)]
+    if_exists = if_exists_of(state, request)
+    for job in reversed(others):
+        if if_exists == "replace":
+            _replace(state, job, request)
+        elif calls.is_given_up(job):
+            continue
+        elif if_exists == "join":
+            return _join(state, job, request)
+        else:  # only the last job in line may take the newest arguments
+            updated = newest_arguments.update(state, job, request, level, has_inputs=has_inputs)
+            if updated is None:
+                return None
+            return _join(state, updated, request)
+    return None
+
+
+def _join(state: State, job: Call, request: CallRequest) -> Call:
+    """Return the joined job. Its failure skips a handler only if all of the job's callers work for that handler."""
+    if not job.request.handlers or job.phase in ENDED:
+        return job
+    handlers = tuple(handler for handler in job.request.handlers if handler in request.handlers)
+    shared = replace(job.request, handlers=handlers)
+    return state.calls.put(replace(job, request=shared, request_bytes=len(_encode(shared))))
+
+
+def if_exists_of(state: State, request: CallRequest) -> IfExists:
+    if request.overrides is not None and "if_exists" in request.overrides.names:
+        return request.overrides.values.if_exists
+    template = state.index.current.get(request.function)
+    if template is None:  # it is not stored yet, so it is the template of a script, which has no options of jobs
+        return "join"
+    return template.options.if_exists
+
+
+def _is_within(state: State, uid: int, job: Call) -> bool:
+    """Whether a call is a job, or one of its descendants."""
+    while uid != job.uid and uid in state.calls:
+        uid = state.calls[uid].owner
+    return uid == job.uid
+
+
+def _replace(state: State, job: Call, request: CallRequest) -> None:
+    if job.stop is None and not job.cleanup_from:
+        job = calls.with_note(state, job, Event.REPLACED, request.by, request.id)
+        cancel_call(state, job, Outcome(Code.CANCELED))
