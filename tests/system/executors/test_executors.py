@@ -191,9 +191,9 @@ def test_an_assignment_that_an_executor_has_forgotten_is_sent_again(new_cluster:
 
 #: an excluded executor stays excluded for the whole test, and its lost task avoids it, also on a slow machine
 LONG_EXCLUSION = """
-from tiflow.sched.actions import faults, retries
+from tiflow.sched.actions import executor_exclusion, retries
 
-faults.EXCLUDED_MS = retries.AVOID_MS = 600_000
+executor_exclusion.EXCLUDED_MS = retries.AVOID_MS = 600_000
 """
 
 

@@ -213,7 +213,8 @@ def test_an_executor_that_comes_back_without_the_attempt_ends_the_wait(
     connected: Callable[..., Cluster], tmp_path: Path, has_rebooted: bool
 ):
     (tmp_path / "machine-id").write_text("1")
-    patch = f"from tiflow.exec.data import location; location.MACHINE_ID = '{tmp_path}/machine-id'"
+    patch = "from tiflow.exec.data import copy_detection; "
+    patch += f"copy_detection.MACHINE_ID = '{tmp_path}/machine-id'"
     cluster = connected(masters=1, executors=1, master_config=SHORT, patches={"e1": patch})
     job = work.options(lease="1h").start(str(tmp_path / "task"))
     eventually(lambda: processes(tmp_path / "task"))

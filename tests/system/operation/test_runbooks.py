@@ -14,7 +14,7 @@ from tiflow.sched.state.cluster import FORMAT
 
 NEWER = f"{EARLY}from tiflow.sched.state import cluster; cluster.FORMAT = {FORMAT + 1}"
 #: Makes uids independent of the clock, so that they repeat after a restore, as they can if a clock is set back.
-REPEATING_UIDS = "from tiflow.spec import keys; keys.FIRST_FENCE_MAX = 0"
+REPEATING_UIDS = "from tiflow.spec import idempotency_keys; idempotency_keys.FIRST_FENCE_MAX = 0"
 KEPT = list(range(30))
 
 

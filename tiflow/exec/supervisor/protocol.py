@@ -115,7 +115,7 @@ class StartCommand(SupervisorMessage, frozen=True):
 
 
 class CollectOutputs(SupervisorMessage, frozen=True):
-    """Move the output files of a task to `target`. See `outputs.collect`."""
+    """Move the output files of a task to `target`. See `output_files.collect`."""
 
     directory: str
     patterns: tuple[str, ...]

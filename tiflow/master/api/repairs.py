@@ -199,7 +199,7 @@ class RepairService:
                 uids.append(row.call)
 
     async def _check_ids_are_free(self, plan: Plan) -> None:
-        """Like `retrying.check_ids_are_free`, for the jobs in the archive."""
+        """Like `workflow_retries.check_ids_are_free`, for the jobs in the archive."""
         archive = self._context.archive
         if archive is None or not archive.has_jobs:
             return

@@ -3,7 +3,7 @@
 The member whose name sorts first opens the stream, and reopens it when it ends. It uses a direct connection
 (direct.py), or gRPC if the peer's port for direct connections cannot be reached. Each side first sends a Hello. A
 member refuses a peer that is unknown, belongs to another cluster, was replaced, disagrees about the members, or is a
-copy (copies.py).
+copy (clone_detection.py).
 """
 
 import asyncio

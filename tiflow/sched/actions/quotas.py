@@ -5,7 +5,8 @@ may use. As a project fills:
 
 1. It drops what it does not need: ended jobs, old attempts, unused code and the ends of logs.
 2. It refuses new work from outside.
-3. It holds back top-level workflows that have not begun (`holding`), but lets one begin if no other run progresses.
+3. It holds back top-level workflows that have not begun (`held_workflows`), but lets one begin if no other run
+   progresses.
 4. Begun work waits for room, but only if it fills the quota alone. The **backlog** does not count against begun work,
    because it may be waiting for that very work. It consists of plain jobs, and of other jobs that have not begun.
 

@@ -1,7 +1,8 @@
 """Decides which waiting tasks get the free slots, in the order of `Leases.by_fence`.
 
 Most tasks start in batches. The members of a gang first reserve their slots; see `gangs`. Async calls that share a
-process all start at once in the process that the leader has named, and that process takes one slot; see `shared`.
+process all start at once in the process that the leader has named, and that process takes one slot; see
+`calls_per_worker`.
 """
 
 from msgspec import Struct

@@ -1,4 +1,4 @@
-"""Reports the calls of shared processes, which end in any order. `shared` decides which call is to blame."""
+"""Reports the calls of shared processes, which end in any order. `calls_per_worker` assigns the blame."""
 
 from collections.abc import Iterable, Sequence
 

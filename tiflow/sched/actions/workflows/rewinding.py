@@ -1,6 +1,6 @@
 """The chore that deletes the steps which a retry or an upgrade repeats, and then lets the function run again.
 
-It goes through the steps by number, so the steps from which `selection.Selection` is derived are deleted last. It
+It goes through the steps by number, so the steps from which the `Selection` is derived are deleted last. It
 also runs to its end if the workflow is stopped meanwhile, so another retry never finds a half-deleted history.
 """
 
