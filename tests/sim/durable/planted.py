@@ -153,9 +153,7 @@ PLANTS = {
     "steps-start-after-the-cancel": _plant(
         cancel_and_pause, "cancel_call", "holds_steps=True", "holds_steps=False", _ASYNC_CANCELS | {"crowded": True}
     ),
-    "await-resumes-early": _plant(
-        Awaits, "_stop", "    while future.number in", "    while False and 0 in", _ASYNC_CANCELS
-    ),
+    "await-resumes-early": _plant(Awaits, "_stop", "if future.number in self._stopping", "if False", _ASYNC_CANCELS),
     "await-hides-failed-cleanup": _plant(Awaits, "_stop", "future.result()", "pass", _ASYNC_CANCELS, seed=26),
     "job-hides-failed-cleanup": _plant(
         calls, "close", "replace(outcome, caused_by=Code.CANCELED)", "Outcome(Code.CANCELED)", _ASYNC_CANCELS, seed=26
