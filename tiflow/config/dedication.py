@@ -1,4 +1,4 @@
-"""The setting `[dedicated]` of executors and of executor groups."""
+"""The setting `[dedicated]` of executors and of executor groups. `sched.plan.dedicated_executors` applies it."""
 
 import re
 from collections.abc import Container

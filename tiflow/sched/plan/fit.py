@@ -8,7 +8,7 @@ from collections.abc import Container, Mapping
 
 from tiflow.sched.actions.busy import held_workflows
 from tiflow.sched.actions.quotas import has_room_to_run
-from tiflow.sched.plan import gpus, limit_admission
+from tiflow.sched.plan import dedicated_executors, gpus, limit_admission
 from tiflow.sched.plan.demands import Conditions, Demand
 from tiflow.sched.plan.obstacles import UNLIMITED, Obstacle, Reason
 from tiflow.sched.state.calls import Call, Kind
@@ -102,16 +102,9 @@ def unsuitable(machine: Executor | ExecutorGroup, project: str, options: CallOpt
         if amount > capacity_of(machine.capacity, name):
             return Obstacle(Reason.CAPACITY, name)
 
-    dedication = machine.dedication
-    if dedication is None:
+    if machine.dedication is None:
         return None
-    if dedication.projects and project not in dedication.projects:
-        return Obstacle(Reason.DEDICATED_PROJECTS)
-    label = dedication.label
-    # A selector with != only avoids other executors, so it does not ask for this one.
-    if label and not any(selector.key == label and selector.op != "neq" for selector in options.selectors):
-        return Obstacle(Reason.DEDICATED_LABEL, f"{label}={machine.labels[label]}")
-    return None
+    return dedicated_executors.obstacle(machine.dedication, machine.labels, project, options)
 
 
 def capacity_of(capacity: Mapping[str, int], resource: str) -> int:
