@@ -12,8 +12,8 @@ from tiflow.master.api.handlers import Services
 from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
+from tiflow.master.replica.clock_reader import ClockReader
 from tiflow.master.replica.clock_skew import check_clock_for_restore
-from tiflow.master.replica.timekeeper import Timekeeper
 from tiflow.sched.actions.admin.cluster import name_history
 from tiflow.sched.actions.recovery import backups
 from tiflow.sched.actions.recovery.outages import Gap
@@ -31,7 +31,7 @@ class Leadership:
         self._context = context
         self._services = services
         self._raft = context.raft
-        self._timekeeper = Timekeeper(context.machine, context.proposer, context.clocks)
+        self._clock_reader = ClockReader(context.machine, context.proposer, context.clocks)
         self._roles: asyncio.Queue[tuple[str, int]] = asyncio.Queue()  #: changes of the role, with their terms
 
     async def run(self) -> None:
@@ -57,7 +57,7 @@ class Leadership:
 
     async def _lead(self, term: int) -> None:
         while self._raft.is_leader and self._raft.term == term:
-            gap = await self._timekeeper.measure_gap()
+            gap = await self._clock_reader.measure_gap()
             async with self._context.proposer.leading(gap.confirmed_ms), contextlib.AsyncExitStack() as stack:
                 try:
                     archive = await self._prepare(term, gap, stack)
@@ -75,7 +75,7 @@ class Leadership:
             restored_ms = max(context.state.clock.wall_ms, context.state.next_uid // FENCES_PER_MS)
             check_clock_for_restore(context.config, context.proposer.wall_ms(), restored_ms)
         await self._services.masters.upgrade.set_first_format()
-        self._timekeeper.begin_term(gap)
+        self._clock_reader.begin_term(gap)
         context.restoring = True
         try:
             archive = await stack.enter_async_context(self._services.storage.leading(term))
@@ -107,7 +107,7 @@ class Leadership:
             async with Scope("leader") as scope:
                 scope.spawn(self._services.storage.backups.run())  # only now: the leader knows where the blobs are
                 scope.spawn(self._services.masters.upgrade.run())
-                scope.spawn(self._timekeeper.run())
+                scope.spawn(self._clock_reader.run())
                 await leader.run()
         finally:
             context.set_leader(None)

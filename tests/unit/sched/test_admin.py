@@ -17,7 +17,7 @@ from tiflow.errors import (
 )
 from tiflow.sched.actions import app_versions, archive
 from tiflow.sched.actions.admin import cluster as cluster_actions
-from tiflow.sched.actions.admin import joining, projects, secrets, tokens
+from tiflow.sched.actions.admin import open_join_window, projects, secrets, tokens
 from tiflow.sched.entries import UnreadableEntry
 from tiflow.sched.machine import Machine
 from tiflow.sched.state import cluster as cluster_rows
@@ -150,9 +150,9 @@ def test_ended_tokens_make_room_but_a_revoked_token_from_a_file_stays() -> None:
 def test_what_keeps_an_executor_from_joining_without_a_token(event: str) -> None:
     cluster = Cluster()
     first, second = JoinedExecutor("first", "host", b"1"), JoinedExecutor("second", "host", b"2")
-    cluster.run(joining.open_joining, WALL_MS + 9 * HOUR_MS)
-    cluster.run(joining.admit_executor, first)
-    cluster.run(joining.admit_executor, first)
+    cluster.run(open_join_window.open_joining, WALL_MS + 9 * HOUR_MS)
+    cluster.run(open_join_window.admit_executor, first)
+    cluster.run(open_join_window.admit_executor, first)
     match event:
         case "hour":
             cluster.advance(HOUR_MS)
@@ -160,15 +160,15 @@ def test_what_keeps_an_executor_from_joining_without_a_token(event: str) -> None
             cluster.run(secrets.put_secret, Secret("default/password", "key", b"sealed"))
             cluster.run(secrets.delete_secret, "default/password")
         case "request":
-            cluster.run(joining.close_joining, "requested", "admin")
+            cluster.run(open_join_window.close_joining, "requested", "admin")
         case "revocation":
             cluster.run(tokens.revoke_certificates, "first")
         case "same name":
             second = replace(second, name="first")
 
-    cluster.run(joining.open_joining, WALL_MS + 9 * HOUR_MS)
+    cluster.run(open_join_window.open_joining, WALL_MS + 9 * HOUR_MS)
     with pytest.raises(Unauthenticated):
-        cluster.run(joining.admit_executor, second)
+        cluster.run(open_join_window.admit_executor, second)
 
 
 def test_a_call_waits_until_its_secret_is_stored_with_a_key_that_the_leader_has() -> None:

@@ -23,7 +23,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unav
 from tiflow.master.auth.identity import DAYS
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc.api.access import Admission, AdmitMaster
-from tiflow.sched.actions.admin.joining import OPEN_MS_MAX
+from tiflow.sched.actions.admin.open_join_window import OPEN_MS_MAX
 from tiflow.security.files import write_file
 from tiflow.security.tls import shown_authorities, trust_on_first_use
 

@@ -11,7 +11,7 @@ tells its listeners what has changed. Followers decide nothing, so their states 
 The other modules concern the other masters:
 
     clock_skew.py     measures how far the masters' clocks differ, and decides whether this one can be trusted
-    timekeeper.py     measures with these clocks how long the cluster has had no leader
+    clock_reader.py   reads these clocks, from which `sched.actions.recovery.outages` counts an outage
     upgrade.py        raises the format of the log once all masters run a release that understands it
     peers_change.py   explains how to add peers to a master that has run alone
     other_masters.py  asks the other masters for their status

@@ -12,7 +12,7 @@ from tiflow.sched.actions import (
     maps,
     submissions,
 )
-from tiflow.sched.actions.admin import cluster, joining, projects, secrets, tokens
+from tiflow.sched.actions.admin import cluster, open_join_window, projects, secrets, tokens
 from tiflow.sched.actions.recovery import long_leases, outages
 from tiflow.sched.actions.schedules import backfills, definitions
 
@@ -30,7 +30,7 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         executors.expire,
         cancel_and_pause.cancel,
         cancel_and_pause.withdraw,
-        joining.close_joining,
+        open_join_window.close_joining,
         long_leases.end_expired,
         maps.cancel_items,
         outages.begin_term,  # timers end work too, and need the right time

@@ -58,7 +58,7 @@ log = structlog.get_logger()
 
 class LogTime:
     """The log's time. It advances with the leader's monotonic clock, so that steps of the wall clock have no effect.
-    A term begins `gap_ms` after the newest entry (see `timekeeper`). Measured time leaves that gap out."""
+    A term begins `gap_ms` after the newest entry (see `clock_reader`). Measured time leaves that gap out."""
 
     def __init__(self, last: Clock, gap_ms: Millis, wall_ms: Millis, monotonic_s: float) -> None:
         self._base_ms = wall_ms

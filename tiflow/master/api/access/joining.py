@@ -11,7 +11,7 @@ from tiflow.base.values import is_loopback, parse_address
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
 from tiflow.master.context import Context
 from tiflow.rpc.api.access import GetAuthority, IssueCertificate
-from tiflow.sched.actions.admin import joining, tokens
+from tiflow.sched.actions.admin import open_join_window, tokens
 from tiflow.sched.state.access import JoinedExecutor
 from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, JOIN, RENEWAL, STRANGER, Caller, Principal
@@ -64,7 +64,9 @@ class JoinService:
         key_digest = hashlib.sha256(request.public_key).digest()
         if principal == STRANGER:
             self._check_not_reserved(name)
-            await self._proposer.propose(joining.admit_executor, JoinedExecutor(name, caller.peer, key_digest))
+            await self._proposer.propose(
+                open_join_window.admit_executor, JoinedExecutor(name, caller.peer, key_digest)
+            )
         elif principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
             await self._proposer.propose(tokens.use_token, principal.proof_id, key_digest)
         if principal.role == JOIN and _belongs_to_stranger(self._context.state, name, key_digest):

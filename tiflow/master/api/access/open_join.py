@@ -1,6 +1,6 @@
 """Joining without a token in the first hour of a new cluster.
 
-The replicated state says whether executors may join, and which have joined. Masters join before that state exists,
+`sched.actions.admin.open_join_window` decides whether an executor may join. Masters join before the state exists,
 so the founder records their admission in a local file; see `founding`.
 """
 
@@ -23,7 +23,7 @@ from tiflow.master.auth.founding import Founding
 from tiflow.master.context import Context
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc.api.access import Admission, AdmitMaster, CloseJoining
-from tiflow.sched.actions.admin import joining
+from tiflow.sched.actions.admin import open_join_window
 from tiflow.sched.state.access import Closure
 from tiflow.security.principal import Caller
 from tiflow.views.overview import OpenJoinInfo
@@ -104,7 +104,7 @@ class OpenJoinService:
             await self._close("disallowed", self._config.name)
         elif window is None and is_first_member:
             masters = self._admitted_masters()
-            await self._proposer.propose_internal(joining.open_joining, self._founding.until_ms, masters)
+            await self._proposer.propose_internal(open_join_window.open_joining, self._founding.until_ms, masters)
 
     def _admitted_masters(self) -> tuple[str, ...]:
         if self._config.security.ca_path:
@@ -115,10 +115,10 @@ class OpenJoinService:
     async def _close(self, reason: Closure, by: str = "") -> None:
         window = self._machine.state.access.open_join
         if window is not None and not window.closed:
-            await self._proposer.propose_internal(joining.close_joining, reason, by)
+            await self._proposer.propose_internal(open_join_window.close_joining, reason, by)
 
     async def close_joining(self, request: CloseJoining, caller: Caller) -> None:
-        await self._proposer.propose(joining.close_joining, "requested", caller.name)
+        await self._proposer.propose(open_join_window.close_joining, "requested", caller.name)
 
     async def admit_master(self, request: AdmitMaster, caller: Caller) -> Admission:
         config, address = self._config, request.address

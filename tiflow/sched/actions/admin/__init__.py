@@ -1,7 +1,7 @@
 """The actions with which administrators and masters manage the cluster. No call passes through these modules.
 
 - `projects` creates, changes and deletes projects.
-- `tokens` adds and revokes tokens and certificates, and `joining` admits executors that have no token yet.
+- `tokens` adds and revokes tokens and certificates, and `open_join_window` admits executors that have no token yet.
 - `secrets` stores the secrets of jobs, and reseals them with a new key.
 - `cluster` has the origin and the format of the cluster, its holds, and the acknowledgements of failures.
 

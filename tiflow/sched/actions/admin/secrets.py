@@ -5,7 +5,7 @@ from collections.abc import Container, Iterable, Mapping
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied, ResourceExhausted
-from tiflow.sched.actions.admin import joining
+from tiflow.sched.actions.admin import open_join_window
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.state import sizes
 from tiflow.sched.state.access import Secret
@@ -37,7 +37,7 @@ def put_secret(state: State, secret: Secret) -> Secret | None:
             "bytes in total; delete some"
         )
     if state.access.open_join is not None:  # an executor that joins without a token could otherwise read the secret
-        joining.close_joining(state, "secret-stored")
+        open_join_window.close_joining(state, "secret-stored")
     return secret
 
 

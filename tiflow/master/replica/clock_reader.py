@@ -25,7 +25,7 @@ CHECK_S = 1.0
 log = structlog.get_logger()
 
 
-class Timekeeper:
+class ClockReader:
     """For each term, call `measure_gap`, `begin_term` and `run`, in this order."""
 
     def __init__(self, machine: ReplicaMachine, proposer: Proposer, clocks: Clocks) -> None:
