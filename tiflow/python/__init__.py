@@ -3,11 +3,12 @@
 runner, future, limits, workflows   what tasks and workflows are, and what runs their calls
 specs, code                         the task specs that Python code submits, and the modules that are sent with them
 calls, encoding, pickling/          how functions, arguments and results become bytes
-json_copy, raised, hints            results for other languages, exceptions, and remedies for common errors
+json_copy, raised, error_hints      results for other languages, exceptions, and remedies for common errors
 commands                            what the task of a command has instead of a function
 identity                            which calls have the same `unique` key, or the same function
-texts                               short texts for arguments and results, which masters can also derive
+previews                            short texts for arguments and results, which masters can also derive
 signatures                          the parameters of the functions of an app
+signals, scheduled, many            `tiflow.Signal`, `tiflow.SCHEDULED`, and the shared parts of `start_many`
 running, middleware, event_loop, loop_state, progress, exiting
                                     what surrounds a call in a worker process
 """

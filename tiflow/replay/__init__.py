@@ -5,25 +5,27 @@ each step, so steps that have already ended return immediately. A step that runs
 recorded while the function continues, but the next step begins only once it is durable. A step that runs elsewhere is
 an ordinary call. `tiflow.master.work.step_requests` is the leader's side of these requests.
 
-    entry      what a worker process calls, both for the function of a workflow and for a step in a task of its own
-    events     the event that a task or a workflow receives as a follow-up
-    replay     the `Runner` of a workflow: turns calls into steps, and decides how the job ends
-    futures    the futures of steps and signals, and waits that give the same answer in each replay
-    requests   the signals to which a workflow replies
-    awaits     runs an `async def` workflow: turns its awaits into steps, and wakes its tasks in the recorded order
-    loop       the event loop of such a workflow, which has no I/O and no threads
-    clock      the time of that loop, which follows the recorded steps
-    gathers    gives the futures of `asyncio.gather` the same hashes in each replay
-    anyio_scopes   keeps the cancel scopes of anyio from stalling that loop, or from reordering its tasks
-    anyio_threads  the refusal of threads that bypass that loop
-    history    the recorded steps, the requests to the leader, and the check that a replay takes the same steps
-    check      a history that takes no new steps, used to try new code against a recorded run
-    mistakes   the errors for common mistakes in async workflows, such as a call that is never awaited
-    callers    the source lines of steps, and the check that the function left no state for the next replay
-    handlers   whether unwinding a waiting workflow would run the user's code
-    perform    one attempt of a step
-    data       the store for large values
-    local_steps  which options let a step run in the workflow's process
-    lost_changes  the check that a step changes nothing that a replay would lose, also outside the cluster
-    specs      the descriptions of steps and of children, which inherit the code and settings of the workflow
+    entry           what a worker process calls, both for the function of a workflow and for a step in a task of its
+                    own
+    events          the event that a task or a workflow receives as a follow-up
+    replay          the `Runner` of a workflow: turns calls into steps, and decides how the job ends
+    futures         the futures of steps and signals, and waits that give the same answer in each replay
+    requests        the signals to which a workflow replies
+    awaits          runs an `async def` workflow: turns its awaits into steps, and wakes its tasks in the recorded
+                    order
+    loop            the event loop of such a workflow, which has no I/O and no threads
+    clock           the time of that loop, which follows the recorded steps
+    gathers         gives the futures of `asyncio.gather` the same hashes in each replay
+    anyio_scopes    keeps the cancel scopes of anyio from stalling that loop, or from reordering its tasks
+    anyio_threads   the refusal of threads that bypass that loop
+    history         the recorded steps, the requests to the leader, and the check that a replay takes the same steps
+    upgrade_check   a history that takes no new steps, used to try new code against a recorded run
+    async_mistakes  the errors for common mistakes in async workflows, such as a call that is never awaited
+    callers         the source lines of steps, and the check that the function left no state for the next replay
+    handlers        whether unwinding a waiting workflow would run the user's code
+    perform         one attempt of a step
+    data            the store for large values
+    local_steps     which options let a step run in the workflow's process
+    lost_changes    the check that a step changes nothing that a replay would lose, also outside the cluster
+    specs           the descriptions of steps and of children, which inherit the code and settings of the workflow
 """

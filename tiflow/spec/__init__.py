@@ -8,10 +8,11 @@ in `model`, which are sent to the leader and stored in the log.
     job_file, parse            job files, and the values of their keys
     validate, field_errors     checks of a whole job, and errors that name the option
     arguments, data/           how arguments, items, files and large values are encoded
-    names, keys                job ids, idempotency keys and fencing tokens
+    names, idempotency_keys    job ids, idempotency keys and fencing tokens
     deployed/                  apps, and the calls that name their functions
     limits, limit_option       caps on concurrency and rate, and `tiflow.Limit`
     steps                      the steps and signals of workflows
+    published                  checkpoints and published values
     follow_ups                 what `on_failure` and `on_success` start
     cron, selectors, placeholders, packages, images, secrets, gangs
                                validation rules for these parts of a job

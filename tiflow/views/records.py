@@ -1,8 +1,4 @@
-"""The values that describe jobs, tasks, executors and masters to users.
-
-Masters create them, and clients return them unchanged: from the Python API, and as JSON from the command line. A new
-field needs a default, which clients see when an older master answers. Clients ignore fields that they do not know.
-"""
+"""The values that describe jobs, tasks, executors and masters to users. The rules of `views` apply."""
 
 import re
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""A grid of a schedule's runs and their steps. The rules of `views.records` apply."""
+"""A grid of a schedule's runs and their steps. The rules of `views` apply."""
 
 from msgspec import Struct
 

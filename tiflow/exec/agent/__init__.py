@@ -10,16 +10,16 @@ The leader *leases* ranges of tasks to the executor. The agent splits them into 
 Start with `Agent` in `core`. It passes each event to the part that decides, and returns `actions`, which
 `tiflow.exec.run.runner` performs. No part knows the `Agent`, reads a clock or touches a file.
 
-    decisions/               one module for each decision, such as prefetching, draining, timeouts and termination
-    leases, batches, slots   the state that those decisions work on
-    lease_expiry, contact    how long tasks may run without the masters, and when the masters were last missed
-    shared                   async calls that share a process: their time limits, and which call caused a failure
-    gangs, devices           the slots that the members of a gang reserve, and the GPUs that a process gets
-    expiries, local_steps    the deadlines of calls with `expires`, and of steps in the process of their workflow
-    batch_size               how many tasks a process gets at once, from the measured duration of earlier tasks
-    probes                   what the agent can ask about its processes during a decision
-    report_queue             reports about tasks, kept until the leader has committed them
-    output_masking           replaces the values of secrets in output and errors
+    decisions/              one module for each decision, such as prefetching, draining, timeouts and termination
+    leases, batches, slots  the state that those decisions work on
+    lease_expiry, contact   how long tasks may run without the masters, and when the masters were last missed
+    calls_per_worker        async calls that share a process: their time limits, and which call caused a failure
+    gangs, gpu_choice       the slots that the members of a gang reserve, and the GPUs that a process gets
+    expiries, local_steps   the deadlines of calls with `expires`, and of steps in the process of their workflow
+    batch_size              how many tasks a process gets at once, from the measured duration of earlier tasks
+    probes                  what the agent can ask about its processes during a decision
+    report_queue            reports about tasks, kept until the leader has committed them
+    output_masking          replaces the values of secrets in output and errors
 
 Three invariants hold after every event. All slots are empty once all leases have expired. No task starts without a
 free slot, except in the spare process. Each task of a lease is reported as ended once.

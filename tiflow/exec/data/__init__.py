@@ -4,20 +4,21 @@ A task can write only to its sandbox. When the task has ended, the agent moves i
 to the directory of its job, where no task can reach them, and only then reports the task. `layout.py` lists all
 paths.
 
-    layout          the paths in the data directory
-    unpacking       in a child: copies the files of a job into the directory of a task
-    results         in the process that has a result: writes it to the sandbox or the shared store if it is large
-    outputs         in a child: selects the output files of a task; in the agent: opens stored files for readers
-    persist         moves results and output files out of a sandbox
-    logs            stdout and stderr of tasks, limited in size, and readable while they are written
-    task_logs       passes the output of attempts to its readers, and keeps its end for the report of a failure
-    stored_logs     copies the logs of ended attempts to the shared store
-    recent_output   the newest output of submitted calls, in memory
-    attempts        times and outcomes of ended attempts, in SQLite
-    disk            prunes logs, and reports a full disk
-    shares          finds the projects whose files use too much of the disk
-    lineage         sets aside the data of jobs that belong to another cluster, or to another history of this cluster
-    location        distinguishes a restarted executor from one that was started on a copy of its directory
+    layout               the paths in the data directory
+    unpacking            in a child: copies the files of a job into the directory of a task
+    results              in the process that has a result: writes it to the sandbox or the shared store if it is large
+    output_files         in a child: selects the output files of a task; in the agent: opens stored files for readers
+    persist              moves results and output files out of a sandbox
+    logs                 stdout and stderr of tasks, limited in size, and readable while they are written
+    task_logs            passes the output of attempts to its readers, and keeps its end for the report of a failure
+    shared_store_logs    copies the logs of ended attempts to the shared store
+    recent_output        the newest output of submitted calls, in memory
+    attempts             times and outcomes of ended attempts, in SQLite
+    disk_monitor         prunes logs, and reports a full disk
+    project_disk_shares  finds the projects whose files use too much of the disk
+    set_aside            sets aside the data of jobs that belong to another cluster, or to another history of this
+                         cluster
+    copy_detection       distinguishes a restarted executor from one that was started on a copy of its directory
 
 Tasks control the content of their sandboxes, so the code that reads a sandbox expects links, pipes and concurrent
 changes.

@@ -8,19 +8,19 @@ routes the supervisor's events to the driver that owns the child. Drivers tell t
     commands            the driver of commands
     input_jobs          provides the results of the jobs in the item of a command
     python              the driver of Python tasks
-    shared              the driver of async calls that share worker processes
+    shared_driver       the driver of async calls that share worker processes
     worker_pool         forks, reuses and ends worker processes
     fork_servers        starts and ends the processes that import a program once for all its workers
     worker_process      the agent's end of one worker process: its socket, shared memory and output
-    gpus                frees the devices of a batch before it starts, and reports tasks that find no device
+    gpu_gate            frees the devices of a batch before it starts, and reports tasks that find no device
     process_leases      tells the supervisor which processes have long leases
     warm_ups            starts the fork server of an app's new version before its first call
     pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader
-    result_copies       copies a durable result to two machines before its task is reported
-    output_files        collects the output files of tasks whose processes have exited
+    durable_results     copies a durable result to two machines before its task is reported
+    output_collector    collects the output files of tasks whose processes have exited
     thread_disk_limits  kills attempts that use too many threads or too much disk space
-    sampler             measures the CPU and the memory of running attempts
+    usage_sampler       measures the CPU and the memory of running attempts
     job_data            removes what deleted jobs have left
 
 An unexpected exception while storing the outputs of a task is logged and fails that task. Any

@@ -16,6 +16,7 @@ From the executors and clients to the state:
     executors/        reads the sessions, renews and expires leases, and commits the ends of tasks
     steps.py          answers the processes of workflows
     waiting_tasks.py  lets tasks that wait for other jobs give up their slots; see also `gpu_deadlocks.py`
+    quota_reserve.py  decides which requests come from running tasks, and may therefore exceed the quotas
     full_disks.py     tells the planner which executors have no room on their disks
     progress.py       keeps the progress that tasks report, and `builds.py` records their builds
     clients/          adds the calls that clients submit, sends their outcomes, and keeps the clients' sessions

@@ -12,6 +12,7 @@ is the only place that knows more. Nothing here does I/O.
     payloads.py    decodes the code and the options of a template, and merges the caller's options into them
     blobs.py       the blobs that rows refer to, and why they are kept
     locations.py   the job, the index and the key under which executors and users know a call
+    published.py   takes and reads the checkpoints and the values that attempts send
     outcomes.py    encodes and decodes results, and puts the code of an outcome into words
 
 For workflows, which the leader, eager mode and the simulator all serve with these modules:
@@ -20,5 +21,6 @@ For workflows, which the leader, eager mode and the simulator all serve with the
     children.py       admits the jobs that a workflow starts
     steps.py          converts between the rows of steps and the records that replays and clients read
     round_versions.py chooses the version with which a workflow continues as new
+    signal_types.py   checks signals against the types that an app has declared
     repairs.py        plans retries and upgrades, and describes the jobs that check new code
 """

@@ -4,12 +4,12 @@ At startup, the agent process probes what the kernel offers, and `sandbox_levels
 that the configured level needs. The supervisor receives the resulting `Policy`. Each child of the supervisor
 applies the policy to itself after the fork, before it runs any code of a task. A child cannot undo that.
 
-    policy       probes the kernel, and decides which mechanisms a level uses
-    entry        applies the policy in a child, and caches what was built for a sandbox
-    landlock     rules for files, signals and access to other processes
-    namespaces   private mounts, pids, IPC and network
-    container    makes an image the root file system of a task
-    seccomp      refuses dangerous system calls
+    sandbox_levels  probes the kernel, and decides which mechanisms a level uses
+    entry           applies the policy in a child, and caches what was built for a sandbox
+    landlock        rules for files, signals and access to other processes
+    namespaces      private mounts, pids, IPC and network
+    container       makes an image the root file system of a task
+    seccomp         refuses dangerous system calls
 
 Each master and executor of a user lists its files in `private_paths`, which hides them even from running tasks.
 
