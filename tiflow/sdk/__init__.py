@@ -1,1 +1,7 @@
-"""The API that user code imports, in clients and in worker processes: tasks, workflows and functions that wait."""
+"""The API that user code imports, in clients and in worker processes: tasks, workflows and functions that wait.
+
+`task`, `workflow` and `command` define work. They pass each call to the runner that `runners` chooses: the replay
+inside a workflow (`tiflow.replay`), or else the client (`tiflow.client`). `waiting` waits for the futures of both.
+
+A running task uses `current`, `checkpoints` and `publishing`. `crashes` has the task that reports an app's crashes.
+"""

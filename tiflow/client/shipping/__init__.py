@@ -1,1 +1,11 @@
-"""Sends code, files, packages and large values from this machine to the cluster."""
+"""Sends code, files, packages and large values from this machine to the cluster.
+
+Start with `ship`. Files and large values travel as blobs, and a job only refers to them.
+
+    working_dir, inputs, git                   choose the files
+    sent_files, sent_paths, packing            pack the files, and rewrite the paths in a task spec
+    package_files, local_projects, stale_lock  read and check what the option `packages` names
+    program, autoreload                        identify the version of the code that this process runs
+    refs                                       the handles of large values
+    uploads, blobs, pins                       write the blobs, and keep them until a job refers to them
+"""
