@@ -17,6 +17,8 @@ PAGES = (
 )
 #: a folder such as `master/views/`, a file such as `rpc/wire.py`, or a name such as `sdk/task.py: Task.start`
 REFERENCE = re.compile(r"`((?:\w+/)+(?:\w+\.py)?)(?:: ([\w.]+))?`")
+#: the first column of a table of modules, such as `leases, slots`, `cache.py` or `decisions/`
+MODULE_COLUMN = re.compile(r"(?m)^(?:    )?([a-z][\w./]*(?:, [\w./]+)*)  +\S")
 
 
 def defines(file: Path, dotted_name: str) -> bool:
@@ -42,3 +44,14 @@ def test_the_page_names_only_code_that_exists(page: str):
 
     assert references
     assert [reference for reference in references if not exists(*reference)] == []
+
+
+def test_the_introductions_of_the_packages_list_only_modules_that_exist():
+    listed = []
+    for file in (ROOT / "tiflow").rglob("__init__.py"):
+        introduction = ast.get_docstring(ast.parse(file.read_text()), clean=False) or ""
+        for names in MODULE_COLUMN.findall(introduction):
+            listed += [file.parent / name for name in names.split(", ")]
+
+    assert listed
+    assert [path for path in listed if not path.exists() and not path.with_suffix(".py").exists()] == []
