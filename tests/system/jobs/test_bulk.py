@@ -33,6 +33,14 @@ def load(number):
 @tiflow.workflow
 def order(number):
     return divide(load(number))
+
+@tiflow.task
+def read(path):
+    return open(path).read()
+
+@tiflow.workflow
+def nest(path, depth):
+    return nest.submit(path, depth - 1).result() if depth else read(path)
 """
 
 
@@ -75,6 +83,23 @@ def test_workflows_are_checked_before_they_continue(cluster: Cluster, tmp_path: 
 
     assert (done.returncode, done.stdout) == (5, "changed 2 of 3 jobs\n"), done.stderr
     assert [job.wait().state for job in jobs] == ["succeeded", "failed", "succeeded"]
+
+
+def test_children_are_left_to_the_retry_of_their_run(cluster: Cluster, tmp_path: Path):
+    client, path = cluster.client(), tmp_path / "input"
+    archived = leader_overview(client).archived
+    ids = ("nest", "nest-20260101T000000Z")  # the run of a schedule is retried after its children were found
+    jobs = [client.function("shop/nest").options(id=id).start(str(path), 2) for id in ids]
+    assert {job.wait().state for job in jobs} == {"failed"}
+    eventually(lambda: leader_overview(client).archived >= archived + 6, 60)
+    path.write_text("found")
+    command = ("job", "retry", "--all", "--function", "shop/nest")
+
+    alone = client.retry_jobs(function="shop/nest", arguments="depth=0")
+    assert ["cannot be retried alone" in error.message for error in alone.errors] == [True, True]
+    assert "would retry 2 jobs" in cluster.cli(*command, "--dry-run", check=True).stdout
+    assert cluster.cli(*command, "--yes", check=True).stdout == "changed 2 of 2 jobs\n"
+    assert [job.result() for job in jobs] == ["found", "found"]
 
 
 def test_a_queue_is_canceled_in_few_entries_and_nothing_more_begins(cluster: Cluster):

@@ -30,7 +30,7 @@ CANCEL = Action("cancel", STATES_BY_ACTION["cancel"])
 FORCED_CANCEL = Action("cancel", (*CANCEL.states, "canceling"))
 PAUSE = Action("pause", STATES_BY_ACTION["pause"])
 RESUME = Action("resume", STATES_BY_ACTION["resume"])
-RETRY = Action("retry", STATES_BY_ACTION["retry"], default_states=("failed",))
+RETRY = Action("retry", STATES_BY_ACTION["retry"], default_states=("failed",), covers_children=True)
 RUN_NOW = Action("run", STATES_BY_ACTION["run_now"], selected_states("run_now", (), force=False))
 DELETE = Action("delete", STATES_BY_ACTION["delete"])
 

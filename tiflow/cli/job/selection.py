@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -43,6 +43,7 @@ class Action(NamedTuple):
     has_dry_run: bool = False  #: whether the command implements its own dry run
     #: otherwise, a dry run calls this to raise the error that the change would raise
     check: Callable[[JobInfo], None] = lambda job: None
+    covers_children: bool = False  #: whether --all leaves out a child workflow if it also selects the child's run
 
 
 class Extent(NamedTuple):
@@ -258,7 +259,23 @@ def _find(action: Action, filters: dict[str, Any]) -> tuple[JobInfo, ...]:
     newest: dict[str, JobInfo] = {}
     for job in jobs:  # an archive may have older jobs with the same id
         newest.setdefault(job.id, job)
-    return tuple(filter(action.applies, newest.values()))
+    selected = tuple(filter(action.applies, newest.values()))
+    if action.covers_children:
+        return tuple(job for job in selected if _run_of(job) not in newest)
+    return selected
+
+
+def _run_of(job: JobInfo) -> str:
+    """Return the id of the outermost workflow above a job, or "". A list of jobs does not name their parents."""
+    if not job.is_workflow:
+        return ""
+    run_id = ""
+    with suppress(NotFound):
+        info = connect().job(job.id, uid=job.uid).info()
+        while info.parent:
+            run_id = info.parent
+            info = connect().job(run_id).info()
+    return run_id
 
 
 def check_projects(filters: dict[str, Any]) -> None:

@@ -160,17 +160,26 @@ class RepairService:
             await self._jobs.change(job.request.id, job.uid, retry, is_trial=False)
         return await self._info(job, repair)
 
-    async def _refuse_child(self, child: Call) -> Never:
-        """A child continues only through a retry of its run. Raise an error that says how."""
-        run, child_id = child, child.request.id
-        rerun = f"`tiflow job run --from {names.shown(child_id)}` runs all its steps again, in a new job"
+    async def find_run(self, child: Call) -> tuple[State, Call] | None:
+        """Return the outermost workflow above a child, and where it was found; None if it no longer exists."""
+        state, run = self._context.state, child
         while run.owner:
             state = self._context.state
             if run.owner not in state.calls:
-                state = await self._context.archived("", run.owner) or state
+                state = await self._context.archived("", run.owner) or self._context.state
             if run.owner not in state.calls:
-                raise FailedPrecondition(f"job {child_id} is a step of a job that no longer exists; {rerun}")
+                return None
             run = state.calls[run.owner]
+        return state, run
+
+    async def _refuse_child(self, child: Call) -> Never:
+        """A child continues only through a retry of its run. Raise an error that says how."""
+        child_id = child.request.id
+        rerun = f"`tiflow job run --from {names.shown(child_id)}` runs all its steps again, in a new job"
+        found = await self.find_run(child)
+        if found is None:
+            raise FailedPrecondition(f"job {child_id} is a step of a job that no longer exists; {rerun}")
+        _, run = found
         remedy = f"retry job {run.request.id} after it has failed"
         if Phase.SUCCEEDED in (run.phase, child.phase):
             remedy = rerun

@@ -23,6 +23,7 @@ from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.repairs import run_now
 from tiflow.sched.leader import REQUEST_WRITES_MAX
+from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
@@ -218,8 +219,18 @@ class _Slice:
         token = f"cutoff-{self._request.cutoff}"
         if job.retry_token == token or not self._selection.has_state(state, job):
             return False
+        if job.owner and await self._includes_run_of(job, token):
+            return False
         request = RetryJob(match.id, token, uid=job.uid, same_version=self._request.same_version, returns_check=True)
         info = await self._service.repairs.retry_found(state, job, request, self._caller)
         if info.uid != job.uid:
             return info
         return True
+
+    async def _includes_run_of(self, child: Call, token: str) -> bool:
+        """Whether the action retries the run of a child, or has already done so. That retry covers the child."""
+        found = await self._service.repairs.find_run(child)
+        if found is None:
+            return False
+        state, run = found
+        return run.retry_token == token or self._selection.includes(state, run)
