@@ -22,6 +22,8 @@ CLUSTER_IS_PAUSED = (
     "losses with `tiflow cluster resume`"
 )
 STEPS_ARE_LOST = "its steps were lost in a rebuild, so `tiflow job resume` repeats all of them"
+#: Occasional retries are normal. Similar retrying jobs cause a warning once they have made this many attempts.
+RETRY_WARNING_ATTEMPTS = 5
 #: for each problem state: the verb, the command that shows one problem, and the command that lists them all
 _PROBLEMS = {
     "gone": ("is gone", "executor get", "executor list"),
@@ -153,7 +155,10 @@ def _problem(problem: Problem, option: str) -> Alert:
         text = f"{jobs} {verb}: {problem.reason}"
         command = f"job list --signature {similar.signature} --project {similar.project}"
         command = command.removesuffix(f" --project {DEFAULT_PROJECT}")
-    return Alert(WARNING, problem.state, text, f"tiflow {command}{option}", problem.at_ms)
+    level = WARNING
+    if problem.state == "retrying" and similar is not None and similar.attempts < RETRY_WARNING_ATTEMPTS:
+        level = INFO
+    return Alert(level, problem.state, text, f"tiflow {command}{option}", problem.at_ms)
 
 
 def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:

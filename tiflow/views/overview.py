@@ -22,6 +22,7 @@ class SimilarFailures(Struct, frozen=True):
     since_ms: Millis  #: time at which the first of the jobs was submitted
     count: int = 1  #: number of jobs
     is_lower_bound: bool = False  #: whether there may be more jobs than `count`
+    attempts: int = 0  #: for jobs that wait for a retry, a lower bound of the attempts that they have made together
 
 
 class Problem(Struct, frozen=True):

@@ -1,7 +1,9 @@
 """Jobs that wait for their next attempt: how users see them, and how users run them now."""
 
 import pytest
+from msgspec.structs import replace
 
+from tests.unit.cli.test_status_alerts import HEALTHY
 from tests.unit.master.test_bulk import Master
 from tiflow.client.display.progress import counts
 from tiflow.errors import FailedPrecondition
@@ -15,6 +17,7 @@ from tiflow.sched.actions.repairs.run_now import run_now
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.security.principal import USER, Principal
 from tiflow.spec.steps import StepFilter
+from tiflow.views.alerts import judge
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo
 from tiflow.views.steps import job_steps
@@ -68,6 +71,25 @@ async def test_retrying_jobs_are_grouped_by_their_errors(master: Master):
     assert not await retrying.problems(master.state, Principal(USER, "bo", "viewer", projects=("other",)))
     master.run(cancel_and_pause.set_paused, "b", is_paused=True)
     assert await retrying.problems(master.state, master.caller.principal) == [ports]
+
+
+@pytest.mark.parametrize(
+    ("count", "attempts", "summary"),
+    [(1, 1, "healthy"), (2, 2, "healthy"), (5, 1, "needs attention"), (1, 5, "needs attention")],
+)
+async def test_only_many_retries_need_attention(master: Master, count: int, attempts: int, summary: str):
+    master.function("sync", retries=9, backoff_ms=HOUR_MS)
+    for id in "abcde"[:count]:
+        uid = master.start("sync", id=id)
+        master.report(uid, Code.RAISED)
+        for attempt in range(1, attempts):
+            master.run(run_now, id, token=str(attempt))
+            master.report(uid, Code.RAISED)
+
+    problems = await RetryingJobs().problems(master.state, master.caller.principal)
+
+    overview = judge(replace(HEALTHY, problems=tuple(problems)))
+    assert (overview.health.summary, [alert.topic for alert in overview.alerts]) == (summary, ["retrying"])
 
 
 def test_a_repeated_request_does_not_end_the_next_backoff(master: Master):

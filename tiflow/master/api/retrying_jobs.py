@@ -4,7 +4,7 @@ from contextlib import aclosing
 from itertools import chain, islice
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.views.jobs import job_info, listed_info, next_retry
+from tiflow.master.views.jobs import job_info, listed_info, next_retry, retrying_count
 from tiflow.master.views.problems import merge_similar, retry_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
@@ -39,7 +39,8 @@ class RetryingJobs:
         call = next_retry(state, job)
         if call is None:
             return None
-        version = (call.uid, call.attempt, job.is_paused, job.cleanup_from, job.stop is None)
+        count = retrying_count(state, job)
+        version = (call.uid, call.attempt, count, job.is_paused, job.cleanup_from, job.stop is None)
         known_version, problem = self._known.pop(job.uid, ((), None))
         if known_version != version:
             problem = retry_of(listed_info(state, job, job_info(state, job)))

@@ -50,7 +50,9 @@ def retry_of(job: JobInfo) -> Problem | None:
     reason = retry.error
     if retry.step:
         reason = f"step {retry.step}: {reason}"
-    return Problem("job", job.id, "retrying", reason, retry.failed_at_ms, similar=similar_to(job))
+    other_calls = retry.count - 1  # each has made at least one attempt
+    similar = replace(similar_to(job), attempts=retry.attempt + other_calls)
+    return Problem("job", job.id, "retrying", reason, retry.failed_at_ms, similar=similar)
 
 
 def has_signature(job: JobInfo, signature: str) -> bool:
@@ -81,7 +83,8 @@ def merge_similar(problems: Iterable[Problem], *, is_complete: bool) -> list[Pro
         if newest.similar is not None:
             since_ms = min(one.similar.since_ms for one in found if one.similar)
             similar = replace(newest.similar, count=len(found), since_ms=since_ms, is_lower_bound=not is_complete)
-            newest = replace(newest, similar=similar)
+            attempts = sum(one.similar.attempts for one in found if one.similar)
+            newest = replace(newest, similar=replace(similar, attempts=attempts))
         merged.append(newest)
     return merged
 

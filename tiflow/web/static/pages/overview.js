@@ -129,7 +129,8 @@ function Problems({ problems, more, warning, acknowledged, revision, health, pro
     <summary>Recently acknowledged</summary>
     ${acknowledged.map((one) => html`<${Acknowledged} ...${one} />`)}
   </details>`;
-  return html`<${Section} title="Needs attention" aside=${aside}>
+  const hasOnlyFewRetries = rows.length > 0 && health.level === "ok";
+  return html`<${Section} title=${hasOnlyFewRetries ? "Retries" : "Needs attention"} aside=${aside}>
     ${rows.length > 0 && html`<ul class="card problems">${rows}</ul>`}
     ${isFine && html`<p class="card padded"><${State} of="healthy">${fine} needs attention.<//></p>`}
     ${acknowledged.length > 0 && seen}
