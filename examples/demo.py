@@ -161,12 +161,15 @@ def count_here(paths: Iterable[str]) -> tuple[Counter[str], float]:
 def start_cluster(directory: Path) -> tuple[subprocess.Popen[bytes], dict[str, Any]]:
     """Start `tiflow dev`. Returns the process and the contents of its dev.json."""
     size = ["--masters", "3", "--executors", "2"]
-    process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "tiflow", "dev", *size, "--data-dir", str(directory), "--port-base", "0"],
-        cwd=ROOT,
-        stdout=subprocess.DEVNULL,
-    )
-    description = directory / "dev.json"
+    data_dir = directory / "cluster"
+    with open(directory / "dev.log", "wb") as log:  # the command reports each call, which would bury the timeline
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "tiflow", "dev", *size, "--data-dir", str(data_dir), "--port-base", "0"],
+            cwd=ROOT,
+            stdout=subprocess.DEVNULL,
+            stderr=log,
+        )
+    description = data_dir / "dev.json"
     deadline_s = time.monotonic() + START_S_MAX
     while not description.exists():
         if (code := process.poll()) is not None:

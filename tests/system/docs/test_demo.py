@@ -20,3 +20,4 @@ def test_the_demo_succeeds():
     assert "killed the leader" in done.stdout
     assert "killed executor" in done.stdout
     assert "WRONG" not in done.stdout
+    assert "count_words[" not in done.stdout + done.stderr, "single calls bury the timeline"
