@@ -113,7 +113,9 @@ def _keep_stops(task: Any) -> None:
             value = function(*args, **kwargs)
         except Retry:  # the retry has been sent, and takes the place of this attempt
             raise
-        except Exception:
+        except TaskStopped:
+            raise
+        except BaseException:  # `InlinePool` would report `sys.exit` as a lost worker
             _raise_if_stopped()
             raise
         _raise_if_stopped()

@@ -142,7 +142,9 @@ def test_time_limits(shop):
     assert shop.notes(result.id).count("task_failure") == 1
 
 
-@pytest.mark.parametrize(("task", "how"), [("careless", "return"), ("careless", "raise"), ("careless_base", "never")])
+@pytest.mark.parametrize(
+    ("task", "how"), [("careless", "return"), ("careless", "raise"), ("careless", "exit"), ("careless_base", "never")]
+)
 def test_a_task_that_swallows_its_hard_time_limit_only_fails(shop, task, how):
     key = f"after-{task}-{how}"
     callbacks = {"link": shop.s("record", key), "link_error": shop.s("record_error")}

@@ -136,6 +136,8 @@ def careless(how):
         wait_for("never")
     if how == "raise":
         raise ValueError("no answer")
+    if how == "exit":
+        sys.exit(1)
     return "fallback"
 
 
