@@ -1,7 +1,8 @@
 """Turns the texts with which Celery shows arguments and results into tiflow's masked previews.
 
 The message's body is never read, because an application hides sensitive arguments with `argsrepr` and `kwargsrepr`.
-The texts only resemble Python: Celery cuts them off anywhere, and escapes neither line breaks nor backslashes.
+The texts only resemble Python: Celery cuts them off anywhere, and escapes neither line breaks nor backslashes, nor the
+quotes in bytes.
 """
 
 import re
@@ -12,7 +13,8 @@ from tiflow.python.previews import Described, Summarized, describe_arguments, va
 
 _TOKEN = re.compile(
     r"""
-    '(?P<string>(?:[^'\\]+|\\'?)*+)'
+    (?P<bytes>b')
+    | '(?P<string>(?:[^'\\]+|\\'?)*+)'
     | "(?:[^"\\]+|\\.)*+"
     | (?P<harmless>-?\d[\d.e+-]* | (?:datetime\.\w+|UUID|Decimal)\((?:[^()]+|\([^()]*\))*+\))
     | [\w.]+
@@ -20,6 +22,8 @@ _TOKEN = re.compile(
     """,
     re.VERBOSE,
 )
+#: either an escaped quote, or the end of a string whose last character is a backslash
+_POSSIBLE_END = re.compile(r"\\'[,:)\]}]")
 _CONSTANTS = {"None": None, "True": True, "False": False}
 
 
@@ -55,10 +59,24 @@ def result_preview(text: str | None) -> str:
 
 def _parse(text: object) -> object:
     try:
-        values = [value for _, value in _items(_TOKEN.finditer(str(text)))]
+        values = [value for _, value in _items(_tokens(str(text)))]
     except RecursionError:
         return _UNKNOWN
     return _only(values)
+
+
+def _tokens(text: str) -> Iterator[re.Match[str]]:
+    """Stop after a literal whose end is unclear, because a later secret could appear under a harmless name."""
+    for token in _TOKEN.finditer(text):
+        yield token
+        if _has_unclear_end(token):
+            return
+
+
+def _has_unclear_end(token: re.Match[str]) -> bool:
+    if token.lastgroup == "string":
+        return _POSSIBLE_END.search(token["string"]) is not None
+    return token.lastgroup == "bytes"
 
 
 def _items(tokens: Iterator[re.Match[str]]) -> Iterator[tuple[object, object]]:
@@ -103,6 +121,8 @@ def _container(bracket: str, items: list[tuple[object, object]]) -> object:
 
 
 def _scalar(token: re.Match[str]) -> object:
+    if _has_unclear_end(token):
+        return _UNKNOWN
     if token.lastgroup == "string":
         return token["string"].replace("\\'", "'")
     if token.lastgroup == "harmless":

@@ -156,6 +156,16 @@ def test_a_preview_survives_wherever_celery_cuts_its_text_off():
         assert "hun" not in preview
 
 
+@pytest.mark.parametrize(
+    "before", [(b"','", 1), (b"', '', '", 1), ([b"'], ['"], 1), ("C:\\", "it's"), ({"C:\\": "it's"}, 1), (b"'", b"")]
+)
+def test_an_unescaped_quote_does_not_move_a_password_to_another_parameter(before):
+    headers = {"argsrepr": saferepr((7, *before, "hunter2", "','")), "kwargsrepr": "{}"}
+    preview = join_arguments((), arguments_preview(headers, ["to", "a", "b", "password", "c"]))
+    assert preview.startswith("to=7, ")
+    assert "hunter2" not in preview
+
+
 def test_chunks_do_not_reveal_the_arguments_of_their_task():
     headers = {"task": "celery.starmap", "argsrepr": "()", "kwargsrepr": "{'it': [('ada', 'hunter2')]}"}
     assert "hunter2" not in repr(arguments_preview(headers, ("task", "it")))
