@@ -131,7 +131,7 @@ def test_anyio_starts_no_thread_if_the_workflow_itself_imports_it():
     ended = subprocess.run([sys.executable, "-c", IMPORTS_LATE], capture_output=True, text=True, check=False)
 
     assert "anyio" not in ended.stdout
-    assert "move threads and I/O into a task" in ended.stderr
+    assert "cannot run a plain function in a thread" in ended.stderr
 
 
 def test_each_replay_visits_a_set_of_gathers_in_the_same_order(tiflow_eager: EagerClient):
@@ -207,6 +207,71 @@ def test_each_replay_cancels_the_scopes_of_anyio_in_the_same_order(tiflow_eager:
     job = flow.start()
 
     assert job.result() == job.get("tickets")
+
+
+SCOPES_AFTER_LATE_IMPORT = """
+import asyncio, importlib.util, sys, tiflow.testing
+
+@tiflow.workflow
+async def flow():
+    assert importlib.util.find_spec("anyio")
+    import anyio
+    tickets = {}
+
+    async def wait(number):
+        try:
+            with anyio.CancelScope():
+                await asyncio.Event().wait()
+        finally:
+            tickets[number] = tiflow.uuid()
+
+    async with anyio.create_task_group() as group:
+        for number in range(12):
+            group.start_soon(wait, number)
+        asyncio.get_running_loop().call_soon(group.cancel_scope.cancel)
+        await wait(12)
+    tiflow.publish("tickets", str(tickets))
+    await asyncio.sleep(3)
+    return str(tickets)
+
+with tiflow.testing.eager():
+    assert "anyio" not in sys.modules
+    job = flow.start()
+    assert job.result() == job.get("tickets")
+"""
+
+
+@pytest.mark.tier(2)
+def test_the_scopes_of_anyio_keep_their_order_if_the_workflow_itself_imports_it():
+    subprocess.run([sys.executable, "-c", SCOPES_AFTER_LATE_IMPORT], check=True)
+
+
+@pytest.mark.parametrize("iterations", [1, 500])
+def test_a_task_that_leaves_its_shield_begins_no_step_in_a_canceled_scope(tiflow_eager: EagerClient, iterations: int):
+    @tiflow.workflow
+    async def hold():
+        try:
+            await tiflow.signal("never")
+        finally:
+            await asyncio.sleep(10)
+
+    async def book():
+        await hold.submit()
+
+    @tiflow.workflow
+    async def flow():
+        results = []
+        async with anyio.create_task_group() as group:
+            group.start_soon(book)
+            await asyncio.sleep(1)
+            with anyio.CancelScope(shield=True):
+                group.cancel_scope.cancel()
+                for _ in range(iterations):
+                    await asyncio.sleep(0)
+            results.append(await same("too late"))
+        return results
+
+    assert flow.start().result() == []
 
 
 def test_aclosing_closes_a_generator_right_after_a_break(tiflow_eager: EagerClient):

@@ -16,6 +16,7 @@ an ordinary call. `tiflow.master.work.step_requests` is the leader's side of the
     loop            the event loop of such a workflow, which has no I/O and no threads
     clock           the time of that loop, which follows the recorded steps
     gathers         gives the futures of `asyncio.gather` the same hashes in each replay
+    anyio_import    notices when the workflow itself imports anyio
     anyio_scopes    keeps the cancel scopes of anyio from stalling that loop, or from reordering its tasks
     anyio_threads   the refusal of threads that bypass that loop
     history         the recorded steps, the requests to the leader, and the check that a replay takes the same steps

@@ -2,7 +2,8 @@
 
 A canceled scope polls: it cancels its tasks again in each loop iteration, until they have left the scope. But a task
 may be waiting for its step to stop, and the loop learns about steps only when no callback is ready. So the loop
-postpones a scope that keeps polling until the end of a step wakes up a task.
+postpones a scope that keeps polling until the end of a step wakes up a task. Before the loop begins any steps, it lets
+the scope poll again, because a task may have left a shield in the meantime.
 
 A scope also cancels its inner scopes in the order of a set, so their hashes must not depend on addresses.
 """
@@ -12,7 +13,8 @@ from typing import Any
 
 from tiflow.python.runner import running_loop
 
-#: How often a scope may poll between two steps. A cancellation needs a few iterations for each level of nested tasks.
+#: How often a scope may poll between two steps, and how often it may then poll when no other callback is ready.
+#: A cancellation needs a few iterations for each level of nested tasks.
 POLLS_MAX = 100
 
 

@@ -13,16 +13,16 @@ from tiflow.errors import FailedPrecondition
 from tiflow.python.runner import running_loop
 
 
-async def refuse(loop_class: type) -> Callable[[], bool]:
-    """Refuse anyio's threads in the running loop, and in all loops of its class.
+def refuse(loop_class: type) -> Callable[[], bool]:
+    """Refuse anyio's threads in the running loop, and in all loops of its class. The caller must be a task.
 
-    Return a function that tells whether a call has come too early for that, and waits in vain for a thread.
+    Return a function that tells whether a call has bypassed the guard, and waits in vain for a thread.
     """
     import anyio.abc  # imported late: this only runs if the user's code has imported anyio
     import anyio.to_thread
 
     limiter = anyio.to_thread.current_default_thread_limiter()  # belongs to this loop, and loads the backend
-    # If the workflow has only just imported anyio, a call may already have passed the place of the guard.
+    # anyio 3 has no place for the guard, and `anyio_import` misses an import by another finder.
     limiter.total_tokens = 1
     limiter.acquire_on_behalf_of_nowait(object())
     if hasattr(anyio.abc, "AsyncBackend"):  # since anyio 4

@@ -21,7 +21,7 @@ from typing import Any, Never
 from tiflow.errors import FailedPrecondition
 from tiflow.python.raised import has_context
 from tiflow.python.running import Leaving
-from tiflow.replay import anyio_scopes, anyio_threads, gathers
+from tiflow.replay import anyio_import, anyio_scopes, anyio_threads, gathers
 
 THROWS_MAX = 100  #: each `async with TaskGroup()` around a wait needs one more exception to unwind
 
@@ -218,6 +218,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         self._polls = Counter[object]()  #: by scope, how often it has polled in this call of `run_ready`
         self._postponed_polls: list[Handle] = []  #: the polls that this call of `run_ready` has postponed
         self._resumable_polls: list[Handle] = []  #: the polls of earlier calls, which run once a task wakes up
+        anyio_import.watch()
 
     # ---- for `awaits`
 
@@ -230,17 +231,22 @@ class EventLoop(asyncio.AbstractEventLoop):
         outer, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         asyncio._set_running_loop(self)
         sys.set_asyncgen_hooks(self.generators.append, lambda _: None)  # type: ignore[arg-type]
-        if self._polls:
-            self._resumable_polls += self._postponed_polls
-            self._postponed_polls.clear()
-            self._polls.clear()
+        idle_polls = 0
         try:
             while self._ready:
                 if self._scope_class is None and "anyio" in sys.modules:
-                    self._adapt_anyio()
+                    self.adapt_anyio()
                 self._ready.popleft().run()
                 self._check()
+                if self._postponed_polls and not self._ready and idle_polls < anyio_scopes.POLLS_MAX:
+                    idle_polls += 1
+                    self._ready.extend(self._postponed_polls)
+                    self._postponed_polls.clear()
         finally:
+            if self._polls:
+                self._resumable_polls += self._postponed_polls
+                self._postponed_polls.clear()
+                self._polls.clear()
             sys.set_asyncgen_hooks(*hooks)
             asyncio._set_running_loop(outer)
         self.generators[:] = [one for one in self.generators if one.ag_frame is not None]
@@ -256,13 +262,20 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.spared = None
         return canceled
 
-    def _adapt_anyio(self) -> None:
-        """anyio must be called in a task. That task runs at once and has no serial, because a replay must not depend
-        on the modules that its process has imported."""
-        task = asyncio.Task(anyio_threads.refuse(EventLoop), loop=self)
+    def adapt_anyio(self) -> None:
+        """anyio must be called in a task. If none is running, a new task runs at once. It has no serial, because a
+        replay must not depend on the modules that its process has imported."""
+        if asyncio.current_task(self) is not None:
+            self.awaits_thread = anyio_threads.refuse(EventLoop)
+            self._scope_class = anyio_scopes.adapt()
+            return
+
+        async def adapt() -> None:
+            self.adapt_anyio()
+
+        task = asyncio.Task(adapt(), loop=self)
         self._ready.pop().run()
-        self.awaits_thread = task.result()
-        self._scope_class = anyio_scopes.adapt()
+        task.result()
 
     def raise_failed_cleanup(self) -> None:
         """Raise the exception of a branch that has failed in its cleanup. A canceled `gather` would drop it."""
