@@ -1,8 +1,8 @@
 """Turns the texts with which Celery shows arguments and results into tiflow's masked previews.
 
 The message's body is never read, because an application hides sensitive arguments with `argsrepr` and `kwargsrepr`.
-The texts only resemble Python: Celery cuts them off anywhere, and escapes neither line breaks nor backslashes, nor the
-quotes in bytes.
+The texts only resemble Python: Celery cuts them off anywhere, and escapes neither line breaks nor backslashes, nor
+the quotes in bytes.
 """
 
 import re

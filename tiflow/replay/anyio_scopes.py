@@ -2,8 +2,8 @@
 
 A canceled scope polls: it cancels its tasks again in each loop iteration, until they have left the scope. But a task
 may be waiting for its step to stop, and the loop learns about steps only when no callback is ready. So the loop
-postpones a scope that keeps polling until the end of a step wakes up a task. Before the loop begins any steps, it lets
-the scope poll again, because a task may have left a shield in the meantime.
+postpones a scope that keeps polling until the end of a step wakes up a task. Before the loop begins any steps, it
+lets the scope poll again, because a task may have left a shield in the meantime.
 
 A scope also cancels its inner scopes in the order of a set, so their hashes must not depend on addresses.
 """
