@@ -21,6 +21,9 @@ from tiflow.spec.deployed.description import Integration
 #: These short jobs must not wait behind a backlog, and must outlast an outage of the result backend.
 _BOOKKEEPING = {"priority": 100, "retries": 20}
 _REVOCATIONS_KEPT = "7d"
+#: The tasks of libraries that rely on a lock file to run one at a time. Such a lock fails between sandboxes, where a
+#: process can neither probe the pid of the lock's owner nor count on a shared temporary directory.
+_CONCURRENCY = {"post_office.tasks.send_queued_mail": 1}
 
 
 def tiflow_describe() -> Integration:
@@ -63,6 +66,7 @@ def _define_task(celery_task: Any, on_abort: object) -> None:
         at_most_once=not celery_task.acks_late,
         timeout=celery_task.time_limit or conf.task_time_limit or None,
         limit=rate_limit_of(_worker.app_name, celery_task),
+        concurrency=_CONCURRENCY.get(celery_task.name),
         recycle_after=conf.worker_max_tasks_per_child or None,
     )
 

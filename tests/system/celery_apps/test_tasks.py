@@ -234,6 +234,20 @@ def test_priorities_in_a_queue_with_a_limit(shop):
     assert len(spec.task.limits) == 2
 
 
+def test_the_mails_of_post_office_are_sent_by_one_task_at_a_time(shop):
+    send = shop.app.signature("post_office.tasks.send_queued_mail")
+    try:
+        send.delay()
+        eventually(lambda: shop.notes("mail-begun"), WAIT_S)
+        second = send.apply_async(queue="serial")  # the limit of a queue must not replace the task's limit
+        eventually(lambda: "send_queued_mail" in " ".join(shop.jobs(second)[0].waiting))
+        assert len(shop.notes("mail-begun")) == 1
+    finally:
+        shop.redis.set("mail", 1)
+    shop.settle()
+    assert len(shop.notes("mail-begun")) == 2
+
+
 def test_a_route_leads_to_selectors_and_a_cancellation_reaches_celery(shop):
     result = shop.s("add", 1, 2).apply_async(exchange="media", routing_key="video.encode")
     eventually(lambda: "gpu" in " ".join(shop.jobs(result)[0].waiting))

@@ -152,6 +152,12 @@ def careless_base(gate):
     wait_for(gate)
 
 
+@app.task(name="post_office.tasks.send_queued_mail")
+def send_queued_mail():
+    note("mail-begun", True)
+    wait_for("mail")
+
+
 def fail_once(self, how):
     if note(f"runs-{self.request.id}", self.request.delivery_info["redelivered"]) > 1:
         return "recovered"
