@@ -1,8 +1,8 @@
 """The pool in which Celery's `Request` runs a task: the calling thread. The executor enforces the hard time limit."""
 
+import _thread
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,6 +13,7 @@ from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.exceptions import SoftTimeLimitExceeded, WorkerLostError
 from celery.result import denied_join_result
 
+from tiflow.base.startup import if_imported
 from tiflow.errors import TaskStopped
 
 
@@ -85,12 +86,46 @@ def _soft_limit(seconds: float | None, announce: Callable[[], None]) -> Iterator
         raise SoftTimeLimitExceeded
 
     previous = signal.signal(signal.SIGUSR1, interrupt)
-    timer = threading.Timer(seconds, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
-    timer.start()
+    cancel = _signal_later(seconds, signal.SIGUSR1)
     try:
         yield
     finally:
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-        timer.cancel()
-        timer.join()
+        cancel()
         signal.signal(signal.SIGUSR1, previous)
+
+
+def _signal_later(seconds: float, signum: int) -> Callable[[], None]:
+    """Send a signal to this thread after a delay. Return a function after whose call the signal is no longer sent.
+
+    With gevent's patches, a `threading.Timer` is a greenlet, which cannot run while the task computes, and
+    `threading.get_ident` returns a number that `pthread_kill` must not receive.
+    """
+    pid = os.getpid()
+    thread_id = _unpatched("get_ident")()
+    pending = _unpatched("allocate_lock")()
+    running = _unpatched("allocate_lock")()
+
+    def wait() -> None:
+        try:
+            if not pending.acquire(timeout=seconds):
+                signal.pthread_kill(thread_id, signum)
+        finally:
+            running.release()
+
+    def cancel() -> None:
+        pending.release()
+        if os.getpid() == pid:  # a child that the task has forked has no timer to wait for
+            running.acquire()
+
+    pending.acquire()
+    running.acquire()
+    _unpatched("start_new_thread")(wait, ())
+    return cancel
+
+
+def _unpatched(name: str) -> Any:
+    get_original = if_imported("gevent.monkey", "get_original")
+    if get_original is None:
+        return getattr(_thread, name)
+    return get_original("_thread", name)
