@@ -218,3 +218,12 @@ def private():
     app.call("pids")
     assert [line.split()[1] for line in imports("elsewhere")] == ["None", "None"]
     assert len(imports("unused")) == 1
+
+
+def test_an_app_with_the_patches_of_gevent_is_not_forked(app: App):
+    (warning,) = app.deploy("from gevent import monkey; monkey.patch_all()").warnings
+    assert "have applied gevent's monkey patches" in warning
+
+    for _ in range(3):
+        born, pid = app.call("pids")
+        assert born == pid

@@ -19,6 +19,13 @@ from tiflow.python import middleware, running
 NATIVE_THREADS = frozenset({"jemalloc_bg_thd"})  #: by their names in /proc
 _OTEL_THREADS = "OtelBatchSpan", "OtelBatchLog"  #: the ends of these names differ between versions
 _SENTRY_SENDER = "sentry-sdk.BackgroundWorker"
+_USED_FOR_FORKS = ("os", "select", "socket", "threading", "time")
+
+
+def has_gevent_patches() -> bool:
+    """Return whether gevent has replaced functions that the fork server needs, which would then hang."""
+    is_patched = if_imported("gevent.monkey", "is_module_patched")
+    return is_patched is not None and any(is_patched(module) for module in _USED_FOR_FORKS)
 
 
 def recovers(thread: threading.Thread) -> bool:

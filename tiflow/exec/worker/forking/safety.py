@@ -25,6 +25,7 @@ from tiflow.python import loop_state
 from tiflow.spec.model import TaskSpec
 
 _STATELESS = (os.devnull, "/dev/urandom", "/dev/random")
+_GEVENT = "gevent's monkey patches"
 _THREAD_EXIT_S = 0.2  #: the kernel still lists a thread for a moment after it was joined
 
 
@@ -34,6 +35,8 @@ def obstacle_for_app(settings: Settings, spec: TaskSpec, sent: SentDirectory | N
     if in_sandbox:
         return in_sandbox
     left = shared_path(settings, sent) or check.obstacle()
+    if left == _GEVENT:
+        return f"the imports or `setup` have applied {left}"
     if left:
         return f"the imports or `setup` have left {left}; create it on first use instead"
     return ""
@@ -63,6 +66,8 @@ class ForkCheck:
 
     def obstacle(self) -> str:
         """Return what the user's code has left that a fork cannot inherit, or "" if this process can be forked."""
+        if libraries.has_gevent_patches():
+            return _GEVENT
         libraries.before_forks()
         return _thread_obstacle() or _child_obstacle() or self._file_obstacle() or self._memory_obstacle()
 
