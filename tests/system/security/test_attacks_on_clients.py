@@ -155,7 +155,7 @@ def test_no_command_loads_what_a_hostile_executor_sends(new_cluster, tmp_path: P
     pickled = msgspec.msgpack.Ext(PICKLED, msgspec.msgpack.encode(Pickled(b"1", bomb)))
     (tmp_path / "result").write_bytes(msgspec.msgpack.encode(pickled))
     (tmp_path / "exception").write_bytes(Raised("Evil: no", "the traceback", (bomb,)).encode())
-    cluster = examples.new_cluster(tmp_path, tls=False)
+    cluster = Cluster(executors=1, slots=4, data_dir=tmp_path)
     cluster.patch("e1", HOSTILE.format(directory=str(tmp_path)))
     client = new_cluster(cluster).client()
     monkeypatch.chdir(tmp_path)

@@ -79,12 +79,11 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     client.admin.resume()
     client.job("order").resume()
     client.job("order").signal("go")
-    failed = client.job("order").wait(timeout=60)
     (fee,) = (job.id for job in client.jobs() if job.id.startswith("fee-"))
-    assert failed.state == "failed"
-    assert f"`tiflow job delete {fee}`" in client.job("payment").info().error, "a child that has ended does not rerun"
+    eventually(lambda: f"`tiflow job delete {fee}`" in str(client.job("payment").info().waiting), within_s=60)
+    assert books.read_text().count("grandchild") == 1, "a child that has ended does not rerun"
     client.job(fee).delete()
-    client.job("order").retry()
+    client.job("payment").resume()
     wait_for_effects(books, 2 * EFFECTS)
     finish(client)
     one.kill_host("e1")
