@@ -30,7 +30,8 @@ from unittest.mock import patch
 from tests.support.cluster import REPOSITORY, Cluster, descendants
 from tiflow.client.calls import conversation
 
-#: Each budget is 20 % above a measured count. "limit" is a `start` of a task that also has a limit.
+#: The budgets are fixed ceilings that do not follow the measured counts, so the remaining margin can be small.
+#: "limit" is a `start` of a task that also has a limit.
 BUDGETS = {"submit": 1_125, "start": 910, "limit": 1_000, "workflow": 5_310}
 ROLES = ("client", "leader", "agents", "supervisors", "workers")
 WARM_UPS = 20
