@@ -39,7 +39,8 @@ ROWS = {
     "round_trip_ms": "Measured round trip (ms)",
 }
 README_SYSTEMS = ("tiflow", "celery-tiflow", "celery", "celery-fsync", "restate")
-#: The title of each row in the README, and the function that picks its best figure. Rows stay whoever wins them.
+#: The title of each row in the README, and the function that picks its best figure.
+#: Keep a row even if another system wins it.
 README_ROWS: dict[str, tuple[str, Callable[[list[float]], float]]] = {
     "burst_per_s": ("Tasks per second, in a burst", max),
     "ids_per_s": ("Tasks per second, with ids that the caller chooses", max),

@@ -96,7 +96,7 @@ def _soft_limit(seconds: float | None, announce: Callable[[], None]) -> Iterator
 
 
 def _signal_later(seconds: float, signum: int) -> Callable[[], None]:
-    """Send a signal to this thread after a delay. Return a function after whose call the signal is no longer sent.
+    """Send a signal to this thread after a delay. Return a function that cancels the timer and waits for it.
 
     With gevent's patches, a `threading.Timer` is a greenlet, which cannot run while the task computes, and
     `threading.get_ident` returns a number that `pthread_kill` must not receive.

@@ -16,7 +16,7 @@ from tiflow.python.runner import running_loop
 def refuse(loop_class: type) -> Callable[[], bool]:
     """Refuse anyio's threads in the running loop, and in all loops of its class. The caller must be a task.
 
-    Return a function that tells whether a call has bypassed the guard, and waits in vain for a thread.
+    Return a function that tells whether a call has bypassed the guard, and would wait forever for a thread.
     """
     import anyio.abc  # imported late: this only runs if the user's code has imported anyio
     import anyio.to_thread

@@ -41,7 +41,7 @@ class Reporting:
         return []
 
     def raised(self, batch: Batch, end: TaskEnd) -> list[Action]:
-        """Report a task that has failed by itself. Its exception is as durable as its result would have been."""
+        """Report a task that has raised an exception. The exception is as durable as its result would have been."""
         lease = batch.lease
         if is_only_here(end.exception) and lease.assignment.spec.has_durable_result and not lease.ending:
             self._record(batch, 1, end)

@@ -23,7 +23,7 @@ Positions: TypeAlias = Mapping[int, tuple[int, int, float]]
 
 
 class Timeouts:
-    """Every time that `check` acts on must be among the `due_times`. Otherwise no tick may come."""
+    """`due_times` must list every deadline that `check` enforces. Otherwise, no tick is scheduled for it."""
 
     def __init__(
         self,
