@@ -21,8 +21,7 @@ from tiflow.celery.worker import CeleryWorker, report_failure
 from tiflow.errors import ResourceExhausted, TaskStopped
 from tiflow.python import middleware
 from tiflow.sdk.current import current
-
-_CONTINUED_AS = "tiflow_continued_as"
+from tiflow.spec.published import CONTINUED_AS
 
 
 def run(worker: CeleryWorker, data: bytes) -> str:
@@ -59,7 +58,7 @@ def _run(worker: CeleryWorker, message: Message) -> str:
         return "ignored"
     if origin.continued_as and isinstance(pool.error, Retry | Reject | WorkerLostError):
         with suppress(ResourceExhausted):  # the task's own error matters more
-            attempt.save({_CONTINUED_AS: origin.continued_as})
+            attempt.save({CONTINUED_AS: origin.continued_as})
     if not pool.is_traced:
         report_failure(message.task, pool.error, attempt.job_id)
     middleware.skip_report(pool.error)
@@ -71,7 +70,7 @@ def _saved_continuation() -> str:
     checkpoint = current().checkpoint
     if not isinstance(checkpoint, dict):
         return ""
-    return str(checkpoint.get(_CONTINUED_AS, ""))
+    return str(checkpoint.get(CONTINUED_AS, ""))
 
 
 def continuation_of(worker: CeleryWorker, message: Message, job_id: str) -> str:

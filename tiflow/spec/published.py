@@ -10,6 +10,8 @@ from tiflow.spec.record import Record
 from tiflow.spec.steps import NAME_CHARS_MAX
 
 CHECKPOINTS: Final = ""  #: the name under which a job stores the checkpoints of its calls
+#: A job that has handed its work to another job saves `{CONTINUED_AS: id}` as its checkpoint before it fails.
+CONTINUED_AS: Final = "tiflow_continued_as"
 NEWEST: Final = -1  #: as the position of a value
 NAMES_MAX = 100  #: under which one job can publish
 BATCH_VALUES_MAX = 2_000

@@ -172,6 +172,8 @@ class _NewerJobFields(Struct, frozen=True, kw_only=True):
 
     retrying: RetryInfo | None = None  #: the call that waits for its next attempt; only from `Job.info` and lists
     step_counts: StepCounts | None = None  #: the progress of an unfinished workflow; only from `Job.info` and lists
+    #: for a failed Celery task, the id of the job that retries it; otherwise "". Only from `Job.info` and lists
+    continued_as: str = ""
 
 
 class JobInfo(_NewerJobFields, frozen=True):

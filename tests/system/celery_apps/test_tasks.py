@@ -126,6 +126,22 @@ def test_a_retry_is_no_success_and_is_not_run_again(shop):
     assert shop.notes("flaky") == [0, 1, 2]
 
 
+def test_only_a_failure_without_a_retry_needs_attention(shop):
+    shop.settle()
+    shop.client.admin.acknowledge_all()
+    recovered = shop.s("flaky", "attention").delay()
+    exhausted = shop.s("hopeless").delay()
+    unsent = shop.s("hopeless").delay(serializer="unknown")
+    assert recovered.get(WAIT_S) == "done"
+    shop.settle()
+
+    retried, final = shop.jobs(exhausted)
+    (rejected,) = shop.jobs(unsent)
+    assert (retried.continued_as, final.continued_as, rejected.continued_as) == (final.id, "", "")
+    problems = shop.client.admin.overview().problems
+    assert {one.name for one in problems if one.state == "failed"} == {final.id, rejected.id}
+
+
 def test_expires(shop):
     result = shop.s("add", 1, 2).apply_async(countdown=0.2, expires=0.1)
     with pytest.raises(TaskRevokedError, match="expired"):

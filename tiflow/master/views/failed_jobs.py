@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from tiflow.master.views.jobs import full_error, job_info, job_state
+from tiflow.master.views.jobs import continued_as, full_error, job_info, job_state
 from tiflow.master.views.problems import failure_of, subject_of
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.machine import ArchiveUpdate
@@ -37,7 +37,8 @@ class FailedJobs:
         if job_state(state, job) != "failed":
             return
         problem = full_failure(state, job)
-        assert problem is not None
+        if problem is None:
+            return
         self.by_uid[job.uid] = replace(problem, is_kept=options_of(state, job).keep_ms != 0)
         if len(self.by_uid) >= 2 * KEPT_MAX:
             self._trim(state.clock.wall_ms)
@@ -64,4 +65,5 @@ class FailedJobs:
 
 def full_failure(state: State, job: Call) -> Problem | None:
     """Return `failure_of` a job, with the error of its first failed task."""
-    return failure_of(replace(job_info(state, job), error=full_error(state, job)))
+    info = replace(job_info(state, job), error=full_error(state, job), continued_as=continued_as(state, job))
+    return failure_of(info)

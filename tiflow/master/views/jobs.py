@@ -1,6 +1,6 @@
 """The state and the progress of a job, as clients see them."""
 
-from msgspec import msgpack
+from msgspec import DecodeError, msgpack
 from msgspec.structs import asdict, astuple, replace
 
 from tiflow.base import bitsets
@@ -22,6 +22,7 @@ from tiflow.sched.state.parts import Map
 from tiflow.sched.state.state import Clock, State
 from tiflow.spec.model import NOTIFICATION, UNLIMITED_RETRIES, WEBHOOK, Command, Millis, TaskSpec
 from tiflow.spec.names import shown
+from tiflow.spec.published import CHECKPOINTS, CONTINUED_AS
 from tiflow.views.alerts import STEPS_ARE_LOST
 from tiflow.views.records import JobInfo, RetryInfo, StepCounts, TaskCounts
 
@@ -33,8 +34,10 @@ ENDED_STATES = {
 }
 _REVISION_MASK = (1 << 53) - 1  #: JavaScript has no larger integers
 _ROWS_SEARCHED_MAX = 100
+_CONTINUATION_BYTES_MAX = 1_024  #: a larger checkpoint contains more than the id of a job
 
 _decode_info = msgpack.Decoder(JobInfo).decode
+_decode_continuation = msgpack.Decoder(dict[str, str]).decode
 
 
 def job_info(state: State, job: Call) -> JobInfo:
@@ -120,6 +123,8 @@ def listed_info(state: State, job: Call, info: JobInfo) -> JobInfo:
     """
     if job.outcome is None:
         info = replace(info, retrying=_retry_info(state, job), step_counts=_step_counts(state, job))
+    elif job.phase is Phase.FAILED:
+        info = replace(info, continued_as=continued_as(state, job))
     error = "" if job.phase is Phase.SUCCEEDED else full_error(state, job)
     return replace(info, arguments=payloads.preview_of(state, job), error=error)
 
@@ -344,6 +349,17 @@ def full_error(state: State, job: Call) -> str:
     if early.endswith(first):
         return early
     return ": ".join(filter(None, (early, first)))
+
+
+def continued_as(state: State, job: Call) -> str:
+    """Return `JobInfo.continued_as` of a failed job."""
+    row = state.published.get((job.uid, CHECKPOINTS, 0))
+    if row is None or job.kind is not Kind.CALL or len(row.values[0]) > _CONTINUATION_BYTES_MAX:
+        return ""
+    try:
+        return _decode_continuation(row.values[0]).get(CONTINUED_AS, "")
+    except (DecodeError, UnicodeDecodeError):  # a task can save any value
+        return ""
 
 
 def last_failure(state: State, job: Call) -> str:

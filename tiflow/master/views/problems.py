@@ -28,6 +28,8 @@ _PUNCTUATION = " \n:,=()[]'\""  #: what surrounds the words that vary
 def failure_of(job: JobInfo) -> Problem | None:
     """Return the problem of a job that has failed, or that runs with failed tasks. `job.error` must be the
     `full_error` of a failed job."""
+    if job.continued_as:  # the newer job needs attention if it fails for good
+        return None
     tasks = "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
     if job.state == "failed":
         problem = Problem("job", job.id, "failed", job.error or tasks, job.ended_at_ms, revision=job.failed_revision)

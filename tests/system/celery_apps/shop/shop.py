@@ -110,6 +110,11 @@ def flaky(self, key):
 
 
 @app.task(bind=True)
+def hopeless(self, **options):
+    raise self.retry(countdown=0, max_retries=1, **options)
+
+
+@app.task(bind=True)
 def replaced(self):
     return self.replace(add.s(20, 22))
 

@@ -4,16 +4,20 @@ from collections import Counter
 from random import Random
 
 import pytest
+from msgspec import msgpack
 
 from tests.unit.master.views.support import Viewed
 from tests.unit.sched.runs import Run
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex, Shape
 from tiflow.sched.actions import archive, cancel_and_pause
+from tiflow.sched.actions.data import published
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.parts import Published
 from tiflow.spec.arguments import Arguments, encode_arguments
+from tiflow.spec.published import CHECKPOINTS, CONTINUED_AS
 from tiflow.views.job_filter import STATES
 
 
@@ -97,3 +101,20 @@ def test_a_failed_job_is_remembered_until_it_is_retried_or_deleted():
 
     assert "kept" not in cluster.state.index.jobs
     assert [(problem.name, problem.reason) for problem in failed.by_uid.values()] == [("kept", "KeyError")]
+
+
+@pytest.mark.parametrize("keep_ms", [0, 60_000])
+@pytest.mark.parametrize(
+    ("checkpoint", "is_problem"),
+    [({CONTINUED_AS: "next"}, False), ({CONTINUED_AS: 1}, True), ({"path": "a"}, True), (7, True)],
+)
+def test_a_job_that_has_continued_as_another_job_is_no_problem(keep_ms, checkpoint, is_problem):
+    cluster = Viewed()
+    failed = JobIndex(cluster.machine).failed
+    cluster.join()
+    uid = cluster.start(cluster.function(keep_ms=keep_ms), id="first")
+    cluster.run(published.save, cluster[uid], Published(uid, CHECKPOINTS, 0, (msgpack.encode(checkpoint),), 0))
+    cluster.report(uid, Code.RAISED)
+    cluster.advance(600_000)
+
+    assert (uid in failed.by_uid) == is_problem
