@@ -27,8 +27,9 @@ def charge_line(line: str) -> None:
 
 
 @tiflow.workflow
-def fee(books: str) -> None:
+def fee(books: str) -> int:
     charge(books, f"grandchild-{os.environ['TIFLOW_JOB_ID']}")
+    return 1  # a rebuild loses every result but None
 
 
 @tiflow.workflow
