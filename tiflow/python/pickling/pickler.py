@@ -212,7 +212,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return import_module, ("__main__",)
         if issubclass(kind, BaseException):
             return reducers.reduce_exception(obj) or NotImplemented
-        if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and sys.modules["asyncio"].isfuture(obj)):
+        if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and _is_asyncio_future(obj)):
             return self._reduce_input(obj)
         if kind.__module__ in reducers.REFUSED:
             raise pickle.PicklingError(reducers.REFUSED[kind.__module__])
@@ -638,3 +638,9 @@ def _load_in_child(pickled: bytes) -> Any:
     script.replace_main()
     send_to_children()
     return pickle.loads(pickled)
+
+
+def _is_asyncio_future(obj: object) -> bool:
+    import asyncio  # imported late: this only runs for the objects of asyncio
+
+    return asyncio.isfuture(obj)

@@ -12,7 +12,7 @@ from tiflow.master.monitoring.function_stats import total
 from tiflow.master.monitoring.job_metrics import WorkMetrics
 from tiflow.master.views.executors import placed_count
 from tiflow.master.views.job_index import JobIndex
-from tiflow.sched.actions import attempts, cancel_and_pause, maps, submissions, workflows
+from tiflow.sched.actions import attempts, cancel_and_pause, maps, retries, submissions, workflows
 from tiflow.sched.actions.busy import grace
 from tiflow.sched.plan.autoscaling import group_loads
 from tiflow.sched.state.calls import CallRequest, Code, Phase
@@ -170,8 +170,8 @@ def test_only_the_withdrawn_items_of_a_lease_are_canceled(cluster: Viewed):
 def test_a_call_does_not_fail_for_the_losses_of_the_call_ahead(cluster: Viewed):
     culprit, waiting = prefetch(cluster)
 
-    for _ in range(attempts.LOSSES_MAX):
-        cluster.advance(attempts.AVOID_MS)
+    for _ in range(retries.LOSSES_MAX):
+        cluster.advance(retries.AVOID_MS)
         cluster.lose()
         cluster.join()
         if [call.uid for call in cluster.running()] == [waiting]:
