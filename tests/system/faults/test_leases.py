@@ -223,7 +223,7 @@ def test_an_executor_that_comes_back_without_the_attempt_ends_the_wait(
     end(tmp_path / "task")
 
     if has_rebooted:
-        cluster.patch("e1", f"{patch}; location.MACHINE_FILES = ()")
+        cluster.patch("e1", f"{patch}; copy_detection.MACHINE_FILES = ()")
     cluster.restart("e1")
 
     assert job.result(60) == bytes(1)
