@@ -68,8 +68,27 @@ page = Page[Price](items=[Price(cents=1)])
 assert tiflow.gather(extend.map([page] * 4)) == [extend(page)] * 4
 """
 
+#: The first requests of a web server arrive together. Python 3.11 cannot load its build variables in two threads at
+#: once, so the first call must not be what loads them.
+FIRST_CALLS = """
+import sys, tiflow
+from concurrent.futures import ThreadPoolExecutor
+tiflow.connect()
+greet = tiflow.workflow(lambda: "hello")
+def refuse_build_variables(event, arguments):
+    if event == "import" and arguments[0].startswith("_sysconfigdata"):
+        raise AssertionError("a call has loaded the build variables")
+sys.addaudithook(refuse_build_variables)
+def answer(number):
+    return greet.start().result(), tiflow.task(abs).submit(-number).result()
+sys.setswitchinterval(1e-6)
+with ThreadPoolExecutor(4) as threads:
+    assert list(threads.map(answer, range(4))) == [("hello", number) for number in range(4)]
+"""
+SCRIPTS = {"forks_during_calls": FORKS, "gevent": GEVENT, "pydantic": PYDANTIC, "first_calls": FIRST_CALLS}
 
-@pytest.mark.parametrize("script", [FORKS, GEVENT, PYDANTIC], ids=["forks_during_calls", "gevent", "pydantic"])
+
+@pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
 def test_calls_and_jobs_work(cluster: Cluster, script: str):
     environment = os.environ | cluster.client_environment()
     subprocess.run([sys.executable, "-c", script], env=environment, check=True, timeout=LONG_S)
