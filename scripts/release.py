@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from email import message_from_bytes
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -333,19 +334,24 @@ def build_chart(release: Release) -> None:
 # ---- SBOM
 
 
-def python_components(wheels: Path) -> Iterator[dict[str, Any]]:
+def python_component(metadata_file: bytes, qualifiers: str = "") -> dict[str, Any]:
+    metadata = message_from_bytes(metadata_file)
+    name = re.sub(r"[_.]", "-", metadata["Name"].lower())
+    component = library(name, metadata["Version"], "pypi", qualifiers)
+    classifiers = (one for one in metadata.get_all("Classifier", []) if one.startswith("License ::"))
+    if expression := metadata["License-Expression"]:
+        component["licenses"] = [{"expression": expression}]
+    elif license := next(classifiers, None) or metadata["License"]:
+        component["licenses"] = [{"license": {"name": license.rpartition(" :: ")[2].splitlines()[0]}}]
+    return component
+
+
+def wheel_components(wheels: Path) -> Iterator[dict[str, Any]]:
     for path in sorted(wheels.iterdir()):
         with zipfile.ZipFile(path) as wheel:
             name = next(name for name in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", name))
-            metadata = message_from_bytes(wheel.read(name))
-        name = re.sub(r"[_.]", "-", metadata["Name"].lower())
-        component = library(name, metadata["Version"], "pypi", f"?file_name={path.name}")
+            component = python_component(wheel.read(name), f"?file_name={path.name}")
         component["hashes"] = [{"alg": "SHA-256", "content": sha256(path)}]
-        classifiers = (one for one in metadata.get_all("Classifier", []) if one.startswith("License ::"))
-        if expression := metadata["License-Expression"]:
-            component["licenses"] = [{"expression": expression}]
-        elif license := next(classifiers, None) or metadata["License"]:
-            component["licenses"] = [{"license": {"name": license.rpartition(" :: ")[2].splitlines()[0]}}]
         yield component
 
 
@@ -355,18 +361,29 @@ def dashboard_components(source: Path) -> Iterator[dict[str, Any]]:
         yield library(name, version, "npm")
 
 
-def debian_components(image: Layout) -> Iterator[dict[str, Any]]:
-    files = {"var/lib/dpkg/status": b"", "etc/debian_version": b""}
+def read_files(image: Layout, *patterns: str) -> dict[str, bytes]:
+    """Return the content of the file that matches each pattern in the topmost layer that has such a file."""
+    files = {}
     for layer in image.read(image.root())["layers"]:
         with tarfile.open(image.path / image.name(layer), "r|gz") as archive:
             for entry in archive:
-                if (name := entry.name.removeprefix("./")) in files and (file := archive.extractfile(entry)):
-                    files[name] = file.read()
-    if not all(files.values()):
+                for pattern in patterns:
+                    if fnmatch(entry.name.removeprefix("./"), pattern) and (file := archive.extractfile(entry)):
+                        files[pattern] = file.read()
+    return files
+
+
+def image_components(image: Layout) -> Iterator[dict[str, Any]]:
+    """Yield what the image contains besides the wheels: Debian's packages, and the pip for derived images."""
+    status, version = "var/lib/dpkg/status", "etc/debian_version"
+    pip = "opt/tiflow/lib/*/site-packages/pip-*.dist-info/METADATA"
+    files = read_files(image, status, version, pip)
+    if status not in files or version not in files:
         raise Refused("the image has no list of Debian packages for the SBOM: set BASE to an image based on Debian")
-    debian = files["etc/debian_version"].decode().strip()
+    yield python_component(files[pip])
+    debian = files[version].decode().strip()
     yield {"type": "operating-system", "name": "debian", "version": debian}
-    for package in map(message_from_bytes, files["var/lib/dpkg/status"].strip().split(b"\n\n")):
+    for package in map(message_from_bytes, files[status].strip().split(b"\n\n")):
         if package["Status"].endswith(" installed"):
             qualifiers = f"?arch={package['Architecture']}&distro=debian-{debian}"
             yield library(package["Package"], package["Version"], "deb/debian", qualifiers)
@@ -378,7 +395,7 @@ def library(name: str, version: str, kind: str, qualifiers: str = "") -> dict[st
 
 
 def write_sbom(release: Release, arch: str, bundle: Path, image: Layout) -> None:
-    components = [*python_components(bundle / "wheels"), *dashboard_components(release.source)]
+    components = [*wheel_components(bundle / "wheels"), *dashboard_components(release.source)]
     sbom = {
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",
@@ -388,7 +405,7 @@ def write_sbom(release: Release, arch: str, bundle: Path, image: Layout) -> None
             "component": {"type": "application", "name": "tiflow", "version": release.version},
             "properties": [{"name": "tiflow:commit", "value": release.commit}],
         },
-        "components": [*components, *debian_components(image)],
+        "components": [*components, *image_components(image)],
     }
     release.file(f"-{arch}.cdx.json").write_text(json.dumps(sbom, indent=1) + "\n")
 
