@@ -5,10 +5,7 @@ import pytest
 from fastapi import HTTPException
 from reports import web
 
-
-@pytest.fixture(autouse=True)
-def without_cluster(tiflow_eager):
-    web.cluster.cache_clear()  # each test uses its own client
+pytestmark = pytest.mark.usefixtures("tiflow_eager")  # the tasks run here, without a cluster
 
 
 def test_a_report_tells_which_servers_are_unreachable():

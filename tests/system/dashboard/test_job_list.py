@@ -58,7 +58,7 @@ def test_failures_are_found_by_their_error_and_all_retried(
     (tmp_path / "fixed").touch()
     person.chooses("Retry jobs")
 
-    person.sees("1 job could not be retried*is a step of job", "Retried 2 of 4 jobs; 1 changed in the meantime")
+    person.sees("Retried 2 of 4 jobs; 2 changed in the meantime")  # one was deleted, and the child follows its parent
     person.finds_it_accessible()
     assert http("GET", "jobs/full-1?wait=30s")["state"] == "succeeded"
     assert http.all("jobs?state=failed", "jobs", "id") == ["late", "other"]
