@@ -21,7 +21,7 @@ from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Event, Kind, Pha
 from tiflow.sched.state.parts import Map
 from tiflow.sched.state.state import Clock, State
 from tiflow.spec.model import NOTIFICATION, UNLIMITED_RETRIES, WEBHOOK, Command, Millis, TaskSpec
-from tiflow.spec.names import shown
+from tiflow.spec.names import key_of, shown
 from tiflow.spec.published import CHECKPOINTS, CONTINUED_AS
 from tiflow.views.alerts import STEPS_ARE_LOST
 from tiflow.views.records import JobInfo, RetryInfo, StepCounts, TaskCounts
@@ -352,14 +352,17 @@ def full_error(state: State, job: Call) -> str:
 
 
 def continued_as(state: State, job: Call) -> str:
-    """Return `JobInfo.continued_as` of a failed job."""
+    """Return `JobInfo.continued_as` of a failed job, as a key."""
     row = state.published.get((job.uid, CHECKPOINTS, 0))
     if row is None or job.kind is not Kind.CALL or len(row.values[0]) > _CONTINUATION_BYTES_MAX:
         return ""
     try:
-        return _decode_continuation(row.values[0]).get(CONTINUED_AS, "")
+        successor_id = _decode_continuation(row.values[0]).get(CONTINUED_AS)
     except (DecodeError, UnicodeDecodeError):  # a task can save any value
         return ""
+    if not successor_id:
+        return ""
+    return key_of(job.request.project, successor_id)
 
 
 def last_failure(state: State, job: Call) -> str:

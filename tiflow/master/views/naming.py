@@ -53,7 +53,7 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     FollowUpInfo: ("id",),
     FunctionDetails: ("app", "errors"),
     FunctionError: ("examples",),
-    JobInfo: ("id", "parent", "follow_up", "follows"),
+    JobInfo: ("id", "parent", "follow_up", "follows", "continued_as"),
     JobPage: ("jobs",),
     JobUpdate: ("job",),
     Overview: ("problems", "acknowledged"),

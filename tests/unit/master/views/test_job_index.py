@@ -2,6 +2,7 @@
 
 from collections import Counter
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from msgspec import msgpack
@@ -10,13 +11,16 @@ from tests.unit.master.views.support import Viewed
 from tests.unit.sched.runs import Run
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex, Shape
+from tiflow.master.views.jobs import archived_info, listed_info, pack_info
+from tiflow.master.views.naming import with_names
 from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.actions.data import published
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
-from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.parts import Published
 from tiflow.spec.arguments import Arguments, encode_arguments
+from tiflow.spec.names import key_of
 from tiflow.spec.published import CHECKPOINTS, CONTINUED_AS
 from tiflow.views.job_filter import STATES
 
@@ -118,3 +122,28 @@ def test_a_job_that_has_continued_as_another_job_is_no_problem(keep_ms, checkpoi
     cluster.advance(600_000)
 
     assert (uid in failed.by_uid) == is_problem
+
+
+@pytest.mark.parametrize(
+    ("project", "viewer", "name"),
+    [
+        ("default", "default", "next"),
+        ("red", "red", "next"),
+        ("red", "default", "red:next"),
+        ("default", "red", "default:next"),
+    ],
+)
+def test_a_continuation_is_named_with_its_project(project, viewer, name):
+    cluster = Viewed()
+    cluster.run(lambda state: state.projects.put(Project("red")))
+    cluster.join()
+    uid = cluster.start(cluster.function(project=project), id=key_of(project, "first"), project=project)
+    checkpoint = msgpack.encode({CONTINUED_AS: "next"})
+    cluster.run(published.save, cluster[uid], Published(uid, CHECKPOINTS, 0, (checkpoint,), 0, project=project))
+    cluster.report(uid, Code.RAISED)
+
+    listed = listed_info(cluster.state, cluster[uid], cluster.info(uid))
+    row = SimpleNamespace(info=pack_info(cluster.state, cluster[uid], cluster.info(uid)))
+
+    assert with_names(listed, viewer).continued_as == name
+    assert with_names(archived_info(row), viewer).continued_as == name
