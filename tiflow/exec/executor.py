@@ -191,7 +191,7 @@ class ExecutorProcess:
         """Start the loops that run until the executor stops."""
         context, enrollment = self._context, self._startup.enrollment
         context.tasks.spawn(self._disk.run())
-        context.tasks.spawn(self._disk.watch_for_hangs())
+        context.tasks.spawn(self._disk.watch_for_hangs(self._has_tasks, context.supervisor.dismiss))
         context.tasks.spawn(self._runner.shares.run(context.agent.leases.assignments))
         context.tasks.spawn(LimitEnforcer(context, self._runner).run())
         context.tasks.spawn(Sampler(context, self._runner).run())
@@ -202,6 +202,11 @@ class ExecutorProcess:
             context.tasks.spawn(context.task_logs.stored.copy_pending())
         if enrollment is not None:
             context.tasks.spawn(enrollment.renew(context, lambda: self._session.is_open))
+
+    def _has_tasks(self) -> bool:
+        """Another thread calls this method, so it must not iterate over the agent's state."""
+        agent = self._context.agent
+        return bool(agent.leases.by_fence or agent.slots.busy)
 
     async def _run_session(self) -> None:
         """Run the tasks that the leader assigns until a signal arrives, and then drain."""

@@ -194,9 +194,7 @@ def test_a_leader_whose_fsync_hangs_is_replaced_before_it_returns(new_cluster: N
 
 
 def test_a_task_leaves_an_executor_whose_disk_hangs_and_the_executor_returns(tmp_path: Path):
-    lease = "20s"  # the task moves after a minute plus its lease, which is two minutes by default
-
-    @tiflow.task(lease=lease)
+    @tiflow.task
     def write_until_moved(marks: Path) -> int:
         while tiflow.current().attempt == 1:
             (marks / "hanging" / "scratch").write_text("data")
@@ -204,10 +202,7 @@ def test_a_task_leaves_an_executor_whose_disk_hangs_and_the_executor_returns(tmp
         return tiflow.current().attempt
 
     config = {"retention": {"disk-reserve": "1MiB"}}
-    with (
-        closing(PowerCut(tmp_path, ["hanging"])) as disks,
-        Cluster(1, 0, master_config={"keepalive-ttl": lease}) as cluster,
-    ):
+    with closing(PowerCut(tmp_path, ["hanging"])) as disks, Cluster(1, 0) as cluster:
         cluster.add_executor("hanging", data_dir=tmp_path / "hanging" / "data", labels={"disk": "bad"}, config=config)
         with tiflow.connect(cluster.master_addrs) as client:
             job = write_until_moved.start(tmp_path)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -104,22 +105,33 @@ class DiskMonitor:
             self.check()
             await next_round(CHECK_S)
 
-    async def watch_for_hangs(self) -> None:
-        """Block the event loop while the disk hangs under running tasks, until canceled.
+    async def watch_for_hangs(self, has_tasks: Callable[[], bool], on_hang: Callable[[], None]) -> None:
+        """Wait until the disk hangs under tasks. Then call `on_hang`, and block the event loop while the disk hangs.
 
-        The executor then stops renewing its lease, like any frozen executor. So the supervisor kills the tasks, and
-        the leader places them elsewhere."""
-        writer = ThreadPoolExecutor(1, "disk-probe")  # the default threads may all be waiting for the disk
-        while True:
-            await next_round(PROBE_S)
-            if not self._running():
-                continue
-            write = writer.submit(self._write_probe)
-            await asyncio.wait([asyncio.wrap_future(write)], timeout=HANG_S)
-            if not write.done():
-                remedy = f"check the disk of {self._data_dir}; the executor continues when the disk responds"
-                log.error("disk_hangs", seconds=HANG_S, remedy=remedy)
-                write.result()
+        Both functions are called in another thread, because the event loop also writes to the disk, and may be
+        blocked already."""
+        loop = asyncio.get_running_loop()
+        threads = ThreadPoolExecutor(2, "disk-probe")  # the default threads may all be waiting for the disk
+        canceled = threading.Event()
+
+        def watch() -> None:
+            while not canceled.wait(PROBE_S):
+                if not has_tasks():
+                    continue
+                write = threads.submit(self._write_probe)
+                try:
+                    write.result(HANG_S)
+                except TimeoutError:
+                    remedy = f"check the disk of {self._data_dir}; the executor restarts when the disk responds"
+                    log.error("disk_hangs", seconds=HANG_S, remedy=remedy)
+                    loop.call_soon_threadsafe(write.result)  # the executor must accept no tasks meanwhile
+                    on_hang()
+                    return
+
+        try:
+            await loop.run_in_executor(threads, watch)
+        finally:
+            canceled.set()
 
     def _write_probe(self) -> None:
         """There is no `fsync`, which can take minutes on a disk that is only busy."""

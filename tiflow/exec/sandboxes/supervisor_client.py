@@ -45,7 +45,7 @@ class SupervisorClient:
         self._on_death: Callable[[], None] = lambda: None
         self._final_report = ""
         self.started_s = time.monotonic()
-        self.was_killed = False  #: whether this process has killed the supervisor for not answering
+        self.was_killed = False  #: whether this process has dismissed the supervisor, or killed it for not answering
         self._unanswered = 0  #: number of leases sent since the last reply
         self._unanswered_since_s = 0.0  #: when the first of these was sent
         self.until_ns = 0  #: end of the lease as sent to the supervisor, CLOCK_BOOTTIME
@@ -222,6 +222,13 @@ class SupervisorClient:
         except TimeoutError:
             self._kill()
             await done
+
+    def dismiss(self) -> None:
+        """Make the supervisor act as if this process had died: it kills all children, and sends the final report.
+
+        The leader then need not wait for the leases. Any thread may call this method, and `on_death` follows."""
+        self.was_killed = True
+        self._sock.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
         """Shut the supervisor down, and wait until it and all children have exited."""
