@@ -62,7 +62,8 @@ def test_a_large_value_is_stored_once_and_does_not_enter_the_log(cluster: Cluste
         before = stores.log_bytes(cluster)
         assert [future.result(LONG_S) for future in [pool.submit(len, handle) for _ in range(100)]] == [3e6] * 100
 
-    assert 0 < stores.log_bytes(cluster) - before < 100 * 1_024
+    # A call takes 0.7 to 1.5 KiB, depending on how many calls share an entry, and therefore on the machine's load.
+    assert 0 < stores.log_bytes(cluster) - before < 100 * 2_048
     assert np.array_equal(handle.get(), array)
     assert handle.size_bytes // 1_000 == 24_000
 
