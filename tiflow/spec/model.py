@@ -224,6 +224,8 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: Whether workers may be forks of a process that has imported the app. It always accompanies `program`.
     fork: Annotated[ForkMode, Since(2)] = "never"
 
+    _added_fields = ("rules", "identity", "fork")  # see `digests._record_values`
+
 
 Work: TypeAlias = Command | Python
 GROUP_LABEL = "group"  #: the label that holds the name of an executor's `ExecutorGroup`
@@ -450,6 +452,8 @@ class TaskSpec(Record, frozen=True):
     #: how long an attempt may continue without the masters; 0 means that the option is not set
     lease_ms: Annotated[Millis, Between(0, LEASE_MS_MAX), Since(2)] = 0
     at_most_once: Annotated[bool, Since(2)] = False  #: whether an interrupted attempt fails instead of running again
+
+    _added_fields = ("lease_ms", "at_most_once")  # see `digests._record_values`
 
     @property
     def threads(self) -> int:

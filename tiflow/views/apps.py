@@ -181,3 +181,5 @@ class Deployment(Struct, frozen=True):
     variables: tuple[str, ...] = ()
     commit: Commit | None = None  #: git commit of the version; None if it is unknown, or if nothing was deployed
     project: str = ""  #: project of the app
+
+    _added_fields = ("project",)  # see `digests._record_values`

@@ -24,6 +24,8 @@ class SimilarFailures(Struct, frozen=True):
     is_lower_bound: bool = False  #: whether there may be more jobs than `count`
     attempts: int = 0  #: for jobs that wait for a retry, a lower bound of the attempts that they have made together
 
+    _added_fields = ("attempts",)  # see `digests._record_values`
+
 
 class Problem(Struct, frozen=True):
     """A job, an executor, a schedule, a project or its data that needs attention."""
@@ -50,6 +52,8 @@ class Problem(Struct, frozen=True):
     #: if `state` is "failed" or "retrying", the jobs with this problem. The other fields describe the newest one
     similar: SimilarFailures | None = None
     is_kept: bool = True  #: False for a failed job with `keep=0`, which has expired at its end
+
+    _added_fields = ("is_kept",)  # see `digests._record_values`
 
 
 class Throughput(Struct, frozen=True):

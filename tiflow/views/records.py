@@ -175,6 +175,8 @@ class _NewerJobFields(Struct, frozen=True, kw_only=True):
     #: for a failed Celery task, the id of the job that retries it; otherwise "". Only from `Job.info` and lists
     continued_as: str = ""
 
+    _added_fields = ("retrying", "step_counts", "continued_as")  # see `digests._record_values`
+
 
 class JobInfo(_NewerJobFields, frozen=True):
     """The state and the progress of a job."""
@@ -557,6 +559,8 @@ class ExecutorInfo(Struct, frozen=True):
     dedicated_projects: tuple[str, ...] = ()
     dedicated_label: str = ""  #: name of the label that a task must select to run on the executor; "" if none
 
+    _added_fields = ("dedicated_projects", "dedicated_label")  # see `digests._record_values`
+
 
 class PeerInfo(Struct, frozen=True):
     """A follower as seen by its leader."""
@@ -619,6 +623,8 @@ class MasterInfo(Struct, frozen=True):
     #: on the leader, the same time for the ten connected executors whose renewals are most overdue, by name
     executor_certificates_due_ms: dict[str, Millis] = {}
     log_time_ms: Millis = 0  #: on the leader, the time by which the cluster counts deadlines
+
+    _added_fields = ("executor_certificates_due_ms", "log_time_ms")  # see `digests._record_values`
 
     @property
     def reachable(self) -> bool:

@@ -25,7 +25,7 @@ EFFECTS_BEFORE = """
     rows/0 rows/1 rows/halfway migration/begun migration/0 migration/1 migration/halfway
     ship/piano ship/first ship/command
     postmortem/event postmortem/crash postmortem/timeout postmortem/command postmortem/child postmortem/job
-    postmortem/expired postmortem/signal
+    postmortem/expired postmortem/signal postmortem/info
 """
 EFFECTS_AFTER = """
     queued/valid dependent soon command sync/ada parse/12x alert/12x report/2016 report/2020 report/2024

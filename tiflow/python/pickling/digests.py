@@ -16,12 +16,15 @@ from collections.abc import Collection, Iterable
 from dataclasses import is_dataclass
 from datetime import datetime
 from enum import Enum
-from functools import lru_cache
+from functools import cache, lru_cache
 from hashlib import sha256
 from pathlib import PurePath
 from types import FunctionType, MappingProxyType, ModuleType, SimpleNamespace
 from typing import Any, Self
 from uuid import UUID
+
+from msgspec import NODEFAULT, Struct
+from msgspec.structs import fields
 
 from tiflow.python import workflows
 from tiflow.python.pickling import singletons
@@ -171,6 +174,8 @@ class Digest:
         kind: type = type(value)
         if kind in copyreg.dispatch_table:
             reduced: Any = copyreg.dispatch_table[kind](value)
+        elif isinstance(value, Struct) and hasattr(kind, "_added_fields"):
+            reduced = kind, _record_values(value)
         else:
             reduced = singletons.reduce(value) or value.__reduce_ex__(4)
         if isinstance(reduced, str):
@@ -242,6 +247,31 @@ def _pickle_key(label: str, parts: list[Any]) -> bytes:
     except (pickle.PicklingError, RecursionError):
         return b""
     return hashed.digest()
+
+
+def _record_values(record: Any) -> list[Any]:
+    """Return the values of a record as 0.1.0 has pickled them, followed by the added fields that are in use.
+
+    A public record lists the fields that it has gained since 0.1.0 in `_added_fields`. Such a field counts only if it
+    differs from its default, so a record that an earlier release has stored keeps its digest.
+    """
+    kind: type = type(record)
+    defaults = _added_defaults(kind)
+    values = [getattr(record, name) for name in record.__struct_fields__ if name not in defaults]
+    for name, default in defaults.items():
+        if getattr(record, name) != default:
+            values.append((name, getattr(record, name)))
+    return values
+
+
+@cache
+def _added_defaults(kind: Any) -> dict[str, Any]:
+    by_name = {field.name: field for field in fields(kind)}
+    defaults = {}
+    for name in kind._added_fields:
+        field = by_name[name]
+        defaults[name] = field.default if field.default_factory is NODEFAULT else field.default_factory()
+    return defaults
 
 
 def _known_parts(value: Any) -> list[Any] | None:

@@ -9,6 +9,7 @@ from datetime import datetime
 from decimal import Decimal
 
 import tiflow
+from tiflow.types import JobInfo
 
 
 @dataclass
@@ -131,10 +132,16 @@ def doomed(how: str) -> None:
     misbehave.submit(how).result()
 
 
+@tiflow.task
+def describe(job_id: str) -> JobInfo:
+    return tiflow.connect().job(job_id).info()
+
+
 @tiflow.workflow
 def postmortem(event) -> None:
     """Pass values that tiflow has created to steps. A replay fails if a release has changed one of these values."""
     write("postmortem/event", [event, tiflow.current().key, charge, charge.options(retries=1)])
+    write("postmortem/info", describe("launch"))
     failures = {
         "crash": lambda: misbehave.submit("crash").result(),
         "timeout": lambda: misbehave.options(timeout=0.1)("hang"),
