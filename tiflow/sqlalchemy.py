@@ -91,6 +91,8 @@ class Outbox(BaseOutbox):
             sa.Column("signature", sa.String(64), nullable=False),
             sa.Column("error", sa.Text, nullable=False),
             sa.Column("retry_at_ms", sa.BigInteger, nullable=False),
+            sa.Column("sent_at_ms", sa.BigInteger, nullable=False),
+            sa.Column("open_sends", sa.Integer, nullable=False),
         )
 
     def start(
@@ -250,6 +252,17 @@ class _Table:
 
     def delete(self, ids: Sequence[str]) -> None:
         self._change(self._table.delete(), [{"row_id": id} for id in ids])
+
+    def begin_sends(self, ids: Sequence[str], at_ms: int) -> None:
+        columns = self._table.c
+        sent_at_ms = sa.case((columns.open_sends == 0, sa.literal(at_ms, sa.BigInteger)), else_=columns.sent_at_ms)
+        # The order matters, because in MySQL an assignment sees the results of the assignments before it.
+        values = ("sent_at_ms", sent_at_ms), ("open_sends", columns.open_sends + 1)
+        self._change(self._table.update().ordered_values(*values), [{"row_id": id} for id in ids])
+
+    def cancel_sends(self, ids: Sequence[str]) -> None:
+        statement = self._table.update().values(open_sends=self._table.c.open_sends - 1)
+        self._change(statement, [{"row_id": id} for id in ids])
 
     def save_errors(self, rows: Sequence[Row]) -> None:
         values = [{"row_id": row.id, "error": row.error, "retry_at_ms": row.retry_at_ms} for row in rows]

@@ -7,7 +7,7 @@ the app, which starts whatever is left. Only the sweeper is needed for correctne
 Both read a row from the database before they start its job, so a row that was rolled back never starts. Both delete
 the row only after the job exists. They take no locks: if both start a row, the job's id makes the second start a
 repeat. The receipt of the start does the same for a job that was deleted early. The cluster keeps neither forever, so
-an old row is refused.
+a row records when it may first have become a job, and is refused if the cluster has dropped receipts of that time.
 
     rows       the row, its signature, and the interface of a table
     writing    checks a call and turns it into a row, without a cluster

@@ -28,7 +28,7 @@ from tiflow.outbox.writing import default_keep_ms, eager_tasks, is_eager, now_ms
 from tiflow.python import runner
 from tiflow.rpc.api.starts import Start, StartAnswer
 from tiflow.spec import names
-from tiflow.spec.idempotency_keys import derive_key, keyed_token
+from tiflow.spec.idempotency_keys import outbox_token
 
 _Outcomes: TypeAlias = dict[str, Exception | None]  #: by the id of the row; None means that the job exists
 
@@ -39,6 +39,7 @@ class _Loaded(NamedTuple):
     options: dict[str, Any]
     arguments: runner.Arguments
     waited_ms: int  #: since the row was written, or since the end of its delay
+    sent_at_ms: int  #: the masters refuse the row unless they remember all rows that they have started since then
 
 
 @dataclass(frozen=True)
@@ -52,11 +53,22 @@ class Delivery:
 
         An error that concerns all rows, such as an outage, is raised. The rows then stay in the table.
         """
+        if not rows:
+            return []
+        ids = [row.id for row in rows]
+        table.begin_sends(ids, now_ms())
+
         outcomes: _Outcomes = {}
-        left = list(rows)
-        while left:  # a batch of several messages stops at the first message with a refusal
-            self._start(left, outcomes)
-            left = [row for row in left if row.id not in outcomes]
+        sent: set[str] = set()
+        try:
+            left = rows = table.read(ids)  # another sender may have set `sent_at_ms`, or deleted the row
+            while left:  # a batch of several messages stops at the first message with a refusal
+                self._start(left, outcomes, sent)
+                left = [row for row in left if row.id not in outcomes]
+        finally:
+            unsent = [id for id in ids if id not in sent]
+            if unsent:
+                table.cancel_sends(unsent)
 
         delivered, failed = [], []
         for row in rows:
@@ -69,15 +81,17 @@ class Delivery:
             table.delete(delivered)
         return failed
 
-    def _start(self, rows: Sequence[Row], outcomes: _Outcomes) -> None:
-        """Add the outcome of at least one row."""
+    def _start(self, rows: Sequence[Row], outcomes: _Outcomes, sent: set[str]) -> None:
+        """Add the outcome of at least one row. Even after an error, `sent` gains the rows that may have a job."""
         if is_eager():
             self._add(None, rows[0], outcomes)
             return
         batch = Batch(self.client)
+        added: list[str] = []  # the ids of the rows, by their position in the batch
         try:
             for row in rows:
                 self._add(batch, row, outcomes)
+            added = [row.id for row in rows if row.id not in outcomes]
             batch.send()
         except Rejected as error:
             if any(row.id in outcomes for row in rows):
@@ -88,8 +102,9 @@ class Delivery:
                 outcomes[rows[0].id] = error
                 return
             for row in rows:  # one of them has made the whole message invalid
-                self._start([row], outcomes)
+                self._start([row], outcomes, sent)
         finally:
+            sent.update(added[position] for position in (*batch.started, *batch.uncertain))
             batch.release()
 
     def _add(self, batch: Batch | None, row: Row, outcomes: _Outcomes) -> None:
@@ -116,7 +131,8 @@ class Delivery:
         if call.start_at_ms:
             options["delay"] = datetime.fromtimestamp(call.start_at_ms / 1_000, UTC).isoformat()
         waited_ms = max(0, now_ms() - max(row.written_at_ms, call.start_at_ms))
-        return _Loaded(row, call.target, options, pickle.loads(call.arguments), waited_ms)
+        sent_at_ms = now_ms() if self.allow_old else int(row.sent_at_ms)  # in SQLite, a column can hold any type
+        return _Loaded(row, call.target, options, pickle.loads(call.arguments), waited_ms, sent_at_ms)
 
     def _check_age(self, row: Row, call: StoredCall) -> None:
         """Refuse a row whose job the cluster may have forgotten, such as an old row that was inserted again."""
@@ -139,10 +155,10 @@ def _adapt(job: NewJob, loaded: _Loaded, outcomes: _Outcomes) -> None:
     """Record the answer to a job. Also detach the job from the running task, whose priority it would inherit."""
     request, row = job.request, loaded.row
     # The row is the idempotency key of its start, so the masters recognize a repeat even if the job was deleted.
-    token = keyed_token(derive_key("outbox", row.id))
+    token = outbox_token(row.id)
 
-    def detached_request(id: str, _batch_token: str, at_ms: int) -> Start:
-        return replace(request(id, token, at_ms), waiter=None, waited_ms=loaded.waited_ms)
+    def detached_request(id: str, _batch_token: str, _batch_at_ms: int) -> Start:
+        return replace(request(id, token, loaded.sent_at_ms), waiter=None, waited_ms=loaded.waited_ms)
 
     def record(answer: StartAnswer) -> bool:
         outcomes[row.id] = None

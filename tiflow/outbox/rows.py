@@ -44,6 +44,11 @@ class Row(Struct, frozen=True):
     signature: str = ""
     error: str = ""  #: why the sweeper could not start the job
     retry_at_ms: int = 0  #: the sweeper skips a refused row until then
+    #: Only meaningful while `open_sends` is not 0: no job of this row was created before this time.
+    sent_at_ms: int = 0
+    #: The sends that may have created a job. A sender adds one before it sends the row, and subtracts it only if it
+    #: knows that it has created no job. It is a count because the relay and the sweeper may send a row at once.
+    open_sends: int = 0
 
 
 class Table(Protocol):
@@ -60,6 +65,12 @@ class Table(Protocol):
         """Return the next PAGE_ROWS rows whose `retry_at_ms` is at most `due_at_ms`, ordered by id."""
 
     def delete(self, ids: Sequence[str]) -> None: ...
+
+    def begin_sends(self, ids: Sequence[str], at_ms: int) -> None:
+        """Add one to `open_sends`. Where it was 0, also set `sent_at_ms`, in the same statement."""
+
+    def cancel_sends(self, ids: Sequence[str]) -> None:
+        """Subtract one from `open_sends`."""
 
     def save_errors(self, rows: Sequence[Row]) -> None:
         """Update `error` and `retry_at_ms` of the rows that still exist."""

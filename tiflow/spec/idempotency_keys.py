@@ -32,9 +32,14 @@ def derive_key(above: str, *path: str | int) -> str:
     return sha256(msgpack.encode((above, *path))).hexdigest()[:KEY_CHARS]
 
 
-def keyed_token(key: str, digest: int = 0) -> str:
+def keyed_token(key: str, digest: int) -> str:
     """Return the token of a start that has an idempotency key of KEY_CHARS hexadecimal digits."""
     return f"{key}={digest}"
+
+
+def outbox_token(row_id: str) -> str:
+    """Return the token of a start whose idempotency key is a row of an outbox."""
+    return f"{derive_key('outbox', row_id)}@0"
 
 
 def item_key(item: bytes | Raw) -> str:

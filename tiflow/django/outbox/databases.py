@@ -101,6 +101,14 @@ class _Table:
     def delete(self, ids: Sequence[str]) -> None:
         self._change(f"DELETE FROM {DEFAULT_NAME} WHERE id = %s", [(id,) for id in ids])
 
+    def begin_sends(self, ids: Sequence[str], at_ms: int) -> None:
+        # The order matters, because in MySQL an assignment sees the results of the assignments before it.
+        values = "sent_at_ms = CASE WHEN open_sends = 0 THEN %s ELSE sent_at_ms END, open_sends = open_sends + 1"
+        self._change(f"UPDATE {DEFAULT_NAME} SET {values} WHERE id = %s", [(at_ms, id) for id in ids])
+
+    def cancel_sends(self, ids: Sequence[str]) -> None:
+        self._change(f"UPDATE {DEFAULT_NAME} SET open_sends = open_sends - 1 WHERE id = %s", [(id,) for id in ids])
+
     def save_errors(self, rows: Sequence[Row]) -> None:
         values = [(row.error, row.retry_at_ms, row.id) for row in rows]
         self._change(f"UPDATE {DEFAULT_NAME} SET error = %s, retry_at_ms = %s WHERE id = %s", values)

@@ -14,6 +14,8 @@ class OutboxRow(models.Model):  # type: ignore[misc]
     signature = models.CharField(max_length=64)
     error = models.TextField()
     retry_at_ms = models.BigIntegerField()
+    sent_at_ms = models.BigIntegerField()
+    open_sends = models.IntegerField()
 
     class Meta:
         db_table = DEFAULT_NAME

@@ -70,7 +70,7 @@ class MirrorSource:
         for client, _, receipt in changes.get("receipts", ()):
             if receipt is None:
                 self._clients.pop(client, None)
-            else:
+            elif not receipt.is_of_outbox:  # they would displace other receipts in a rebuild
                 self._clients[client] = None
 
     # ---- the methods of `projector.ChangeSource`
@@ -120,7 +120,7 @@ class MirrorSource:
 
     def begin_comparison(self) -> list[int]:
         state = self._machine.state
-        self._clients |= dict.fromkeys(state.receipts)
+        self._clients |= dict.fromkeys(client for client, one in state.receipts.items() if not one.is_of_outbox)
         return list(state.index.jobs.values())
 
     async def checksums(self, uids: Sequence[int]) -> dict[int, int]:

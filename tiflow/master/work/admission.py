@@ -59,8 +59,8 @@ from tiflow.spec.rules import Length, check_fields, is_generated_id
 from tiflow.spec.steps import DATA_BYTES_MAX, check_name
 
 SCHEDULE_BYTES_MAX = 256 << 10  #: of the description of a schedule's runs
-#: see `ids.SubmissionTokens` for "#", and `web.route.RouteRequest.submission_token` for "="
-_match_numbered_token = re.compile(r"([0-9a-f]{32})([#=])([0-9]{1,15})").fullmatch
+#: see `ids.SubmissionTokens` for "#", `web.route.RouteRequest.submission_token` for "=", and `outbox_token` for "@"
+_match_numbered_token = re.compile(r"([0-9a-f]{32})([#=@])([0-9]{1,15})").fullmatch
 _encode = msgpack.Encoder().encode
 _templates = Cache[Hashable, Template](64 << 20)  #: the templates that have passed the checks
 
@@ -472,7 +472,8 @@ def token_of(text: str, at_ms: Millis, job_id: str) -> Token:
     project = names.project_in(job_id)
     found = _match_numbered_token(text)
     if found is not None:
-        return Token(names.key_of(project, found[1]), int(found[3]), at_ms, found[2] == "=")
+        key, mark, number = found[1], found[2], int(found[3])
+        return Token(names.key_of(project, key), number, at_ms, mark != "#", mark == "@")
     Length(1, TOKEN_CHARS_MAX).check("token", text)
     return Token(names.key_of(project, f"{text}/{names.bare(job_id)}"), 0, at_ms)
 

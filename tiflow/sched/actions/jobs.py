@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.sched.actions import calls, inputs, limits, ordered_limits
-from tiflow.sched.actions.duplicates.repeated_starts import Token, check_not_forgotten, drop_oldest_receipt, take_id
+from tiflow.sched.actions.duplicates.repeated_starts import Token, check_not_forgotten, make_room, take_id
 from tiflow.sched.actions.duplicates.unique_jobs import join_or_make_way
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import find_template, handlers_above, options_of
@@ -64,10 +64,11 @@ def start(
         take_id(state, request, job, level)
 
     if receipt is None and len(state.receipts) >= state.bounds.receipts_max:
-        drop_oldest_receipt(state)
+        make_room(state, token)
     expiry_ms = state.clock.now_ms + state.bounds.repeat_window_ms
     check_at_ms = expiry_ms - expiry_ms % _RECEIPT_STEP_MS + _RECEIPT_STEP_MS
-    return state.receipts.put(Receipt(token.client, token.number, job.uid, job.request.id, is_new, check_at_ms))
+    receipt = Receipt(token.client, token.number, job.uid, job.request.id, is_new, check_at_ms, token.is_of_outbox)
+    return state.receipts.put(receipt)
 
 
 def create(

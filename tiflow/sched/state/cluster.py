@@ -81,6 +81,7 @@ class Cluster(Record, frozen=True):
     #: By the address of a master, how far its wall clock is ahead of log time at most.
     clock_offsets_ms: Annotated[dict[str, int], Since(2)] = {}
     disputed_outage: Annotated[DisputedOutage | None, Since(2)] = None
+    outbox_receipts_from_ms: Annotated[Millis, Since(2)] = 0  #: like `receipts_from_ms`; see `Receipt.is_of_outbox`
 
 
 class KeyParameter(Record, frozen=True):
@@ -314,6 +315,9 @@ class Receipt(Record, frozen=True):
     job_id: str
     is_new: bool  #: False if the call has joined a job with the same `unique` key or id
     check_at_ms: Millis
+    #: Whether it answers a row of an outbox. Such receipts displace only each other. They do not expire, because a
+    #: row may be repeated after an outage of any length, so `check_at_ms` only gives their order.
+    is_of_outbox: Annotated[bool, Since(2)] = False
 
 
 class TakenId(Record, frozen=True):
@@ -373,7 +377,7 @@ class Bounds(Struct, frozen=True):
     slice_rows: int = 100  #: rows that one slice of a chore handles
     ended_jobs_max: int = 10_000  #: with more ended jobs in the state, the oldest are archived early
     ended_kept_ms: Millis = 300_000  #: how long an ended job normally stays in the state
-    receipts_max: int = 50_000
+    receipts_max: int = 50_000  #: for outboxes, and again for all other starts
     repeat_window_ms: Millis = 24 * 3_600_000  #: how long a client may repeat a `start`
     unused_kept_ms: Millis = 3_600_000  #: how long unused templates and limits are kept
     dependents_max: int = 100_000  #: inputs that wait for one source

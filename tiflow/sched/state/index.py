@@ -167,6 +167,7 @@ class Index:
         self.timers: SortedSet[Alarm] = SortedSet()  #: in log time
         self.wall_timers: SortedSet[Alarm] = SortedSet()
         self.receipts: SortedSet[Alarm] = SortedSet()  #: in log time; also tells which receipt is the oldest
+        self.outbox_receipts: SortedSet[Alarm] = SortedSet()  #: these are not in `receipts`, and are never due
         self.chores: OrderedDict[ChoreKey, None] = OrderedDict()  #: in the order in which they are done
         self.chores_by_call = Counter[int]()
 
@@ -739,9 +740,11 @@ class Index:
         if old is not None and new is not None and old.check_at_ms == new.check_at_ms:
             return
         if old is not None:
-            self.receipts.update((old.check_at_ms, Timer.RECEIPT, old.client), -1)
+            receipts = self.outbox_receipts if old.is_of_outbox else self.receipts
+            receipts.update((old.check_at_ms, Timer.RECEIPT, old.client), -1)
         if new is not None:
-            self.receipts.update((new.check_at_ms, Timer.RECEIPT, new.client), 1)
+            receipts = self.outbox_receipts if new.is_of_outbox else self.receipts
+            receipts.update((new.check_at_ms, Timer.RECEIPT, new.client), 1)
 
     def _count_timer(self, at_ms: Millis, timer: Timer, key: Any, sign: int) -> None:
         if at_ms:

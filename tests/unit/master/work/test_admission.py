@@ -363,3 +363,12 @@ def test_async_calls_of_a_script_share_a_process_unless_its_settings_differ(othe
     second = start(cluster, JobSpec("second", replace(task, **other)))
 
     assert (first.lease.seat == second.lease.seat) == shares
+
+
+def test_the_receipts_of_outboxes_and_of_other_starts_do_not_displace_each_other():
+    cluster = Cluster(receipts_max=1)
+    start(cluster, JobSpec("rest", TASK), f"{KEY}=7")
+    start(cluster, JobSpec("first-row", TASK), f"{'1' * 32}@0")
+    start(cluster, JobSpec("second-row", TASK), f"{'2' * 32}@0")
+    assert {receipt.job_id for receipt in cluster.state.receipts.values()} == {"rest", "second-row"}
+    assert cluster.state.cluster_row.receipts_from_ms == 0

@@ -15,6 +15,8 @@ class Migration(migrations.Migration):  # type: ignore[misc]
                 ("signature", models.CharField(max_length=64)),
                 ("error", models.TextField()),
                 ("retry_at_ms", models.BigIntegerField()),
+                ("sent_at_ms", models.BigIntegerField()),
+                ("open_sends", models.IntegerField()),
             ],
             options={"db_table": "tiflow_outbox"},
         ),

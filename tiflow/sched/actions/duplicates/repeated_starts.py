@@ -3,7 +3,7 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import Call, CallRequest
@@ -24,6 +24,7 @@ class Token(Struct, frozen=True):
     number: int
     at_ms: Millis  #: log time at which the client first sent the request
     is_idempotency_key: bool = False
+    is_of_outbox: bool = False  #: whether that key stands for a row of an outbox; see `Receipt.is_of_outbox`
 
 
 def check_not_forgotten(state: State, request: CallRequest, token: Token, receipt: Receipt | None) -> None:
@@ -36,11 +37,22 @@ def check_not_forgotten(state: State, request: CallRequest, token: Token, receip
         )
     if receipt is not None:
         return
+    if token.is_of_outbox:
+        _check_row_not_forgotten(state, token)
+        return
     age_ms = state.clock.now_ms - token.at_ms
     if age_ms > state.bounds.repeat_window_ms or token.at_ms < state.cluster_row.receipts_from_ms:
         raise FailedPrecondition(
             f"job {request.id}: the request is {age_ms // 1_000} s old, so the cluster cannot tell whether the job "
             "has already run; check that the clocks of the client and the masters agree"
+        )
+
+
+def _check_row_not_forgotten(state: State, token: Token) -> None:
+    if token.at_ms < state.cluster_row.outbox_receipts_from_ms:
+        raise InvalidArgument(
+            "the row was sent too long ago for the cluster to remember it, so the job may have run already; if so, "
+            "delete the row, and otherwise retry with allow_old=true"
         )
 
 
@@ -52,9 +64,18 @@ def take_id(state: State, request: CallRequest, joined: Call, level: Level) -> N
         state.taken_ids.put(TakenId(request.id, joined.uid, check_at_ms, request.project))
 
 
-def drop_oldest_receipt(state: State) -> None:
-    check_at_ms, _, client = state.index.receipts.first
+def make_room(state: State, token: Token) -> None:
+    """Drop the oldest receipt of the token's kind, if there is no room for another receipt of that kind."""
+    receipts = state.index.outbox_receipts if token.is_of_outbox else state.index.receipts
+    if receipts.size < state.bounds.receipts_max:
+        return
+    check_at_ms, _, client = receipts.first
     state.receipts.delete(client)
+
+    cluster = state.cluster_row
     written_before_ms = min(check_at_ms - state.bounds.repeat_window_ms, state.clock.now_ms + 1)
-    if written_before_ms > state.cluster_row.receipts_from_ms:
-        state.cluster.put(replace(state.cluster_row, receipts_from_ms=written_before_ms))
+    if token.is_of_outbox:
+        if written_before_ms > cluster.outbox_receipts_from_ms:
+            state.cluster.put(replace(cluster, outbox_receipts_from_ms=written_before_ms))
+    elif written_before_ms > cluster.receipts_from_ms:
+        state.cluster.put(replace(cluster, receipts_from_ms=written_before_ms))

@@ -42,6 +42,7 @@ def begin(state: State, cluster_id: str, origin: str, next_uid: int) -> None:
     state.next_uid = max(state.next_uid, next_uid)
     histories = History(cluster_id), History("", after=state.next_uid - 1)
     cluster = replace(cluster, origin=origin, restored_from=cluster_id, is_restoring=True, histories=histories)
+    cluster = replace(cluster, outbox_receipts_from_ms=state.clock.now_ms)  # the database has no such receipts
     state.cluster.put(replace(cluster, restored_at_ms=state.clock.wall_ms, is_paused=True))
 
 
