@@ -372,3 +372,11 @@ def test_the_receipts_of_outboxes_and_of_other_starts_do_not_displace_each_other
     start(cluster, JobSpec("second-row", TASK), f"{'2' * 32}@0")
     assert {receipt.job_id for receipt in cluster.state.receipts.values()} == {"rest", "second-row"}
     assert cluster.state.cluster_row.receipts_from_ms == 0
+
+
+def test_another_kind_of_token_cannot_take_over_the_receipt_of_an_outbox():
+    """That would corrupt the index of receipts, and evade their bound."""
+    cluster = Cluster()
+    start(cluster, JobSpec("row", TASK), f"{KEY}@0")
+    with pytest.raises(FailedPrecondition, match="already used for job row"):
+        start(cluster, JobSpec("other", TASK), f"{KEY}#1")

@@ -29,7 +29,7 @@ class Token(Struct, frozen=True):
 
 def check_not_forgotten(state: State, request: CallRequest, token: Token, receipt: Receipt | None) -> None:
     """Refuse a request that may have been answered before, if its receipt no longer exists."""
-    if receipt is not None and token.is_idempotency_key:
+    if receipt is not None and (token.is_idempotency_key or receipt.is_of_outbox):
         raise key_was_reused(receipt.job_id)
     if receipt is not None and token.number < receipt.number:
         raise FailedPrecondition(
