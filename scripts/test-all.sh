@@ -9,9 +9,9 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long chaos bench celery mysql outbox k8s docker pythons newest)
+release_parts=(long chaos bench celery mysql outbox k8s docker)
 # These parts mostly compute, so they run beside the others, in the time that those spend waiting.
-background_parts=(seeds release)
+background_parts=(seeds release pythons newest)
 
 part_long() { # the tests that are marked as tier 3: most pages of the docs and the dashboard, and long scenarios
     scripts/test-setup.sh 3
