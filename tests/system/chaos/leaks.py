@@ -19,6 +19,7 @@ from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.volumes import MIB
 from tests.system.chaos.deployed_app import NAME, SHOP
 from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, delete, patiently
+from tiflow.daemon.interpreter import GROWTH_BYTES_MIN
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.sandboxes.pool import FREE_MAX
 from tiflow.meta.archive_file import FILE_NAME
@@ -41,6 +42,8 @@ TOLERANCES = {
     "descriptors": 32,  # a channel keeps up to 16 connections for later requests
     "memory bytes": 48 * MIB,  # Python and malloc keep freed memory, and there are bounded caches
 }
+#: A master also keeps its cyclic garbage, until its memory has grown enough to justify a full collection.
+MASTER_TOLERANCES = TOLERANCES | {"memory bytes": TOLERANCES["memory bytes"] + GROWTH_BYTES_MIN}
 
 
 def measure(cluster: Cluster, name: str) -> Usage:
@@ -62,9 +65,9 @@ def measure(cluster: Cluster, name: str) -> Usage:
     }
 
 
-def excesses(name: str, usage: Usage, baselines: Sequence[Usage]) -> list[str]:
+def excesses(name: str, usage: Usage, baselines: Sequence[Usage], tolerances: Usage = TOLERANCES) -> list[str]:
     problems = []
-    for what, tolerance in TOLERANCES.items():
+    for what, tolerance in tolerances.items():
         baseline = max(one[what] for one in baselines)
         if usage[what] > baseline + tolerance:
             problems.append(f"{name} has {usage[what]:,} {what}; the baseline is {baseline:,}, plus {tolerance:,}")
@@ -139,7 +142,8 @@ class Leaks:
         for kind in self._kinds:
             baselines = [self.baseline[name] for name in kind]
             for name in kind:
-                problems += excesses(name, self.last[name], baselines)
+                tolerances = MASTER_TOLERANCES if name in self._cluster.masters else TOLERANCES
+                problems += excesses(name, self.last[name], baselines, tolerances)
         return problems
 
 
