@@ -31,8 +31,8 @@ SOURCES_BYTES_MAX = 32 << 20
 _specs: dict[str, object] = {}  #: the specs of the user's modules, by name; reloading a module replaces its spec
 _sources: code.Sources = {}  #: the sources as first sent, because a later edit does not change what this process runs
 
-# Python 3.11 fills these variables at their first use, without a lock, and that breaks a second thread that reads them
-# meanwhile. An import runs in only one thread.
+# Python 3.11 fills these variables at their first use, without a lock, and that breaks a second thread that reads
+# them meanwhile. An import runs in only one thread.
 sysconfig.get_config_vars()
 
 
