@@ -224,7 +224,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: Whether workers may be forks of a process that has imported the app. It always accompanies `program`.
     fork: Annotated[ForkMode, Since(2)] = "never"
 
-    _added_fields = ("rules", "identity", "fork")  # see `digests._record_values`
+    __added_fields__ = ("rules", "identity", "fork")  # see `digests._record_values`
 
 
 Work: TypeAlias = Command | Python
@@ -453,7 +453,7 @@ class TaskSpec(Record, frozen=True):
     lease_ms: Annotated[Millis, Between(0, LEASE_MS_MAX), Since(2)] = 0
     at_most_once: Annotated[bool, Since(2)] = False  #: whether an interrupted attempt fails instead of running again
 
-    _added_fields = ("lease_ms", "at_most_once")  # see `digests._record_values`
+    __added_fields__ = ("lease_ms", "at_most_once")  # see `digests._record_values`
 
     @property
     def threads(self) -> int:

@@ -182,4 +182,4 @@ class Deployment(Struct, frozen=True):
     commit: Commit | None = None  #: git commit of the version; None if it is unknown, or if nothing was deployed
     project: str = ""  #: project of the app
 
-    _added_fields = ("project",)  # see `digests._record_values`
+    __added_fields__ = ("project",)  # see `digests._record_values`

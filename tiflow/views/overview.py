@@ -24,7 +24,7 @@ class SimilarFailures(Struct, frozen=True):
     is_lower_bound: bool = False  #: whether there may be more jobs than `count`
     attempts: int = 0  #: for jobs that wait for a retry, a lower bound of the attempts that they have made together
 
-    _added_fields = ("attempts",)  # see `digests._record_values`
+    __added_fields__ = ("attempts",)  # see `digests._record_values`
 
 
 class Problem(Struct, frozen=True):
@@ -53,7 +53,7 @@ class Problem(Struct, frozen=True):
     similar: SimilarFailures | None = None
     is_kept: bool = True  #: False for a failed job with `keep=0`, which has expired at its end
 
-    _added_fields = ("is_kept",)  # see `digests._record_values`
+    __added_fields__ = ("is_kept",)  # see `digests._record_values`
 
 
 class Throughput(Struct, frozen=True):

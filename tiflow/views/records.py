@@ -175,7 +175,7 @@ class _NewerJobFields(Struct, frozen=True, kw_only=True):
     #: for a failed Celery task, the id of the job that retries it; otherwise "". Only from `Job.info` and lists
     continued_as: str = ""
 
-    _added_fields = ("retrying", "step_counts", "continued_as")  # see `digests._record_values`
+    __added_fields__ = ("retrying", "step_counts", "continued_as")  # see `digests._record_values`
 
 
 class JobInfo(_NewerJobFields, frozen=True):
@@ -559,7 +559,7 @@ class ExecutorInfo(Struct, frozen=True):
     dedicated_projects: tuple[str, ...] = ()
     dedicated_label: str = ""  #: name of the label that a task must select to run on the executor; "" if none
 
-    _added_fields = ("dedicated_projects", "dedicated_label")  # see `digests._record_values`
+    __added_fields__ = ("dedicated_projects", "dedicated_label")  # see `digests._record_values`
 
 
 class PeerInfo(Struct, frozen=True):
@@ -624,7 +624,7 @@ class MasterInfo(Struct, frozen=True):
     executor_certificates_due_ms: dict[str, Millis] = {}
     log_time_ms: Millis = 0  #: on the leader, the time by which the cluster counts deadlines
 
-    _added_fields = ("executor_certificates_due_ms", "log_time_ms")  # see `digests._record_values`
+    __added_fields__ = ("executor_certificates_due_ms", "log_time_ms")  # see `digests._record_values`
 
     @property
     def reachable(self) -> bool:

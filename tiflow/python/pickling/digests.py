@@ -174,7 +174,7 @@ class Digest:
         kind: type = type(value)
         if kind in copyreg.dispatch_table:
             reduced: Any = copyreg.dispatch_table[kind](value)
-        elif isinstance(value, Struct) and hasattr(kind, "_added_fields"):
+        elif isinstance(value, Struct) and hasattr(kind, "__added_fields__"):
             reduced = kind, _record_values(value)
         else:
             reduced = singletons.reduce(value) or value.__reduce_ex__(4)
@@ -252,8 +252,8 @@ def _pickle_key(label: str, parts: list[Any]) -> bytes:
 def _record_values(record: Any) -> list[Any]:
     """Return the values of a record as 0.1.0 has pickled them, followed by the added fields that are in use.
 
-    A public record lists the fields that it has gained since 0.1.0 in `_added_fields`. Such a field counts only if it
-    differs from its default, so a record that an earlier release has stored keeps its digest.
+    A public record lists the fields that it has gained since 0.1.0 in `__added_fields__`. Such a field counts only
+    if it differs from its default, so a record that an earlier release has stored keeps its digest.
     """
     kind: type = type(record)
     defaults = _added_defaults(kind)
@@ -268,7 +268,7 @@ def _record_values(record: Any) -> list[Any]:
 def _added_defaults(kind: Any) -> dict[str, Any]:
     by_name = {field.name: field for field in fields(kind)}
     defaults = {}
-    for name in kind._added_fields:
+    for name in kind.__added_fields__:
         field = by_name[name]
         defaults[name] = field.default if field.default_factory is NODEFAULT else field.default_factory()
     return defaults
