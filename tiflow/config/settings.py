@@ -25,7 +25,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.files import check_trusted
 from tiflow.spec import rules
 
-TTL_PER_STRETCH = 4  #: see `tiflow.master.sessions.leases`; part of the session protocol
+TTL_PER_STRETCH = 4  #: see `tiflow.master.sessions.lease_deadlines`; part of the session protocol
 SHARED_OVERRIDES = {
     "name": "name",
     "addr": "addr",

@@ -39,7 +39,7 @@ from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
-from tiflow.rpc.outage import Outage, keep_probing
+from tiflow.rpc.outage_probes import Outage, keep_probing
 from tiflow.rpc.request_timeouts import Patience, Wait
 from tiflow.rpc.status import (
     CallError,

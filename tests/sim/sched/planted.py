@@ -2,7 +2,7 @@
 
 from tests.sim.raft.planted import Edit, Plant
 from tests.sim.sched import catalog
-from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.lease_deadlines import Leases
 from tiflow.sched import entries
 from tiflow.sched.actions import attempts, calls, cancel_and_pause, executors, gangs, jobs, quotas, retries, settling
 from tiflow.sched.actions.busy import grace, held_workflows, spare_quantum

@@ -24,7 +24,7 @@ from tests.sim.sched.masters import Masters, Message
 from tests.sim.sched.oracle import Oracle, Violation, require
 from tests.sim.sched.workflows import SIGNAL_NAME
 from tests.sim.sched.world import Weather, World, crowded, draw, with_long_leases
-from tiflow.master.sessions import leases
+from tiflow.master.sessions import lease_deadlines
 from tiflow.sched import entries, leader
 from tiflow.sched.actions import app_versions, archive, maps, quotas
 from tiflow.sched.actions.data import results
@@ -49,7 +49,7 @@ SMALL_SIZES = {
     sorted_set: {"CHUNK_VALUES_MAX": 4},
     results: {"PAGE_BYTES": 200, "CHUNK_ITEMS": 16},
     unarchiving: {"BATCH_ROWS": 3},
-    leases: {"KILL_S": KILL_S},
+    lease_deadlines: {"KILL_S": KILL_S},
     quotas: {"RESERVE_MIN": 2},
     maps: {"CHUNK_ITEMS": 16},
 }

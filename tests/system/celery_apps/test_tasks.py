@@ -14,7 +14,7 @@ from kombu.exceptions import ContentDisallowed, OperationalError
 from tests.support.cluster import Cluster, eventually
 from tests.system.celery_apps.deployed import Shop
 from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown
-from tiflow.rpc.outage import Outage
+from tiflow.rpc.outage_probes import Outage
 
 WAIT_S = 60
 SETTINGS = """

@@ -23,7 +23,7 @@ from tiflow.client.shipping.refs import of_outcome
 from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
 from tiflow.python import calls
 from tiflow.python.future import JobFuture
-from tiflow.rpc import outage
+from tiflow.rpc import outage_probes
 from tiflow.rpc.api.blobs import FindBlobs
 from tiflow.rpc.api.cluster import HOLD_MS_MAX
 from tiflow.rpc.channel import Channel, ReplyStream
@@ -84,10 +84,10 @@ def network(request: pytest.FixtureRequest, master: Any, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(ReplyStream, "_send", send)
     monkeypatch.setattr(Channel, "duplex", duplex)
-    monkeypatch.setattr(outage, "PROBE_WAIT_S", 60)
+    monkeypatch.setattr(outage_probes, "PROBE_WAIT_S", 60)
     for module in ("rpc.to_masters", "client.job"):
         monkeypatch.setattr(f"tiflow.{module}.time", network)
-    monkeypatch.setattr(outage, "RECHECK_S", 60)  # each probe would advance the time
+    monkeypatch.setattr(outage_probes, "RECHECK_S", 60)  # each probe would advance the time
     master.get_result_store = lambda *_: ""
     master.add_job("a", 1)
     master.end("a", succeeded=1)
@@ -208,7 +208,7 @@ def test_no_start_is_sent_during_a_known_outage(client: Client, master: Any, net
 
 
 def test_an_idle_client_forgets_an_outage(client: Client, network: Network, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(outage, "RECHECK_S", 0.001)
+    monkeypatch.setattr(outage_probes, "RECHECK_S", 0.001)
     network.down_s = math.inf
     with pytest.raises(Unavailable):
         client.jobs()
@@ -239,14 +239,14 @@ def test_a_value_is_not_lost_because_a_new_leader_does_not_know_it_yet(monkeypat
 
 @pytest.fixture
 def silence(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    monkeypatch.setattr(outage, "PROBE_WAIT_S", 0.01)
+    monkeypatch.setattr(outage_probes, "PROBE_WAIT_S", 0.01)
     ended = threading.Event()
     yield ended
     ended.set()
 
 
 def test_threads_share_a_probe_whose_late_answer_ends_the_outage(silence: threading.Event):
-    known, probed = outage.Outage(""), []
+    known, probed = outage_probes.Outage(""), []
 
     def probe(address: str) -> bool:
         probed.append(address)
@@ -261,19 +261,19 @@ def test_threads_share_a_probe_whose_late_answer_ends_the_outage(silence: thread
 
 
 def test_a_silent_master_does_not_hide_the_recovery(silence: threading.Event):
-    known = outage.Outage("")
+    known = outage_probes.Outage("")
 
     eventually(lambda: known.is_over(["m1", "m2"], lambda address: address == "m2" or silence.wait()))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_does_not_rely_on_the_probe_of_its_parent(silence: threading.Event):
-    known = outage.Outage("")
+    known = outage_probes.Outage("")
     assert not known.is_over(["m1"], lambda _: silence.wait())
 
     pid = os.fork()
     if not pid:
-        outage.PROBE_WAIT_S = 30
+        outage_probes.PROBE_WAIT_S = 30
         os._exit(not known.is_over(["m1"], lambda _: True))
 
     assert os.waitpid(pid, 0)[1] == 0

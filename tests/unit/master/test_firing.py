@@ -8,8 +8,8 @@ from unittest.mock import Mock
 from tests.support.leader import WITHIN_S, FixedClocks, LoneRaft
 from tests.support.replica import lone_replica
 from tests.unit.master.scheduled import MINUTE_MS, put_schedule
-from tiflow.master.leader.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
-from tiflow.master.leader.schedules import ItemSupplier
+from tiflow.master.leader.item_reader import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
+from tiflow.master.leader.item_supplier import ItemSupplier
 from tiflow.master.leader.term import Term
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer

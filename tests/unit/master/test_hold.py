@@ -4,7 +4,7 @@ from random import Random
 
 from tests.unit.sched.support import Cluster
 from tiflow.master.sessions.hold import HoldTimer
-from tiflow.master.sessions.leases import Leases, margin_s
+from tiflow.master.sessions.lease_deadlines import Leases, margin_s
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.admin.cluster import extend_hold
 

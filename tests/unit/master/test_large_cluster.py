@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.leader import Stage
 from tiflow.exec.net.pace import BACKOFF, Pace
-from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.lease_deadlines import Leases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.sched.actions import executors

@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiflow.master.sessions.leases import Leases, margin_s
+from tiflow.master.sessions.lease_deadlines import Leases, margin_s
 
 TTL_S = 5.0
 

@@ -1,4 +1,4 @@
-"""The timing of a session. In a large cluster, the leader stretches it: see `tiflow.master.sessions.leases`."""
+"""The timing of a session. In a large cluster, the leader stretches it: see `master.sessions.lease_deadlines`."""
 
 from msgspec import Struct
 

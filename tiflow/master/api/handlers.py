@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from tiflow.master.api.access.joining import JoinService
+from tiflow.master.api.access.executor_certificates import JoinService
 from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.access.secrets import SecretService
 from tiflow.master.api.access.tickets import TicketService

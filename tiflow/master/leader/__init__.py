@@ -20,7 +20,7 @@ From the executors and clients to the state:
     full_disks.py     tells the planner which executors have no room on their disks
     progress.py       keeps the progress that tasks report, and `builds.py` records their builds
     clients/          adds the calls that clients submit, sends their outcomes, and keeps the clients' sessions
-    schedules.py      reads the items of scheduled runs, which `items.py` fetches from an executor
+    item_supplier.py  supplies the items of scheduled runs, which `item_reader.py` fetches from an executor
 
 A bug that one call triggers fails only that call, because the same call would otherwise stop each new leader in turn.
 """

@@ -18,7 +18,7 @@ from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.warm_ups import warm_ups
-from tiflow.master.sessions.leases import SMALL_CLUSTER
+from tiflow.master.sessions.lease_deadlines import SMALL_CLUSTER
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import bug_outcome, end_lease
 from tiflow.master.work.locations import location_of

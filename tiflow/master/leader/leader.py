@@ -18,14 +18,14 @@ from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.leader.clients.registry import Clients
 from tiflow.master.leader.dispatch import Dispatcher
-from tiflow.master.leader.executors.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.lease_renewal import ExecutorLeases
 from tiflow.master.leader.executors.registration import Registration
 from tiflow.master.leader.executors.session_reader import SessionReader
 from tiflow.master.leader.full_disks import Refusals
-from tiflow.master.leader.items import ItemReader
+from tiflow.master.leader.item_reader import ItemReader
+from tiflow.master.leader.item_supplier import ItemSupplier
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.quota_reserve import Reserve
-from tiflow.master.leader.schedules import ItemSupplier
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.waiting_tasks import Waits

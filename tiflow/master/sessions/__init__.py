@@ -6,9 +6,9 @@ executor opens a new session and tells the leader everything that it runs. `temp
 options the session has carried, so that a later assignment only names them.
 
 A lease is separate from the session. It is the executor's permission to run tasks until a deadline, and it continues
-while the executor reconnects. `leases.py` computes when the leader may safely assume that an executor has stopped its
-tasks, and `hold.py` extends all leases for a planned stop of the masters. Both are pure: their callers pass the time.
-`master_absence.py` notices when the masters could not renew leases, so that no executor is blamed.
+while the executor reconnects. `lease_deadlines.py` computes when the leader may safely assume that an executor has
+stopped its tasks, and `hold.py` extends all leases for a planned stop of the masters. Both are pure: their callers
+pass the time. `master_absence.py` notices when the masters could not renew leases, so that no executor is blamed.
 
 An executor may be faulty or hostile. `message_limits.py` limits a message before it is parsed, and `task_events.py`
 validates the reports about tasks, and records them. `tickets.py` uses the key that an executor has sent in

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from functools import partial
 from math import ceil
 
-from tiflow.master.sessions.leases import Leases, ttl_within_s
+from tiflow.master.sessions.lease_deadlines import Leases, ttl_within_s
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.admin.cluster import count_down_hold

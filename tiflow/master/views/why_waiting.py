@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.base.terminal import size, span
 from tiflow.base.values import show_duration
-from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.lease_deadlines import Leases
 from tiflow.master.views.jobs import rebuild_pause_reason, task_counts
 from tiflow.master.work.input_jobs import responsible_input
 from tiflow.master.work.locations import location_of

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from tiflow.base.values import parse_address
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
-from tiflow.master.api.access.joining import calls_from
+from tiflow.master.api.access.executor_certificates import calls_from
 from tiflow.master.auth import founding
 from tiflow.master.auth.founding import Founding
 from tiflow.master.context import Context

@@ -9,7 +9,7 @@ from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.archive.rebuild_report import rebuild_report
 from tiflow.master.context import Context
 from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
-from tiflow.master.sessions.leases import margin_s
+from tiflow.master.sessions.lease_deadlines import margin_s
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc.api.cluster import (
     FinalizeUpgrade,

@@ -11,7 +11,7 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.master.leader.dispatch import Dispatcher, leased_calls
-from tiflow.master.leader.executors.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.lease_renewal import ExecutorLeases
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb

@@ -11,7 +11,7 @@ from tiflow.errors import (
 from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.builds import note_builds
 from tiflow.master.leader.dispatch import leased_calls
-from tiflow.master.leader.executors.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.lease_renewal import ExecutorLeases
 from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.steps import StepRequests

@@ -13,7 +13,7 @@ from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import TiflowError
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.sessions.hold import HoldTimer
-from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.lease_deadlines import Leases
 from tiflow.master.sessions.master_absence import Absence
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
