@@ -10,7 +10,6 @@ import os
 import resource
 import time
 from collections.abc import Iterator
-from fnmatch import fnmatchcase
 from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING
@@ -23,15 +22,15 @@ from msgspec.structs import replace
 from tiflow.base.files import atomic_writer
 from tiflow.base.ids import new_uid
 from tiflow.base.values import parse_address
-from tiflow.config.executor import PASS_ENV, ExecutorConfig, check_executor
+from tiflow.config.executor import ExecutorConfig, check_executor
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
 from tiflow.daemon import eventloop
 from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.data.copy_detection import location
 from tiflow.exec.dev.protocol import DevSettings
-from tiflow.exec.dev.variables import developer_variables
 from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user
+from tiflow.exec.run.inherited_variables import inherited_by_tasks
 from tiflow.exec.sandboxes import confinement
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.exec.worker.protocol.settings import Settings
@@ -247,16 +246,10 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
 def _task_settings(
     config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None, dev: DevSettings | None
 ) -> Settings:
-    patterns = (*PASS_ENV, *config.pass_env)
-    passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in patterns)}
-    if dev is not None:
-        passed = developer_variables(dev)
-    if user:
-        passed |= user.variables
     return Settings(
         data_dir=data_dir,
         log_bytes_max=config.log_size_max.bytes,
         result_bytes_max=config.result_size_max.bytes,
-        env=passed | config.env,
+        env=inherited_by_tasks(config, user, dev),
         results_url=config.results.store,
     )

@@ -12,6 +12,7 @@ routes the supervisor's events to the driver that owns the child. Drivers tell t
     worker_pool         forks, reuses and ends worker processes
     fork_servers        starts and ends the processes that import a program once for all its workers
     worker_process      the agent's end of one worker process: its socket, shared memory and output
+    inherited_variables chooses the environment variables that tasks get from the executor
     gpu_gate            frees the devices of a batch before it starts, and reports tasks that find no device
     process_leases      tells the supervisor which processes have long leases
     warm_ups            starts the fork server of an app's new version before its first call
