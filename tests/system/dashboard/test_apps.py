@@ -1,6 +1,7 @@
 """The pages of apps and functions."""
 
 import json
+import re
 import shlex
 from pathlib import Path
 
@@ -124,8 +125,8 @@ def test_a_celery_app_leads_with_the_tasks_that_it_uses(person: Person, cluster:
 
     person.opens("apps/mail", "mail.send*celery.accumulate")
     person.chooses("mail.send", "link")
-    person.sees("Task of mail")
-    expect(person.page.get_by_text("(message")).to_have_count(0)
+    person.sees("Task of mail", "(message=")  # the failed call shows its argument, but the signature is hidden
+    expect(person.page.get_by_text(re.compile(r"\(message[^=]"))).to_have_count(0)
     expect(person.page.get_by_role("button", name="Start…")).to_have_count(0)
 
 

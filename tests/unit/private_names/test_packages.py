@@ -117,6 +117,7 @@ def test_the_compiled_parts_of_a_pydantic_model_are_not_data():
 
 
 async def test_grpc_logs_a_malformed_message_to_the_logger_that_daemons_silence(caplog: pytest.LogCaptureFixture):
+    caplog.set_level("ERROR", "grpc._cython.cygrpc")  # an earlier test may have silenced it in this process
     method = grpc.unary_unary_rpc_method_handler(asyncio.sleep, request_deserializer=int)
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("service", {"method": method})])
     port = server.add_insecure_port("127.0.0.1:0")
