@@ -6,6 +6,8 @@ from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.data.attempts import AttemptStore
+from tiflow.exec.data.disk_space import DiskSpace
+from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.linux.gpus import Gpus
@@ -46,6 +48,8 @@ class ExecutorContext:
     sandboxes: SandboxPool
     spool: ReportSpool
     ended_attempts: AttemptStore
+    index: JobIndex
+    disk_space: DiskSpace
     task_logs: TaskLogs
     channels: Channels
     masters: Masters

@@ -25,6 +25,8 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.copy_detection import installation, location
 from tiflow.exec.data.disk_monitor import DiskMonitor
+from tiflow.exec.data.disk_space import DiskSpace
+from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.data.shared_store_logs import COPIERS
 from tiflow.exec.data.task_logs import KEPT_BYTES_MAX, TaskLogs
 from tiflow.exec.linux import procs
@@ -105,12 +107,7 @@ class ExecutorProcess:
         self._runner = AgentRunner(context)
         self._blobs = self._runner.preparer.blobs
         self._session = LeaderSession(context, _identity(startup), self._runner, self._gate, SystemRandom())
-        self._disk = DiskMonitor(
-            context.data_dir,
-            config.retention,
-            running=context.agent.unfinished_tasks,
-            on_change=self._runner.set_health,
-        )
+        self._disk = DiskMonitor(context.data_dir, config.retention, self._runner.set_health)
         self._signals = asyncio.Semaphore(0)  #: counts SIGTERM and SIGINT; each ends one phase of the executor
 
     async def run(self) -> None:
@@ -119,6 +116,7 @@ class ExecutorProcess:
         # on a busy machine, a supervisor that is still starting would be killed as unresponsive
         await context.supervisor.pids()
         self._set_up_loop()
+        await context.index.open()
         async with self._serve_grpc(), self._serve_http():
             log.info(
                 "executor_started",
@@ -136,6 +134,7 @@ class ExecutorProcess:
                 context.tasks.cancel()
                 await self._runner.close()
                 await context.ended_attempts.close()
+                await context.index.close()
                 await context.channels.close()
             if not self._session.has_reports:
                 context.spool.remove()
@@ -183,16 +182,17 @@ class ExecutorProcess:
             return contextlib.nullcontext()
         from tiflow.exec.net.monitoring import ExecutorMonitoring  # only now, because the HTTP server needs memory
 
-        return ExecutorMonitoring(self._context, self._runner, self._session, self._disk).served(
-            address, self._startup.tls
-        )
+        return ExecutorMonitoring(self._context, self._runner, self._session).served(address, self._startup.tls)
 
     def _start_maintenance(self) -> None:
         """Start the loops that run until the executor stops."""
         context, enrollment = self._context, self._startup.enrollment
         context.tasks.spawn(self._disk.run())
         context.tasks.spawn(self._disk.watch_for_hangs(self._has_tasks, context.supervisor.dismiss))
-        context.tasks.spawn(self._runner.shares.run(context.agent.leases.assignments))
+        context.tasks.spawn(context.index.keep_writing())
+        context.tasks.spawn(context.index.keep_scanning())
+        context.tasks.spawn(context.disk_space.keep_room())
+        context.tasks.spawn(context.disk_space.watch_projects())
         context.tasks.spawn(LimitEnforcer(context, self._runner).run())
         context.tasks.spawn(Sampler(context, self._runner).run())
         context.tasks.spawn(certificate_expiry.warn(self._startup.tls, self._session.note_certificate))
@@ -295,19 +295,24 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
     channels = Channels(credentials)
     sandboxes = SandboxPool(data_dir, key, startup.tls, confinement.policy, confinement.uids, config.env)
     forks = ForkSupport(sandboxes.fork_obstacle(), confinement.policy.mounts)
+    agent = Agent(startup.slots, startup.gpus.devices)
+    index = JobIndex(data_dir)
     return ExecutorContext(
         config=config,
         uid=startup.uid,
         settings=replace(startup.settings, forks=forks),
         credentials=credentials,
-        agent=Agent(startup.slots, startup.gpus.devices),
+        agent=agent,
         gpus=startup.gpus,
         supervisor=startup.supervisor,
         sandboxes=sandboxes,
         spool=ReportSpool(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
+        index=index,
+        disk_space=DiskSpace(data_dir, config.retention, index, agent.unfinished_tasks),
         task_logs=TaskLogs(
             data_dir,
+            index,
             config.log_size_max.bytes,
             min(KEPT_BYTES_MAX, config.retention.logs_size.bytes // 10),
             config.results.store,

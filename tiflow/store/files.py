@@ -161,8 +161,7 @@ class BlobFiles:
     def room_bytes(self) -> int:
         """Return the disk space that new blobs may take; negative if the disk is too full already."""
         disk = os.statvfs(self.root if self._directories else os.path.dirname(self.root))
-        spare_bytes = min(disk.f_blocks * disk.f_frsize // 20, SPARE_BYTES_MAX)
-        return disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes - spare_bytes
+        return room_bytes(disk, self._reserve_bytes)
 
     def read(self, key: Key, offset: int, size_bytes: int) -> bytes:
         """Read part of a blob. Raises Damaged if the file is missing or too short."""
@@ -197,3 +196,9 @@ class BlobFiles:
 
     def _has_digest(self, key: Key) -> bool:
         return self.is_intact(Key(key.project, Blob(key.blob.sha256, os.stat(self.path(key)).st_size)))
+
+
+def room_bytes(disk: os.statvfs_result, reserve_bytes: int) -> int:
+    """Return the space of a disk that new data may take; negative if the disk is too full already."""
+    spare_bytes = min(disk.f_blocks * disk.f_frsize // 20, SPARE_BYTES_MAX)
+    return disk.f_bavail * disk.f_frsize - 2 * reserve_bytes - spare_bytes

@@ -4,6 +4,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import SLOWDOWN, eventually
+from tests.support.task_logs import logs_in
 
 pytestmark = pytest.mark.tier(2)
 
@@ -15,12 +16,8 @@ def test_the_logs_of_successes_push_out_only_each_other(new_cluster):
     cluster = new_cluster(masters=1, executors=1, patches=patches)
     say = tiflow.task(lambda number: print(f"call {number}") or 1 / number)
 
-    def logged() -> set[bytes]:
-        files = (cluster.data_dir("e1") / "logs").glob("*/*.out")
-        try:
-            return {file.read_bytes().strip() for file in files}
-        except FileNotFoundError:
-            return set()
+    def logged() -> set[str]:
+        return {text.strip() for name, text in logs_in(cluster.data_dir("e1")).items() if name.endswith(".out")}
 
     with tiflow.connect(cluster.master_addrs):
         assert isinstance(say.submit(0).exception(LONG_S), ZeroDivisionError)
@@ -28,4 +25,4 @@ def test_the_logs_of_successes_push_out_only_each_other(new_cluster):
         for number in (10, 11):
             say.submit(number).result(LONG_S)
 
-        eventually(lambda: logged() == {b"call 0", b"call 10", b"call 11"})
+        eventually(lambda: logged() == {"call 0", "call 10", "call 11"})

@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
+from tests.support.task_logs import logs_in
 from tests.support.work import marks
 from tiflow.errors import NotFound
 from tiflow.exec.reports import reporter
@@ -70,8 +71,9 @@ def test_results_and_logs_are_deleted_with_their_job(cluster: Cluster):
     for one in (job, talking, other):
         assert one.wait(timeout=20).state == "succeeded"
 
-    def kept(uid: int) -> list[Path]:
-        return [path for name in cluster.executors for path in cluster.data_dir(name).glob(f"*/{uid}")]
+    def kept(uid: int) -> list[Path | str]:
+        directories = map(cluster.data_dir, cluster.executors)
+        return [found for one in directories for found in (*one.glob(f"*/{uid}"), *logs_in(one, uid))]
 
     assert kept(job.uid)
     assert kept(talking.uid)
@@ -98,14 +100,9 @@ def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_
     eventually(lambda: "early" in cluster.cli("job", "logs", job.id).stdout)
     logged.touch()
     eventually(lambda: "between" in cluster.cli("job", "logs", job.id).stdout)
-    (task,) = job.tasks()
-    log = next(cluster.data_dir(task.executor).glob(f"logs/{job.uid}/0.1.out"))
-    eventually(lambda: Path(f"{log}.at").exists())
 
     recent = cluster.cli("job", "logs", job.id, "--task", "0", "--attempt", "1", "--since", "1h", check=True)
-    old = log.stat().st_mtime - 3_600
-    os.utime(log, (old, old))
-    nothing = cluster.cli("job", "logs", job.id, "--since", "10m", check=True)
+    nothing = cluster.cli("job", "logs", job.id, "--since", "1ms", check=True)
     go.touch()
     followed = cluster.cli("job", "logs", job.id, "-f", check=True)
 

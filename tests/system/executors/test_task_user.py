@@ -47,7 +47,8 @@ def cluster() -> Iterator[Cluster]:
 def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster):
     script = f"""
         cd {cluster.directory}
-        for path in key m1 e1 e1/logs e1/journal e1/executor.json e1/lock /proc/{cluster.pid("e1")}/environ; do
+        for path in key m1 e1 e1/logs e1/index e1/index/jobs.db e1/journal e1/executor.json e1/lock \
+                /proc/{cluster.pid("e1")}/environ; do
             test -r $path -o -w $path && echo $path
         done
         grep -e '^Cap[IPEA].*\t.*[1-9a-f]' /proc/self/status

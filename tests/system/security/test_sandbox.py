@@ -188,15 +188,16 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
         command(
             3, "sh", "-c", "mkdir out; echo kept >out/x; (sleep 0.1; echo late) &", outputs=("out",), grace_ms=60_000
         ),
+        command(10, "seq", "10000"),
         command(4, "sh", "-c", "exit 7"),
         command(5, "sh", "-c", "kill -USR1 $$"),
         python(8, "in_a_sandbox:allocate", path=[site.submit], ulimits=Ulimits(memory_bytes=32 << 20)),
     )
     assert "memory" in ends.pop().error.lower()
-    assert [end.error for end in ends] == ["", "", "exit code 7", "killed by SIGUSR1"]
+    assert [end.error for end in ends] == ["", "", "", "exit code 7", "killed by SIGUSR1"]
     assert (data / "results/2/0.1").stat().st_size > 2_000_000
     assert (data / "files/3/0.1/out/x").read_text() == "kept\n"
-    assert (data / "logs/3/0.1.out").read_text() == "late\n"
+    assert executor.logs(3)["0.1.out"] == "late\n"
     await eventually(lambda: leader.ends(1) or (site.sleeper(601) and site.sleeper(602)), WAIT_S)
     assert not leader.ends(1)
 
@@ -208,7 +209,8 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
         "journal": data / "journal",
         "result": data / "results/2/0.1",
         "output": data / "files/3/0.1/out/x",
-        "log": data / "logs/3/0.1.out",
+        "log": data / "logs/10/0.1.out",
+        "short logs": data / "index/jobs.db",
         "token": secret.parents[1] / "token",
         "work": secret,
     }
@@ -232,13 +234,13 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     ):
         (end,) = await site.run(attack)
         assert end.kind == "succeeded", end.error
-        check(json.loads((data / f"logs/{attack.fence}/0.1.out").read_text()), promised, row)
+        check(json.loads(executor.logs(attack.fence)["0.1.out"]), promised, row)
     if can_prefork(victim) and "uid" not in promised:  # tasks with their own uids never reuse a sandbox
         attack = command(9, "sh", "-c", 'exec "$@"', "sh", *argv, env=env)
         fence = await start_in_preforked_child(executor, leader, attack)
         await leader.until(lambda: leader.ends(fence), WAIT_S)
-        outcomes = json.loads((data / f"logs/{fence}/0.1.out").read_text())
-        assert failed(outcomes) == failed(json.loads((data / "logs/6/0.1.out").read_text()))
+        outcomes = json.loads(executor.logs(fence)["0.1.out"])
+        assert failed(outcomes) == failed(json.loads(executor.logs(6)["0.1.out"]))
 
     pending = int(Path(f"/proc/{victim}/status").read_text().partition("ShdPnd:")[2].split()[0], 16)
     if "signals" in promised or row == "ordinary-off":

@@ -1,6 +1,5 @@
 """`--set`, and what `job logs --tail` and `--timestamps` need from the log of an executor."""
 
-import time
 from pathlib import Path
 
 import pytest
@@ -51,23 +50,25 @@ def test_the_last_lines_are_found_across_blocks_and_segments(
 ):
     monkeypatch.setattr(logs, "_BLOCK_BYTES", 7)
     text = b"".join(b"%d\n" % number for number in range(200)) + end
-    log, reader = logs.BoundedLog(f"{tmp_path}/log", 1_024), logs.LogReader(f"{tmp_path}/log")
-    log.write(text)
+    log = logs.BoundedLog(f"{tmp_path}/0.1.out", 1_024)
+    log.write(text, 1)
     log.close()
+    reader = logs.LogReader(logs.Content.of_files(f"{tmp_path}/0.1.out"))
 
     reader.skip_to_last_lines(lines)
 
     assert b"".join(iter(lambda: reader.read(100), b"")) == b"".join(text.splitlines(True)[::-1][:lines][::-1])
 
 
-def test_output_has_the_time_when_it_was_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    log, reader = logs.BoundedLog(f"{tmp_path}/log", 1_024), logs.LogReader(f"{tmp_path}/log")
-    for now_s, data in ((10, b"a\n"), (10.5, b"b\n"), (20, b"c\n"), (30, b"d\n")):
-        with monkeypatch.context() as patch:
-            patch.setattr(time, "monotonic", lambda now_s=now_s: now_s)
-            patch.setattr(time, "time_ns", lambda now_s=now_s: int(now_s * 1e9))
-            log.write(data)
+@pytest.mark.parametrize("is_short", [False, True])
+def test_output_has_the_time_when_it_was_written(tmp_path: Path, is_short: bool):
+    log, short_log = logs.BoundedLog(f"{tmp_path}/0.1.out", 1_024), b""
+    for at_ms, data in ((10_000, b"a\n"), (10_500, b"b\n"), (20_000, b"c\n"), (30_000, b"d\n")):
+        log.write(data, at_ms)
+        short_log += logs.chunk(data, at_ms)
     log.close()
+    content = logs.Content.of_short_log(short_log) if is_short else logs.Content.of_files(f"{tmp_path}/0.1.out")
+    reader = logs.LogReader(content)
 
     assert reader.with_times(reader.read(5)) == [(b"a\nb\n", 4, 10_000), (b"c", 5, 20_000)]
     assert reader.with_times(reader.read(5)) == [(b"\n", 6, 20_000), (b"d\n", 8, 30_000)]

@@ -107,7 +107,7 @@ async def test_an_executor_without_room_for_a_copy_leaves_the_tasks_to_others(tm
     spec = TaskSpec(Command(("true",)), files=Files("/", "/app", is_sent=True), attachments=(pack,))
 
     with pytest.raises(NoSpace, match="the copy of working_dir and inputs needs"):
-        TaskFiles(context_in(tmp_path), list).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
+        await TaskFiles(context_in(tmp_path), list).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
 
 
 async def test_a_step_counts_on_the_copy_of_another_step_but_not_on_that_of_its_workflow(tmp_path: Path):
@@ -121,10 +121,10 @@ async def test_a_step_counts_on_the_copy_of_another_step_but_not_on_that_of_its_
     in_use = [assignment("workflow")]
     task_files = TaskFiles(context_in(tmp_path), lambda: in_use)
     with pytest.raises(NoSpace):
-        task_files.prepare(assignment("step"))
+        await task_files.prepare(assignment("step"))
 
     in_use.append(assignment("step"))
-    assert task_files.prepare(assignment("step")).packs
+    assert (await task_files.prepare(assignment("step"))).packs
 
 
 def test_the_blob_depends_on_content_and_executable_bits_only(tmp_path: Path):

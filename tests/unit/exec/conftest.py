@@ -24,11 +24,14 @@ from tests.support.forked import Forked
 from tests.support.hanging import HangingShare, hanging_share
 from tests.support.leftovers import remove_cgroup
 from tests.support.ports import free_port
+from tests.support.task_logs import logs_in
 from tests.unit.exec.fake_leader import FakeLeader, eventually
-from tiflow.config.executor import ExecutorConfig
+from tiflow.config.executor import ExecutorConfig, RetentionConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data.disk_space import DiskSpace
+from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.sandboxes.pool import SandboxPool
@@ -247,6 +250,10 @@ class Executor:
     def supervisor(self) -> int:
         return first_child(self.reaper)
 
+    def logs(self, job_uid: int | None = None) -> dict[str, str]:
+        """See `logs_in`."""
+        return logs_in(self.data_dir, job_uid)
+
     def signal(self, signum: int) -> None:
         self.seen.update(descendants(self.process.pid))
         self.process.send_signal(signum)
@@ -294,9 +301,8 @@ async def start_in_preforked_child(executor: Executor, leader: FakeLeader, model
         copy.spec = msgspec.msgpack.encode(spec)
         copy.fence = copy.job_uid = fence = next(_FENCES)
         leader.assign(copy)
-        log = executor.data_dir / f"logs/{fence}/0.1.err"
-        await eventually(lambda: log.exists() or leader.ends(fence), 30 * SLOWDOWN)  # noqa: B023
-        if log.exists():
+        await eventually(lambda: leader.ends(fence) or "0.1.err" in executor.logs(fence), 30 * SLOWDOWN)  # noqa: B023
+        if "0.1.err" in executor.logs(fence):
             return fence
     raise AssertionError("no command has run in a preforked child")
 
@@ -396,6 +402,7 @@ async def leader(lead: Callable[..., Any]) -> FakeLeader:
 
 def context_in(data_dir: Path, **parts: Any) -> ExecutorContext:
     """Return the context of an executor without a supervisor or a network. `parts` replace its components."""
+    index = JobIndex(str(data_dir))
     defaults = {
         "config": ExecutorConfig(),
         "uid": "u1",
@@ -406,7 +413,9 @@ def context_in(data_dir: Path, **parts: Any) -> ExecutorContext:
         "sandboxes": sandboxes_in(data_dir),
         "spool": ReportSpool(str(data_dir / "journal")),
         "ended_attempts": Mock(),
-        "task_logs": TaskLogs(str(data_dir), 1 << 20),
+        "index": index,
+        "disk_space": DiskSpace(str(data_dir), RetentionConfig(), index, dict),
+        "task_logs": TaskLogs(str(data_dir), index, 1 << 20),
         "channels": Mock(),
         "masters": Mock(),
         "tasks": Scope("test"),

@@ -42,9 +42,9 @@ async def test_a_command_gets_its_index_item_and_environment(start, leader):
 
     assert leader.ends()[1, 0].kind == "succeeded"
     assert (leader.ends()[1, 1].error, leader.ends()[1, 1].exit_code) == ("exit code 1: oops", 1)
-    assert (executor.data_dir / "logs/1/0.1.out").read_text() == "0 {index} 0 j7 m0\n"
-    assert (executor.data_dir / "logs/1/1.1.out").read_text() == '1 {"k":1} 1 j7 m1\n'
-    assert (executor.data_dir / "logs/1/1.1.err").read_text() == "oops\n"
+    assert executor.logs(1)["0.1.out"] == "0 {index} 0 j7 m0\n"
+    assert executor.logs(1)["1.1.out"] == '1 {"k":1} 1 j7 m1\n'
+    assert executor.logs(1)["1.1.err"] == "oops\n"
 
 
 async def test_an_item_does_not_become_code_of_a_script(start, leader, tmp_path):
@@ -56,7 +56,7 @@ async def test_an_item_does_not_become_code_of_a_script(start, leader, tmp_path)
     await leader.until(lambda: len(leader.ends()) == 4)
 
     assert not (tmp_path / "ran").exists()
-    assert (executor.data_dir / "logs/1/0.1.out").read_text() == "/a/ü-1.txt 5 7\n"
+    assert executor.logs(1)["0.1.out"] == "/a/ü-1.txt 5 7\n"
     for index in (1, 2, 3):
         assert leader.ends()[1, index].final
         assert "would be split or run as code" in leader.ends()[1, index].error
@@ -169,7 +169,7 @@ async def test_files_that_match_outputs_are_kept_and_the_others_are_removed_and_
     kept = {str(path.relative_to(executor.data_dir)) for path in executor.data_dir.glob("files/*/*/**/*.csv")}
     assert kept == {f"files/1/{index}.1/{name}" for index in (0, 1) for name in ("a/b/c.csv", "d.csv")}
     assert leader.ends()[1, 0].results == leader.ends()[2, 0].results != b"", "the masters know where files are"
-    assert (executor.data_dir / "logs/1/0.1.err").read_text() == (
+    assert executor.logs(1)["0.1.err"] == (
         "tiflow: removed with the task's directory: e.csv, f (13 bytes); `outputs` keeps files\n"
     )
     await eventually(lambda: not any((executor.data_dir / "work").glob("*/c*")))
@@ -247,7 +247,7 @@ async def test_background_processes_get_the_grace_period_while_other_commands_en
 
     assert leader.results(1) == {0: "all\n"}
     assert [leader.ends()[fence, 0].kind for fence in (2, 3)] == ["succeeded", "canceled"]
-    assert "background processes of this command were killed" in (executor.data_dir / "logs/2/0.1.err").read_text()
+    assert "background processes of this command were killed" in executor.logs(2)["0.1.err"]
 
 
 async def test_the_program_in_a_stopped_script_gets_the_grace_period(start, leader, tmp_path):
@@ -375,7 +375,7 @@ async def test_each_attempt_has_an_empty_working_directory_of_its_own(start, lea
     assert [names for names, _ in places.values()] == [[]] * 20
     work = executor.data_dir / "work"
     assert {str(Path(place).parents[1]) for _, place in places.values()} == {str(work)}
-    shown = [(executor.data_dir / f"logs/2/{i}.1.out").read_text().splitlines() for i in range(4)]
+    shown = [executor.logs(2)[f"{i}.1.out"].splitlines() for i in range(4)]
     assert all(len(lines) == 1 and Path(lines[0]).match(f"{work}/*/c*") for lines in shown), shown
     assert len({lines[0] for lines in shown}) == 4
     await eventually(
@@ -433,7 +433,7 @@ async def test_a_segfault_is_reported_and_fails_only_its_attempt(start, leader, 
         (1, 1): "worker was killed by SIGSEGV",
         (2, 0): "killed by SIGSEGV",
     }
-    assert "Fatal Python error: Segmentation fault" in (executor.data_dir / "logs/1/1.1.err").read_text()
+    assert "Fatal Python error: Segmentation fault" in executor.logs(1)["1.1.err"]
 
 
 async def test_cpu_time_and_memory_of_an_attempt_are_reported(start, leader, tasks):
@@ -477,5 +477,5 @@ async def test_an_executor_raises_its_own_limit_of_open_files_and_not_that_of_it
     await leader.until(lambda: len(leader.ends(1)) == 60, 30.0)
 
     assert {end.kind for end in leader.ends(1).values()} == {"succeeded"}
-    logs = [path.read_text() for path in (executor.data_dir / "logs/1").iterdir()]
+    logs = list(executor.logs(1).values())
     assert logs == ["128\n"] * 120

@@ -354,8 +354,7 @@ async def test_an_executor_restarts_when_its_supervisor_dies_and_releases_tasks_
     leader.assign(command(3, "sh", "-c", "ulimit -Sn; env"))
     await leader.until(lambda: leader.ends(3))
     assert executor.process.poll() is None
-    output = (executor.data_dir / "logs").rglob("*.out")
-    files, *variables = "".join(path.read_text() for path in output).splitlines()
+    files, *variables = executor.logs(3)["0.1.out"].splitlines()
     assert int(files) == resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     assert not any(variable.startswith("GRPC") for variable in variables)
 

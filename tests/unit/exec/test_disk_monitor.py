@@ -17,7 +17,7 @@ async def test_a_hang_is_noticed_although_it_blocks_the_event_loop(tmp_path: Pat
     monkeypatch.setattr(disk_monitor, "HANG_S", 0.01)
     probe = layout.probe_path(str(tmp_path))
     os.mkfifo(probe)  # opening it for writing hangs until it has a reader
-    monitor = disk_monitor.DiskMonitor(str(tmp_path), RetentionConfig(), running=dict, on_change=print)
+    monitor = disk_monitor.DiskMonitor(str(tmp_path), RetentionConfig(), on_change=print)
     is_blocked, is_noticed = threading.Event(), threading.Event()
 
     async def block_the_loop() -> int:

@@ -29,12 +29,12 @@ async def test_a_durable_result_waits_for_room_beyond_the_time_limit(
     subprocess.run(["mount", "-o", "remount,nr_inodes=1", small_disk], check=True)
     store = small_disk if full == "store" else tmp_path / "store"
     settings = {"results": {"store": f"file://{store}"}}
-    await start(leader, slots=4, data_dir=data_dir, **settings)
+    executor = await start(leader, slots=4, data_dir=data_dir, **settings)
     single = {"count": 1, "timeout_ms": 4 * TASK_TIMEOUT_MS}
 
     leader.assign(python(1, "tasks:big", path=[tasks], items=msgpack.encode([20_000]), **single))
     leader.assign(assignment(2, Command(("head", "-c", "20000", "/dev/zero"), result="stdout"), 0, 1, **single))
-    await eventually(lambda: leader.ends() or sum(map(waits, data_dir.glob("logs/*/*.err"))) == 2)
+    await eventually(lambda: leader.ends() or sum(map(waits, executor.logs().values())) == 2)
     leader.assign(command(4, "sleep", "60", **single))
     await leader.until(lambda: leader.ends())
     assert {key: end.error for key, end in leader.ends().items()} == {
@@ -46,8 +46,8 @@ async def test_a_durable_result_waits_for_room_beyond_the_time_limit(
     assert [leader.ends()[fence, 0].kind for fence in (1, 2)] == ["succeeded"] * 2
 
 
-def waits(log: Path) -> bool:
-    return "waiting for room" in log.read_text()
+def waits(log: str) -> bool:
+    return "waiting for room" in log
 
 
 def test_a_command_does_not_wait_for_room_if_a_part_of_its_stdout_is_lost(tmp_path: Path):
@@ -56,7 +56,7 @@ def test_a_command_does_not_wait_for_room_if_a_part_of_its_stdout_is_lost(tmp_pa
     stdout.write(b"lost")
 
     with pytest.raises(OSError, match="No space") as raised:
-        stdout.store(Mock(), AttemptKey(1, 0, 1), is_durable=True)
+        stdout.store(Mock(), AttemptKey(1, 0, 1), print, is_durable=True)
 
     stdout.close()
     assert not is_out_of_room(raised.value)

@@ -25,14 +25,15 @@ async def test_results_and_logs_of_a_deleted_job_are_removed(start, leader, task
     leader.assign(python(1, "tasks:big", path=[tasks], items=msgpack.encode([1_000])))
     leader.assign(command(2, "echo", "x"))
     leader.assign(command(3, "echo", "x"))
-    await leader.until(lambda: len(leader.ends()) == 3)
+    leader.assign(command(4, "seq", "10000"))
+    await leader.until(lambda: len(leader.ends()) == 4)
 
-    leader.send(deleted=pb.Deleted(job_uids=[1, 2, 99]))
+    leader.send(deleted=pb.Deleted(job_uids=[1, 2, 4, 99]))
 
     def kept():
-        return sorted(path.name for kind in ("results", "logs") for path in (executor.data_dir / kind).glob("[0-9]*"))
+        return [*executor.logs(), *executor.data_dir.glob("results/*"), *executor.data_dir.glob("logs/[0-9]*")]
 
-    await eventually(lambda: kept() == ["3"])
+    await eventually(lambda: kept() == ["3/0.1.out"])
     leader.send(redirect=pb.Redirect(leader=leader.address))  # a new session begins with a list of kept jobs
     await leader.until(lambda: leader.kept[-1] == [3])
 

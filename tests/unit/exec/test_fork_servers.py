@@ -93,7 +93,7 @@ async def test_a_process_with_a_thread_or_a_connection_is_not_forked(start, lead
         first, second = await run(f"unsafe{uid}:f", 2, job_uid=uid)
 
         assert first[0] == first[1] != second[0] == second[1]
-        assert obstacle in (executor.data_dir / f"logs/{uid}/0.1.err").read_text()
+        assert obstacle in executor.logs(uid)["0.1.err"]
 
 
 async def test_a_fork_crashes_stops_and_dies_like_any_worker(start, leader, tasks, run):
@@ -187,7 +187,7 @@ async def test_calls_share_one_import_and_outlive_their_server(start, leader, ta
     assert (await app.result(4))[0] != server
     app.open("call")
     assert await app.result(1) == (server, worker)
-    assert (executor.data_dir / "logs/1/0.1.out").read_text() == "importing\n"
+    assert executor.logs(1)["0.1.out"] == "importing\n"
 
 
 @pytest.mark.parametrize("moment", ["import", "before", "after_in_child"])
@@ -304,4 +304,4 @@ async def test_a_log_handler_of_the_imports_keeps_shared_calls_apart(start, lead
 
     for fence in (1, 2):
         assert await app.result(fence) == (True, False)
-        assert (executor.data_dir / f"logs/{fence}/0.1.err").read_text() == "called\n"
+        assert executor.logs(fence)["0.1.err"] == "called\n"

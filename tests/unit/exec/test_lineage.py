@@ -63,6 +63,14 @@ def test_a_crash_at_any_step_mixes_nothing(tmp_path: Path, monkeypatch: pytest.M
         assert join(directory, "a", after) == {11: after[-1][0]}
 
 
+def test_a_restart_in_the_same_cluster_lists_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    join(tmp_path, "a", EARLY, 11)
+    monkeypatch.delattr(os, "listdir")
+    monkeypatch.delattr(os, "scandir")
+
+    assert not LineageStore(str(tmp_path)).join("a", EARLY)
+
+
 def test_data_without_a_record_stays_in_use_but_a_damaged_record_is_an_error(tmp_path: Path):
     join(tmp_path, "a", A, 11)
     (tmp_path / "histories.json").write_bytes(bytes(50))
@@ -79,7 +87,7 @@ def test_an_attempt_that_a_restored_cluster_repeats_has_only_its_own_files(tmp_p
     for name in ("old", "new"):
         (work / name).touch()
         output_files.collect(str(work), ["*"], layout.new_files(sandbox, 0, 1))
-        persist.store_files(sandbox, persist.AttemptKey(7, 0, 1))
+        persist.store_files(sandbox, persist.AttemptKey(7, 0, 1), print)
 
     assert os.listdir(tmp_path / "files/7/0.1") == ["new"]
 

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.task_logs import logs_in
 from tiflow.exec.agent.actions import EndedAttempt
-from tiflow.exec.data import logs
-from tiflow.exec.data.logs import BoundedLog, LogReader
+from tiflow.exec.data.index.job_index import JobIndex
+from tiflow.exec.data.logs import BoundedLog, Content, LogReader
 from tiflow.exec.data.task_logs import AttemptOutput, TaskLogs
-from tiflow.spec.idempotency_keys import FIRST_FENCE_MAX
 
 STEPS = st.lists(st.one_of(st.integers(1, 3_000), st.just("read")), max_size=30)
 
@@ -29,14 +29,15 @@ def kept(directory):
 @given(steps=STEPS, bytes_max=st.sampled_from([1_024, 2_000, 1 << 20]), tail=st.sampled_from([None, 100, 5_000]))
 def test_a_reader_gets_the_kept_output_and_the_size_of_the_dropped_output(tmp_path_factory, steps, bytes_max, tail):
     directory = tmp_path_factory.mktemp("log")
-    log, reader = BoundedLog(f"{directory}/0.1.out", bytes_max), LogReader(f"{directory}/0.1.out")
+    log, reader = BoundedLog(f"{directory}/0.1.out", bytes_max), LogReader(Content())
     written, at = 0, 0
 
     for step in [*steps, "read"]:
         if step != "read":
-            log.write(text(written, step))
+            log.write(text(written, step), 1)
             written += step
             continue
+        reader.content = Content.of_files(f"{directory}/0.1.out")
         if tail is not None and at == 0:
             reader.begin_at_tail(tail)
             at = written - min(tail, kept(directory))
@@ -54,11 +55,14 @@ def test_a_reader_gets_the_kept_output_and_the_size_of_the_dropped_output(tmp_pa
 
 def test_a_reader_that_is_too_slow_continues_with_the_oldest_kept_output(tmp_path):
     path = f"{tmp_path}/0.1.out"
-    log, reader = BoundedLog(path, 2_000), LogReader(path)
-    log.write(text(0, 900))
+    log = BoundedLog(path, 2_000)
+    log.write(text(0, 900), 1)
+    reader = LogReader(Content.of_files(path))
     assert reader.read(500) == text(0, 500)
 
-    log.write(text(900, 5_000))
+    log.write(text(900, 5_000), 1)
+    assert reader.read(500) == b""
+    reader.content = Content.of_files(path)
 
     note, data = reader.read(500), b"".join(iter(lambda: reader.read(500), b""))
     assert note == b"[tiflow: %d bytes of older output are gone]\n" % (5_900 - 500 - len(data))
@@ -69,13 +73,13 @@ def test_a_reader_that_is_too_slow_continues_with_the_oldest_kept_output(tmp_pat
 def test_a_reader_can_begin_at_a_time(tmp_path):
     path, now_ms = f"{tmp_path}/0.1.out", time.time_ns() // 1_000_000
     log = BoundedLog(path, 1 << 20)
-    log.write(text(0, 300))
+    log.write(text(0, 300), now_ms)
     with open(f"{path}.at", "wb") as file:  # time stamps as if it was written over the last ten minutes
         for minute in range(10):
             file.write(struct.pack("<QQ", now_ms - (10 - minute) * 60_000, 30 * minute))
 
     def since(ms):
-        reader = LogReader(path)
+        reader = LogReader(Content.of_files(path))
         reader.begin_at_time(now_ms - ms)
         return reader.read(1_000)
 
@@ -88,63 +92,28 @@ def test_a_reader_can_begin_at_a_time(tmp_path):
     assert since(60_000) == text(0, 300)
 
 
-def test_time_stamps_are_written_rarely(tmp_path, monkeypatch):
-    clock = [0.0]
-    monkeypatch.setattr(logs.time, "monotonic", lambda: clock[0])
+def test_time_stamps_are_written_rarely(tmp_path):
     log = BoundedLog(f"{tmp_path}/0.1.out", 1 << 20)
-    for _ in range(20_000):
-        log.write(b"x")
-        clock[0] += 0.5
+    for number in range(1, 20_001):
+        log.write(b"x", 500 * number)
 
     stamps = os.path.getsize(f"{tmp_path}/0.1.out.at") / 16
     assert 1_000 < stamps < 5_000
 
 
-def test_expired_logs_are_removed_and_then_the_oldest_until_the_rest_fits(tmp_path):
-    for uid, age_s in ((1, 500), (2, 400), (3, 300), (4, 200), (5, 1_000)):
-        path = tmp_path / f"logs/{uid}/0.1.out"
-        path.parent.mkdir(parents=True)
-        path.write_bytes(bytes(100_000))
-        for one in (path, path.parent):
-            os.utime(one, (time.time() - age_s, time.time() - age_s))
-
-    old, _ = logs.prune(str(tmp_path), 1 << 30, running={5: [range(1)]})
-    large, left = logs.prune(str(tmp_path), 260_000, running={5: [range(1)]})
-
-    assert 0 < left <= 260_000
-    assert (old, large) == ([], [1, 2, 3])
-    assert logs.job_uids(str(tmp_path / "logs")) == [4, 5]
-
-
-def test_the_directory_of_every_possible_uid_is_listed(tmp_path):
-    for name in (FIRST_FENCE_MAX, 2**64, "other"):
-        (tmp_path / str(name)).mkdir()
-
-    assert logs.job_uids(str(tmp_path)) == [FIRST_FENCE_MAX]
-
-
-def test_a_job_that_keeps_running_loses_the_oldest_logs_of_its_ended_tasks(tmp_path):
-    for age_s, name in enumerate(("2/0", "1/3", "1/2", "1/1", "1/0"), 1):
-        path = tmp_path / f"logs/{name}.1.out"
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(bytes(100_000))
-        os.utime(path, (time.time() - age_s, time.time() - age_s))
-
-    logs.prune(str(tmp_path), 360_000, running={1: [range(1)]})
-
-    left = sorted(str(path.relative_to(tmp_path / "logs")) for path in tmp_path.rglob("*.out"))
-    assert left == ["1/0.1.out", "1/3.1.out", "2/0.1.out"]
-
-
 def test_submitted_calls_that_succeed_push_out_only_each_other(tmp_path):
-    calls = TaskLogs(str(tmp_path), 1 << 20, kept_bytes_max=250)
-    task = Mock(job_uid=7, attempt=1)
+    job_index = JobIndex(str(tmp_path))
+    job_index.changes.recover()
+    calls = TaskLogs(str(tmp_path), job_index, 1 << 20, kept_bytes_max=10_000)
+    task = Mock(job_uid=7, attempt=1, project="default")
     task.spec = Mock(is_attached=True, ulimits=Mock(output_bytes=0), work=Mock(reader=""))
     for index in range(6):
         output = AttemptOutput(calls, task, index)
-        output.write("stdout", bytes(100))
+        output.write("stdout", bytes(5_000 if index % 2 else 4_000))
         output.close()
         calls.end([EndedAttempt(task, 0.0, index, 1, "failed" if index == 1 else "succeeded", 0, "", None)])
 
-    assert sorted(os.listdir(tmp_path / "logs/7")) == ["1.1.out", "4.1.out", "5.1.out"]
+    job_index.changes.close()
+    assert sorted(logs_in(tmp_path, 7)) == ["1.1.out", "4.1.out", "5.1.out"]
+    assert sorted(os.listdir(tmp_path / "logs/7")) == ["1.1.out", "5.1.out"]
     assert not calls.unended

@@ -69,8 +69,8 @@ def memory() -> Iterator[int]:
 def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, sandbox: str, memory: int):
     ends = [finish(sandbox, 3), finish(sandbox, 4)]
     write(memory, ends, fence=5, start=3)
-    persist.store_ends(sandbox, FIRST, ends[:1], has_outputs=True)
-    persist.store_files(sandbox, FIRST._replace(number=4))
+    persist.store_ends(sandbox, FIRST, ends[:1], print, has_outputs=True)
+    persist.store_files(sandbox, FIRST._replace(number=4), print)
 
     reports = salvage.reports(memory, sandbox)
 
@@ -127,7 +127,7 @@ def test_a_task_whose_result_or_files_are_gone_has_failed(tmp_path: Path, sandbo
     ends = [finish(sandbox, 3), finish(sandbox, 4)]
     os.rename(f"{sandbox}/{name}", f"{sandbox}/elsewhere")
 
-    lost, other = persist.store_ends(sandbox, FIRST, ends, has_outputs=True)
+    lost, other = persist.store_ends(sandbox, FIRST, ends, print, has_outputs=True)
 
     assert (lost.result, lost.final, other) == (None, False, ends[1])
     assert lost.error.startswith("the executor cannot")
@@ -140,7 +140,7 @@ def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path,
     os.symlink(tmp_path / "key", layout.new_result(sandbox, 3, 1))
     os.symlink(tmp_path, layout.new_files(sandbox, 3, 1))
 
-    persist.store_ends(sandbox, FIRST, [end], has_outputs=True)
+    persist.store_ends(sandbox, FIRST, [end], print, has_outputs=True)
 
     assert list(output_files.kept(str(tmp_path), 7)) == []
     for path, name in (("results/7", "3.1"), ("files/7/3.1", "key")):

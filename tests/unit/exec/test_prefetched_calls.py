@@ -300,9 +300,9 @@ async def test_each_call_keeps_its_identity_and_outcome_around_a_cancel_and_a_cr
     assert leader.ends()[6, 0].error.endswith("code 3: err of 6")
     assert (tasks / "ran").read_text() == "1 2 3 4 5 6 7 8 "
     for fence in range(1, 9):
-        logs = executor.data_dir / f"logs/{fence}"
-        assert (logs / "0.1.out").read_text() == f"out of {fence}\n"
-        assert re.findall(r"err of \d", (logs / "0.1.err").read_text()) == [f"err of {fence}"]
+        logs = executor.logs(fence)
+        assert logs["0.1.out"] == f"out of {fence}\n"
+        assert re.findall(r"err of \d", logs["0.1.err"]) == [f"err of {fence}"]
     results = {fence: leader.results(fence)[0] for fence in (1, 3, 5, 7, 8)}
     for fence, result in results.items():
         assert result["token"] == task_token(leader.hellos[0].key, fence, 0, 1)

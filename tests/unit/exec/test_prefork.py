@@ -196,9 +196,9 @@ async def test_a_command_in_a_preforked_child_gets_the_same_as_a_forked_one(star
     fence = await start_in_preforked_child(executor, leader, forked)
     await leader.until(lambda: leader.ends(fence))
 
-    expected = (executor.data_dir / "logs/1/0.1.out").read_text()
+    expected = executor.logs(1)["0.1.out"]
     assert "KEY=[secret default/key]" in expected
-    assert (executor.data_dir / f"logs/{fence}/0.1.out").read_text() == expected
+    assert executor.logs(fence)["0.1.out"] == expected
     assert leader.ends()[1, 0].exit_code == leader.ends()[fence, 0].exit_code == 3
 
     # these fail in a preforked child, or are too large for one

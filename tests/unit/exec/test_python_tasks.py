@@ -63,7 +63,7 @@ async def test_a_failed_task_reports_its_exception_and_its_log_has_the_traceback
 
     assert leader.ends()[1, 2].error == "ValueError: no 2"
     assert not leader.ends()[1, 2].final
-    assert 'raise ValueError(f"no {x}")' in (executor.data_dir / "logs/1/2.1.err").read_text()
+    assert 'raise ValueError(f"no {x}")' in executor.logs(1)["2.1.err"]
 
 
 @pytest.mark.parametrize(
@@ -157,10 +157,10 @@ async def test_the_output_of_a_task_is_in_its_own_log(start, leader, tasks):
     leader.assign(python(1, "tasks:print_index", 3, path=[tasks]), python(2, "tasks:same", 9, path=[tasks]))
     await leader.until(lambda: len(leader.ends()) == 12)
 
-    logs = {path.name: path.read_text() for path in (executor.data_dir / "logs/1").iterdir()}
+    logs = executor.logs(1)
     assert logs == {f"{i}.1.out": f"out {i}\nC" for i in range(3)} | {f"{i}.1.err": f"err {i}\n" for i in range(3)}
     assert leader.results(1) == {i: str(i) for i in range(3)}
-    assert not (executor.data_dir / "logs/2").exists()  # no file for a task that wrote nothing
+    assert not executor.logs(2)  # no log for a task that wrote nothing
 
 
 async def test_all_output_of_a_task_is_in_its_log_even_if_it_closes_or_replaces_its_streams(start, leader, tasks):
@@ -170,7 +170,7 @@ async def test_all_output_of_a_task_is_in_its_log_even_if_it_closes_or_replaces_
     await leader.until(lambda: len(leader.ends()) == 350)
 
     assert {end.error for end in leader.ends(2).values()} == {""}
-    logs = {int(path.name.split(".")[0]): path.read_text() for path in (executor.data_dir / "logs/1").iterdir()}
+    logs = {int(name.split(".")[0]): text for name, text in executor.logs(1).items()}
     expected = (
         "program {}\n",
         "closed {}\n",
@@ -198,8 +198,8 @@ async def test_a_program_that_a_task_left_behind_and_that_keeps_writing_delays_n
     leader.assign(python(1, "tasks:start_noise", 20, path=[tasks]))
     await leader.until(lambda: len(leader.ends()) == 20)
 
-    logs = [(executor.data_dir / f"logs/1/{index}.1.err").read_text() for index in range(20)]
-    assert logs == [f"own {index}\n" for index in range(20)]
+    logs = executor.logs(1)
+    assert [logs[f"{index}.1.err"] for index in range(20)] == [f"own {index}\n" for index in range(20)]
 
 
 async def test_tasks_start_in_the_directory_of_their_job_or_in_one_of_their_own(start, leader, tasks, tmp_path):
@@ -216,8 +216,8 @@ async def test_tasks_start_in_the_directory_of_their_job_or_in_one_of_their_own(
     assert sorted(path.name for path in project.iterdir()) == ["a.csv", "b"]
     kept = [str(path.relative_to(executor.data_dir)) for path in (executor.data_dir / "files").rglob("*.*/*")]
     assert sorted(kept) == ["files/2/0.1/a.csv", "files/2/1.1/a.csv", "files/3/0.1/a.csv"]
-    for log in ("logs/2/1.1.err", "logs/3/0.1.err"):
-        text = (executor.data_dir / log).read_text()
+    for log in ("2/1.1.err", "3/0.1.err"):
+        text = executor.logs()[log]
         assert text == "tiflow: removed with the task's directory: b (4 bytes); `outputs` keeps files\n"
 
 
@@ -325,7 +325,7 @@ async def test_a_worker_process_is_replaced_when_it_has_grown_too_large(start, l
     *pids, last = (leader.results(number)[0] for number in range(1, 6))
     assert len(set(pids)) == 1
     assert last not in pids
-    assert reason in (executor.data_dir / "logs/1/0.1.err").read_text()
+    assert reason in executor.logs(1)["0.1.err"]
 
 
 @pytest.mark.tier(2)
@@ -514,7 +514,7 @@ async def test_a_task_does_not_wait_for_the_idle_thread_of_joblib(start, leader,
     leader.assign(endings(1, "pooled", grace_ms=50))
     await leader.until(leader.ends)
 
-    assert not list(executor.data_dir.glob("logs/1/*.err"))
+    assert "0.1.err" not in executor.logs(1)
 
 
 @pytest.mark.parametrize("reason", ["job ended", "recycled", "executor stopped"])
@@ -540,4 +540,4 @@ async def test_a_thread_that_does_not_end_is_named_in_the_log_and_killed(start, 
     leader.send(ended=pb.Ended(job_uids=[1]))
 
     await eventually(lambda: not alive(leader.results(1)[0]))
-    assert "may be killed: endless;" in (executor.data_dir / "logs/1/0.1.err").read_text()
+    assert "may be killed: endless;" in executor.logs(1)["0.1.err"]

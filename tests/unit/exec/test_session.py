@@ -36,12 +36,12 @@ def idle_runner() -> Any:
         sandboxes=list,
         on_change=None,
         stuck="",
-        shares=SimpleNamespace(full_projects=[]),
     )
 
 
 def session_with(leader: FakeLeader, runner: Any, data_dir: Path, **parts: Any) -> LeaderSession:
-    context = context_in(data_dir, config=ExecutorConfig(join=(leader.address,)), **parts)
+    index = AsyncMock(jobs_after=AsyncMock(return_value=[]))
+    context = context_in(data_dir, config=ExecutorConfig(join=(leader.address,)), **{"index": index} | parts)
     identity = pb.Hello(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
     return LeaderSession(context, identity, runner, GATE, Random(1))
 
@@ -59,6 +59,18 @@ async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: A
     await asyncio.wait([connected])
 
     assert known[-1] == [new.address]
+
+
+async def test_heartbeats_do_not_wait_for_the_index(lead: Any, tmp_path: Path) -> None:
+    leader = await lead(keepalive_ms=5)
+    index = AsyncMock(jobs_after=lambda *_: asyncio.Event().wait())
+    connected = asyncio.create_task(session_with(leader, idle_runner(), tmp_path, index=index).run())
+
+    await leader.until(lambda: len(leader.beats) >= 3)
+    connected.cancel()
+    await asyncio.wait([connected])
+
+    assert (len(leader.hellos), leader.kept) == (1, [])
 
 
 @pytest.mark.parametrize(("answers_pings", "silence_s"), [(False, 1.375), (True, 3.125)])

@@ -126,5 +126,5 @@ async def test_a_process_that_is_never_idle_is_replaced_when_memory_is_short(sta
     pids = [await pid_of(fence, "leak") for fence in range(20, 26)]
 
     assert pids[0] == first != pids[-1]
-    assert any("short of memory" in log.read_text() for log in executor.data_dir.glob("logs/*/*.err"))
+    assert any("short of memory" in text for text in executor.logs().values())
     assert not leader.ends(3)  # the old process lets its calls end

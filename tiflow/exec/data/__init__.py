@@ -10,12 +10,14 @@ paths.
     output_files         in a child: selects the output files of a task; in the agent: opens stored files for readers
     persist              moves results and output files out of a sandbox
     logs                 stdout and stderr of tasks, limited in size, and readable while they are written
+    database             a SQLite file with its own thread
+    index                what is kept for each job, and the short logs themselves
     task_logs            passes the output of attempts to its readers, and keeps its end for the report of a failure
     shared_store_logs    copies the logs of ended attempts to the shared store
     recent_output        the newest output of submitted calls, in memory
     attempts             times and outcomes of ended attempts, in SQLite
-    disk_monitor         prunes logs, and reports a full disk
-    project_disk_shares  finds the projects whose files use too much of the disk
+    disk_monitor         reports a disk that is full or hangs
+    disk_space           removes old logs and unused caches, and finds the projects that use too much of the disk
     set_aside            sets aside the data of jobs that belong to another cluster, or to another history of this
                          cluster
     copy_detection       distinguishes a restarted executor from one that was started on a copy of its directory

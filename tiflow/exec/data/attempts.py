@@ -5,16 +5,13 @@ this file or fail because of it.
 """
 
 import asyncio
-import os
 import sqlite3
 import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
-import structlog
 from msgspec import msgpack
 
 from tiflow.base.values import elided
@@ -22,10 +19,9 @@ from tiflow.daemon.tasks import Scope
 from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import EndedAttempt
 from tiflow.exec.agent.batch_size import BATCH_TASKS_MAX
+from tiflow.exec.data.database import Database, for_rows
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.views.attempts import ATTEMPTS_MAX, Attempt
-
-T = TypeVar("T")
 
 BYTES_MAX = 64 << 20
 WRITE_S = 1.0
@@ -50,18 +46,14 @@ _EACH = """start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_
 _MERGED = "0, sum(tasks), 0, outcome, min(placed_ms), min(started_ms), max(ended_ms)"
 _OF_JOB = "FROM attempts WHERE job = ? AND cluster = ?"  # another cluster may have used the same uid
 
-log = structlog.get_logger()
-
 
 class AttemptStore:
     def __init__(self, path: str, bytes_max: int = BYTES_MAX) -> None:
-        self._path = path
         self._bytes_max = bytes_max
         self._pending: list[tuple[Any, ...]] = []
         self._tasks = Scope("attempt store")
         self._writing: asyncio.Task[None] | None = None
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="tiflow-attempts")
-        self._db: sqlite3.Connection | None = None
+        self._database = Database("attempts", path, _SCHEMA)
 
     def add(self, cluster_id: str, ended: Sequence[EndedAttempt], now: float) -> None:
         """Record attempts that have just ended. `now`: the clock of the agent."""
@@ -81,71 +73,47 @@ class AttemptStore:
         job = request.job_uid, crc32(request.cluster_id.encode())
         select = _of_tasks if request.tasks else _of_period
         await self.flush()
-        return await self._run(
+        return await self._database.run(
             lambda db: msgpack.encode([Attempt(request.executor, *row) for row in select(db, job, request)])
         )
 
     async def forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:
-        jobs = [(uid, crc32(cluster_id.encode())) for uid in job_uids]
+        cluster = crc32(cluster_id.encode())
+        await self._delete(f"DELETE {_OF_JOB}", [(uid, cluster) for uid in job_uids])
+
+    async def forget_from(self, cluster_id: str, first_uid: int) -> None:
+        """Forget the jobs from a uid on, because a restored cluster uses their uids again."""
+        delete = "DELETE FROM attempts WHERE job >= ? AND cluster = ?"
+        await self._delete(delete, [(first_uid, crc32(cluster_id.encode()))])
+
+    async def _delete(self, statement: str, parameters: Sequence[tuple[int, int]]) -> None:
         await self.flush()
         with suppress(Unavailable):
-            await self._run(lambda db: db.executemany(f"DELETE {_OF_JOB}", jobs).close())
+            await self._database.run(lambda db: db.executemany(statement, parameters).close())
 
     async def flush(self) -> None:
         rows, self._pending = self._pending, []
         if rows:
             with suppress(Unavailable):
-                await asyncio.shield(self._run(lambda db: self._write(db, rows)))  # a reader may be canceled
+                writing = self._database.run(lambda db: self._write(db, rows))
+                await asyncio.shield(writing)  # a reader may be canceled
 
     async def close(self) -> None:
         await self._tasks.close()
         await self.flush()
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._disconnect)
-
-    def _disconnect(self) -> None:
-        if self._db is not None:
-            self._db.close()
-            self._db = None
+        await self._database.close()
 
     async def _write_soon(self) -> None:
         while self._pending:
             await asyncio.sleep(WRITE_S)
             await self.flush()
 
-    def _run(self, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
-        return asyncio.get_running_loop().run_in_executor(self._thread, self._transaction, work)
-
-    def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        try:
-            if self._db is None:
-                os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, 0o600))  # the user of tasks must not read it
-                self._db = sqlite3.connect(self._path)
-                self._db.executescript(_SCHEMA)
-            with self._db:
-                return work(self._db)
-        except (sqlite3.Error, OSError, OverflowError, UnicodeError) as error:
-            log.warning("attempts_unavailable", throttle="attempts", path=self._path, error=str(error))
-            self._disconnect()
-            if _is_damage(error):  # for example after a power failure
-                with suppress(OSError):
-                    os.unlink(self._path)
-            raise Unavailable(f"{self._path}: {error}") from None
-
     def _write(self, db: sqlite3.Connection, rows: list[tuple[Any, ...]]) -> None:
-        # many rows per statement, because each statement hands the GIL to the event loop and back
         for at in range(0, len(rows), 64):
             while db.execute(_USED_BYTES).fetchone()[0] > self._bytes_max * 0.9:
                 if not db.execute(_DROP_OLDEST).rowcount:
                     raise sqlite3.DatabaseError("the list of free pages is damaged")
-            part = rows[at : at + 64]
-            marks = ",".join([f"({','.join('?' * len(part[0]))})"] * len(part))
-            db.execute(f"INSERT INTO attempts VALUES {marks}", [value for row in part for value in row])
-
-
-def _is_damage(error: Exception) -> bool:
-    """Whether the error was caused by a corrupt file, and not by the disk or the request."""
-    code = getattr(error, "sqlite_errorname", "")  # the error code of a damaged schema or header
-    return type(error) in (sqlite3.DatabaseError, UnicodeDecodeError) or code in ("SQLITE_ERROR", "SQLITE_READONLY")
+            for_rows(db, "INSERT INTO attempts VALUES {rows}", rows[at : at + 64])
 
 
 def _of_tasks(db: sqlite3.Connection, job: tuple[int, int], request: pb.AttemptsRequest) -> list[Any]:

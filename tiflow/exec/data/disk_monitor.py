@@ -1,10 +1,9 @@
-"""Monitors the executor's disk: prunes logs, and notices when the disk is full or hangs."""
+"""Notices when the executor's disk is full or hangs."""
 
 import asyncio
 import os
 import threading
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -12,14 +11,15 @@ import structlog
 
 from tiflow.config.executor import RetentionConfig
 from tiflow.daemon.eventloop import next_round
-from tiflow.exec.data import layout, logs
+from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
+from tiflow.exec.linux.trees import size_bytes
 
 CHECK_S = 0.5
-PRUNE_S = 60.0
 PROBE_S = 5.0
 HANG_S = 60.0  #: a disk may stall for this long, for example for a snapshot, before its tasks move to other executors
 RECOVERED = 1.25  #: multiple of the reserve that must be free before an unhealthy executor accepts tasks again
+INODES_MIN, INODES_RECOVERED = 1_000, 2_000  #: the same two thresholds for free inodes
 
 log = structlog.get_logger()
 
@@ -32,9 +32,9 @@ def disk_problem(data_dir: str, reserve_bytes: int, *, unhealthy: bool) -> str:
         return f"disk: {error.strerror}"
     free = disk.f_bavail * disk.f_frsize
     bytes_min: float = reserve_bytes
-    files_min = 1_000
+    files_min = INODES_MIN
     if unhealthy:
-        bytes_min, files_min = reserve_bytes * RECOVERED, 2_000
+        bytes_min, files_min = reserve_bytes * RECOVERED, INODES_RECOVERED
     if free < bytes_min:
         return "disk full"
     if disk.f_files and disk.f_favail < files_min:
@@ -58,50 +58,18 @@ def used_bytes(directory: str, uid: int) -> int:
         return size_bytes(directory)
 
 
-def size_bytes(directory: str) -> int:
-    """Like `used_bytes`, for a directory of the agent."""
-    return sum(_sizes(directory))
-
-
-def _sizes(directory: str) -> Iterator[int]:
-    directories = [directory]
-    while directories:
-        try:
-            with os.scandir(directories.pop()) as entries:
-                for entry in entries:
-                    yield entry.stat(follow_symlinks=False).st_blocks * 512
-                    if entry.is_dir(follow_symlinks=False):
-                        directories.append(entry.path)
-        except OSError:  # removed meanwhile
-            continue
-
-
 class DiskMonitor:
-    """Checks the disk and prunes logs. `on_change(problem)` is called when the health changes; `running` returns the
-    tasks that may write logs, by job."""
+    """Checks the disk. `on_change(problem)` is called when the health changes."""
 
-    def __init__(
-        self,
-        data_dir: str,
-        retention: RetentionConfig,
-        *,
-        running: Callable[[], Mapping[int, Sequence[range]]],
-        on_change: Callable[[str], None],
-    ) -> None:
+    def __init__(self, data_dir: str, retention: RetentionConfig, on_change: Callable[[str], None]) -> None:
         self._data_dir = data_dir
         self._retention = retention
-        self._running = running
         self._on_change = on_change
         self._problem = ""
-        self.logs_bytes: int | None = None  #: total size of the logs after the last pruning
 
     async def run(self) -> None:
-        """Check the disk and prune logs periodically, until canceled."""
-        prune_at_s = 0.0
+        """Check the disk periodically, until canceled."""
         while True:
-            if time.monotonic() >= prune_at_s:
-                prune_at_s = time.monotonic() + PRUNE_S
-                await self._prune()
             self.check()
             await next_round(CHECK_S)
 
@@ -147,9 +115,3 @@ class DiskMonitor:
             else:
                 log.info("executor_healthy")
             self._on_change(problem)
-
-    async def _prune(self) -> None:
-        bytes_max = self._retention.logs_size.bytes
-        removed, self.logs_bytes = await asyncio.to_thread(logs.prune, self._data_dir, bytes_max, self._running())
-        if removed:
-            log.info("logs_pruned", jobs=len(removed))

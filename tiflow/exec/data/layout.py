@@ -3,11 +3,11 @@
     results/<job uid>/<index>.<attempt>
     results/<job uid>/shared.<directory>                 marks a job with results there in the shared store
     files/<job uid>/<index>.<attempt>/…                  output files of tasks; see `output_files`
-    logs/<job uid>/<index>.<attempt>.out, .err           see `logs`
+    logs/<job uid>/<index>.<attempt>.out, .err           long logs; see `logs`
     logs/workers.log                                     output of worker processes outside of tasks
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `set_aside`
     histories.json                                       see `set_aside`
-    projects.msgpack                                     the project of each job; see `project_disk_shares`
+    index/jobs.db, changes.<number>                      short logs, and what the directories above hold; see `index`
     work/<sandbox>/                                      the only directory that a task's process can use
     work/<sandbox>/<process>/, tmp/, token               its working directory, temporary files and token
     work/<sandbox>/progress                              see `tiflow.python.progress`
@@ -33,14 +33,15 @@ Standard library only: worker processes import this.
 
 import hashlib
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from tiflow.base import shared_store
-from tiflow.exec.data import logs
 from tiflow.exec.linux.trees import remove_tree
 
 KINDS = ("results", "files", "logs")
+UID_END = 2**53  #: all uids of jobs are less than this; they begin at the clock in microseconds
 FORKS_SUFFIX = ".forks"
 #: Of the working directories of a fork server and of its workers. `pickling.digests` recognizes them by this form.
 FORKED_NAME = "w0"
@@ -65,6 +66,10 @@ def masters_path(data_dir: str) -> str:
 
 def images_dir(data_dir: str) -> str:
     return f"{data_dir}/images"
+
+
+def index_dir(data_dir: str) -> str:
+    return f"{data_dir}/index"
 
 
 def data_dir_of(sandbox: str) -> str:
@@ -155,9 +160,17 @@ def _is_uint32(name: str) -> bool:
     return name.isascii() and name.isdigit() and int(name) < 2**32
 
 
-def job_uids(data_dir: str) -> list[int]:
-    """Return the uids of the jobs that have results, files or logs here."""
-    return sorted({uid for kind in KINDS for uid in logs.job_uids(f"{data_dir}/{kind}")})
+def job_uids(directory: str) -> Iterator[int]:
+    """Yield the uids of the jobs that have a subdirectory in `results/`, `files/` or `logs/`, in any order."""
+    # a task without a sandbox may have changed the directory, or made others with any name
+    with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as entries:
+        for entry in entries:
+            if is_uid(entry.name):
+                yield int(entry.name)
+
+
+def is_uid(name: str) -> bool:
+    return name.isascii() and name.isdigit() and int(name) < UID_END
 
 
 def store_dir(data_dir: str) -> str:
@@ -192,6 +205,6 @@ def store_dirs(data_dir: str, job_uid: int) -> list[str]:
 
 
 def remove_job(data_dir: str, job_uid: int) -> None:
-    """Remove the results, files and logs of a job."""
+    """Remove the directories of a job."""
     for kind in KINDS:
         remove_tree(f"{data_dir}/{kind}/{job_uid}")

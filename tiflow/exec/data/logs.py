@@ -1,36 +1,55 @@
 """Logs of stdout and stderr of tasks. Their size is limited, and they can be read while they are written.
 
+A **short log** is a sequence of chunks, each with the time of its write, which `job_index` keeps in a row. When a log
+outgrows SHORT_BYTES_MAX, it is written to files instead, from its beginning:
+
     <index>.<attempt>.out            first segment of an attempt's stdout; `.err`: of its stderr
     <index>.<attempt>.out.<offset>   later segment that begins at this offset of the log
     <index>.<attempt>.out.at         write times, as pairs (ms since 1970, offset); only for long-running attempts
 
 The size limit of a segment is half the limit of the log. When a segment is full, the next one is created, and the one
-before it is deleted. Segments are never renamed, so that readers can continue at their offset.
+before it is deleted. Segments are never renamed, so that readers can continue at their offset. Release 0.2 wrote all
+logs in this form.
 
-Standard library only: worker processes import this.
+Readers see both forms as a `Content`.
 """
 
 import contextlib
 import os
+import re
 import struct
 import sys
-import time
-from collections.abc import Iterator, Mapping, Sequence
-
-from tiflow.exec.linux.trees import remove_tree
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 STREAMS = {"stdout": "out", "stderr": "err"}
 BYTES_MIN = 1 << 10
+SHORT_BYTES_MAX = 4 << 10  #: one block of a disk, which is the least that a file takes
 
+_CHUNK = struct.Struct("<QH")  #: the time of the write in ms since 1970, and the size of the data that follows
 _STAMP = struct.Struct("<QQ")
-_STAMP_S_MIN = 1.0  #: minimum interval between two time stamps of a log
+_STAMP_MS_MIN = 1_000  #: minimum interval between two time stamps of a log
 _STAMP_AGES = 1_000  #: the interval grows to the age of the log divided by this number, which limits the stamps
 _BLOCK_BYTES = 64 << 10
+_FILE_NAME = re.compile(r"([0-9]{1,10})\.([0-9]{1,10})\.(out|err)(\.at|\.[0-9]{1,15})?")
+
+
+def log_name(index: int, attempt: int, stream: str) -> str:
+    """Return the file name of the first segment. `stream`: stdout or stderr."""
+    return f"{index}.{attempt}.{STREAMS[stream]}"
 
 
 def log_path(data_dir: str, job_uid: int, index: int, attempt: int, stream: str) -> str:
     """Return the path of the first segment. `stream`: stdout or stderr."""
-    return f"{data_dir}/logs/{job_uid}/{index}.{attempt}.{STREAMS[stream]}"
+    return f"{data_dir}/logs/{job_uid}/{log_name(index, attempt, stream)}"
+
+
+def log_of_file(name: str) -> tuple[int, int, str] | None:
+    """Return the index, the attempt and the stream of the log to which a file belongs, or None for any other name."""
+    match = _FILE_NAME.fullmatch(name)
+    if match is None:
+        return None
+    return int(match[1]), int(match[2]), f"std{match[3]}"
 
 
 def write_worker_log(data_dir: str, data: bytes, bytes_max: int) -> None:
@@ -41,15 +60,23 @@ def write_worker_log(data_dir: str, data: bytes, bytes_max: int) -> None:
         file.write(data)
 
 
-def newest_attempt(data_dir: str, job_uid: int, index: int) -> int:
-    """Return the newest attempt of a task that has a log here; 0: none."""
-    prefix = f"{index}."
-    attempts = (name.split(".")[1] for name in _names(f"{data_dir}/logs/{job_uid}") if name.startswith(prefix))
-    return max((int(attempt) for attempt in attempts if _is_number(attempt)), default=0)
+def chunk(data: bytes, at_ms: int) -> bytes:
+    """Return what a write of at most SHORT_BYTES_MAX bytes adds to a short log. `at_ms` is in ms since 1970."""
+    return _CHUNK.pack(at_ms, len(data)) + data
+
+
+def chunks(short_log: bytes) -> Iterator[tuple[bytes, int]]:
+    """Yield the data and the time of each write to a short log."""
+    end = 0
+    while end + _CHUNK.size <= len(short_log):
+        at_ms, size = _CHUNK.unpack_from(short_log, end)
+        start = end + _CHUNK.size
+        end = start + size
+        yield short_log[start:end], at_ms
 
 
 class BoundedLog:
-    """A log of at most `bytes_max` bytes, which always keeps at least the newest `bytes_max / 2` bytes.
+    """The files of a log of at most `bytes_max` bytes, which always keep at least the newest `bytes_max / 2` bytes.
 
     The first write creates the file, and a write after `close` opens it again."""
 
@@ -60,33 +87,33 @@ class BoundedLog:
         self._base = 0  #: offset of the current segment
         self._size = 0  #: size of the current segment
         self._previous_path = ""
-        self._began_s = 0.0
-        self._stamp_at_s = 0.0
+        self._began_ms = 0
+        self._stamp_at_ms = 0
         self._first_stamp = b""  #: written together with the second stamp, so short attempts need no stamp file
         self._lost = False
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes, at_ms: int) -> None:
+        """Add data that the task has written at `at_ms` (ms since 1970)."""
         if self._lost or not data:
             return
         try:
-            self._append(data)
+            self._append(data, at_ms)
         except OSError as error:  # a full disk: the task must not fail because of its log
             self._lost = True
             # do not write to descriptor 2, which may block; the agent's sys.stderr is the queue of its log
             sys.stderr.write(f"tiflow: {self._path}: {error.strerror}; the rest of this log is lost\n")
 
-    def _append(self, data: bytes) -> None:
+    def _append(self, data: bytes, at_ms: int) -> None:
         view = memoryview(data)
         if self._fd < 0:
-            os.makedirs(os.path.dirname(self._path), exist_ok=True)
             self._open(self._segment_path())
-        if not self._began_s:
-            self._began_s = time.monotonic()
-            self._stamp_at_s = self._began_s + _STAMP_S_MIN
-            self._first_stamp = self._new_stamp()
-        elif (now_s := time.monotonic()) >= self._stamp_at_s:
-            self._stamp_at_s = now_s + max(_STAMP_S_MIN, (now_s - self._began_s) / _STAMP_AGES)
-            self._stamp()
+        if not self._began_ms:
+            self._began_ms = at_ms
+            self._stamp_at_ms = at_ms + _STAMP_MS_MIN
+            self._first_stamp = self._new_stamp(at_ms)
+        elif at_ms >= self._stamp_at_ms:
+            self._stamp_at_ms = at_ms + max(_STAMP_MS_MIN, (at_ms - self._began_ms) // _STAMP_AGES)
+            self._stamp(at_ms)
         while view:
             room = self._segment_max - self._size
             if room <= 0:
@@ -97,7 +124,13 @@ class BoundedLog:
             view = view[written:]
 
     def _open(self, path: str) -> None:
-        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        while self._fd < 0:  # the directory may be removed again at once, because it is empty
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            try:
+                self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+            except FileNotFoundError:
+                if os.path.lexists(path):  # a dangling link
+                    raise
         self._size = os.fstat(self._fd).st_size
 
     def _next_segment(self) -> None:
@@ -113,30 +146,23 @@ class BoundedLog:
     def _segment_path(self) -> str:
         return f"{self._path}.{self._base}" if self._base else self._path
 
-    def _stamp(self) -> None:
+    def _stamp(self, at_ms: int) -> None:
         with open(f"{self._path}.at", "ab") as file:
-            file.write(self._first_stamp + self._new_stamp())
+            file.write(self._first_stamp + self._new_stamp(at_ms))
         self._first_stamp = b""
 
-    def _new_stamp(self) -> bytes:
-        return _STAMP.pack(time.time_ns() // 1_000_000, self._base + self._size)
+    def _new_stamp(self, at_ms: int) -> bytes:
+        return _STAMP.pack(at_ms, self._base + self._size)
 
     @property
     def size_bytes(self) -> int:
         return self._size + (self._segment_max if self._previous_path else 0)
 
-    @property
-    def paths(self) -> list[str]:
-        """The files that the log may have."""
-        return list(filter(None, (self._segment_path(), self._previous_path, f"{self._path}.at")))
-
     def remove(self) -> None:
         """Delete the files of the log. Later output is dropped."""
         self.close()
         self._lost = True
-        for path in self.paths:
-            with contextlib.suppress(OSError):
-                os.unlink(path)
+        remove_files(self._path)
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -144,86 +170,154 @@ class BoundedLog:
             self._fd = -1
 
 
-class LogReader:
-    """Reads a log that may not exist yet and may grow. `read` returns b"" if there is no new data."""
+def remove_files(path: str) -> None:
+    """Delete the files of the log whose first segment has this path, and their directory if it is then empty."""
+    for file in (*(segment.source for segment in _segments(path)), f"{path}.at"):
+        with contextlib.suppress(OSError):
+            os.unlink(file)
+    with contextlib.suppress(OSError):
+        os.rmdir(os.path.dirname(path))
 
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self._at: int | None = None  #: offset of the next byte; None: the oldest available
-        self._base: int | None = None  #: offset of the current segment
-        self._note = b""  #: message for the user, returned by the next `read`
-        self._read_from = 0  #: offset of the data that `read` last returned; for a message, the offset after it
 
-    def exists(self) -> bool:
-        return os.path.exists(self._path) or bool(self._segments())
+class Segment(NamedTuple):
+    start: int  #: the offset in the log, which also counts output that has been removed
+    size: int
+    source: str | bytes  #: the path of a file, or the data itself
 
     @property
-    def offset(self) -> int:
-        """The offset of the next byte. Offsets also count output that has been removed."""
-        return self._at or 0
+    def stop(self) -> int:
+        return self.start + self.size
 
-    def begin_at(self, offset: int) -> None:
-        self._at = offset
+    def read(self, offset: int, bytes_max: int) -> bytes:
+        """Return the data at an offset of the log, or b"" if the file has been deleted meanwhile."""
+        start = offset - self.start
+        size = min(bytes_max, self.stop - offset)
+        if isinstance(self.source, bytes):
+            return self.source[start : start + size]
+        try:
+            with open(self.source, "rb", buffering=0) as file:
+                return os.pread(file.fileno(), size, start)
+        except FileNotFoundError:
+            return b""
+
+
+class Content(NamedTuple):
+    """What a log contains at one moment."""
+
+    segments: Sequence[Segment] = ()  #: the oldest first
+    stamps: bytes = b""  #: as in the file `.at`
+    written_ms: int = 0  #: the time of the last write, in ms since 1970
+
+    @classmethod
+    def of_short_log(cls, short_log: bytes) -> "Content":
+        text = stamps = b""
+        stamp_at_ms = at_ms = 0
+        for data, at_ms in chunks(short_log):
+            if at_ms >= stamp_at_ms:
+                stamp_at_ms = at_ms + _STAMP_MS_MIN
+                stamps += _STAMP.pack(at_ms, len(text))
+            text += data
+        if not text:
+            return cls()
+        return cls([Segment(0, len(text), text)], stamps, at_ms)
+
+    @classmethod
+    def of_files(cls, path: str) -> "Content":
+        """Look at the files of the log whose first segment has this path. Blocks."""
+        segments = _segments(path)
+        stamps, written_ms = b"", 0
+        with contextlib.suppress(OSError), open(f"{path}.at", "rb") as file:
+            stamps = file.read()
+        with contextlib.suppress(OSError, IndexError):
+            written_ms = max(0, os.stat(segments[-1].source).st_mtime_ns // 1_000_000)
+        return cls(segments, stamps, written_ms)
+
+    def times(self) -> Iterator[tuple[int, int]]:
+        """Yield the time stamps as pairs (ms since 1970, offset)."""
+        return _STAMP.iter_unpack(self.stamps[: len(self.stamps) // _STAMP.size * _STAMP.size])
+
+
+def _segments(path: str) -> list[Segment]:
+    """Return the segments of a log's files. The directory may be large, so it is only listed as a last resort."""
+    try:
+        first = Segment(0, os.path.getsize(path), path)
+    except OSError:
+        return _segments_at(path, _later_offsets(path))
+    return [first, *_segments_at(path, [first.size])]
+
+
+def _later_offsets(path: str) -> list[int]:
+    directory, name = os.path.split(path)
+    try:
+        files = [file for file in os.listdir(directory) if file.startswith(f"{name}.") and log_of_file(file)]
+    except OSError:  # a task may have changed it
+        return []
+    suffixes = [file.rpartition(".")[2] for file in files]
+    return sorted(int(suffix) for suffix in suffixes if suffix != "at")
+
+
+def _segments_at(path: str, offsets: Sequence[int]) -> list[Segment]:
+    segments = []
+    for offset in offsets:
+        with contextlib.suppress(OSError):
+            segments.append(Segment(offset, os.path.getsize(f"{path}.{offset}"), f"{path}.{offset}"))
+    return segments
+
+
+class LogReader:
+    """Reads a log. To follow a growing log, replace `content` whenever `read` has returned b""."""
+
+    def __init__(self, content: Content) -> None:
+        self.content = content
+        self.offset = 0  #: of the next byte. Offsets also count output that has been removed
+        self._read_from = 0  #: offset of the data that `read` last returned; for a message, the offset after it
 
     def begin_at_tail(self, bytes_max: int) -> None:
         """Start `bytes_max` bytes before the end."""
-        segments = self._segments()
+        segments = self.content.segments
         if segments:
-            self._at = max(segments[0][0], segments[-1][0] + _size(segments[-1][1]) - bytes_max)
+            self.offset = max(segments[0].start, segments[-1].stop - bytes_max)
 
     def skip_to_last_lines(self, lines: int) -> None:
-        """Move forward to the last lines."""
+        """Move forward to the last lines. Blocks."""
         is_end = True
-        for base, path in reversed(self._segments()):
-            with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-                for start in reversed(range(0, _size(path), _BLOCK_BYTES)):
-                    block = os.pread(file.fileno(), _BLOCK_BYTES, start)
-                    if is_end and not block.endswith(b"\n"):  # the last line is not complete
-                        if not lines:
-                            self._at = base + start + len(block)
-                            return
-                        lines -= 1
-                    is_end = False
-                    if block.count(b"\n") > lines:
-                        self._at = max(self.offset, base + start + len(block.rsplit(b"\n", lines + 1)[0]) + 1)
+        for segment in reversed(self.content.segments):
+            for start in reversed(range(segment.start, segment.stop, _BLOCK_BYTES)):
+                block = segment.read(start, _BLOCK_BYTES)
+                if is_end and not block.endswith(b"\n"):  # the last line is not complete
+                    if not lines:
+                        self.offset = start + len(block)
                         return
-                    lines -= block.count(b"\n")
+                    lines -= 1
+                is_end = False
+                if block.count(b"\n") > lines:
+                    self.offset = max(self.offset, start + len(block.rsplit(b"\n", lines + 1)[0]) + 1)
+                    return
+                lines -= block.count(b"\n")
 
     def begin_at_time(self, at_ms: int) -> None:
         """Start with the output since `at_ms` (ms since 1970). The precision is a thousandth of the log's age."""
-        segments = self._segments()
+        segments = self.content.segments
         if not segments:
             return
-        if os.stat(segments[-1][1]).st_mtime_ns // 1_000_000 < at_ms:
-            self._at = segments[-1][0] + _size(segments[-1][1])
+        if self.content.written_ms < at_ms:
+            self.offset = segments[-1].stop
             return
-        earlier = [offset for stamp_ms, offset in self._stamps() if stamp_ms <= at_ms]
-        self._at = max(segments[0][0], earlier[-1] if earlier else 0)
+        earlier = [offset for stamp_ms, offset in self.content.times() if stamp_ms <= at_ms]
+        self.offset = max(segments[0].start, earlier[-1] if earlier else 0)
 
     def read(self, bytes_max: int) -> bytes:
-        while True:
-            if self._base is None and not self._find_segment():
-                return b""
-            self._read_from = self.offset
-            if self._note:
-                note, self._note = self._note, b""
-                return note
-            assert self._at is not None
-            assert self._base is not None
-            path = f"{self._path}.{self._base}" if self._base else self._path
-            try:
-                with open(path, "rb") as file:
-                    file.seek(self._at - self._base)
-                    data = file.read(bytes_max)
-            except FileNotFoundError:  # deleted meanwhile: it was too old
-                self._base = None
-                continue
-            if data:
-                self._at += len(data)
+        """Return the next data, a message about output that has been removed, or b"" at the end of `content`."""
+        for segment in self.content.segments:
+            if self.offset < segment.start:
+                gone_bytes = segment.start - self.offset
+                self._read_from = self.offset = segment.start
+                return b"[tiflow: %d bytes of older output are gone]\n" % gone_bytes
+            if self.offset < segment.stop and (data := segment.read(self.offset, bytes_max)):
+                self._read_from = self.offset
+                self.offset += len(data)
                 return data
-            if self._at == self._base or not os.path.exists(f"{self._path}.{self._at}"):
-                return b""
-            self._base = self._at
+        return b""
 
     def with_times(self, data: bytes) -> list[tuple[bytes, int, int]]:
         """Split the data that `read` just returned by the time at which it was written.
@@ -231,13 +325,10 @@ class LogReader:
         Return each part with the offset after it and its time in ms since 1970 (0 if unknown). The times are only as
         precise as the interval between stamps."""
         at_ms = 0
-        with contextlib.suppress(FileNotFoundError, IndexError):
-            at_ms = max(0, os.stat(self._segments()[-1][1]).st_mtime_ns // 1_000_000)
-        stamps = self._stamps()
-        if stamps:  # without stamps, all output was written within one interval
-            at_ms = 0
+        if not self.content.stamps:  # all output was written within one interval
+            at_ms = self.content.written_ms
         parts, start = [], self._read_from
-        for stamp_ms, offset in stamps:
+        for stamp_ms, offset in self.content.times():
             if offset >= self.offset:
                 break
             if offset > start:
@@ -245,104 +336,3 @@ class LogReader:
                 start = offset
             at_ms = stamp_ms
         return [*parts, (data[start - self._read_from :], self.offset, at_ms)]
-
-    def _find_segment(self) -> bool:
-        """Find the segment with the next byte, or the oldest one. Return whether there is any."""
-        is_at_first = not self._at and os.path.exists(self._path)
-        segments = [(0, self._path)] if is_at_first else self._segments()
-        if not segments:
-            return False
-        oldest = segments[0][0]
-        if oldest > (self._at or 0):
-            self._note = b"[tiflow: %d bytes of older output are gone]\n" % (oldest - (self._at or 0))
-        at = max(self._at or 0, oldest)
-        self._base = max(base for base, _ in segments if base <= at)
-        self._at = at
-        return True
-
-    def _segments(self) -> list[tuple[int, str]]:
-        """Return (offset, path) of all segments, the oldest first."""
-        directory, name = os.path.split(self._path)
-        first = [(0, self._path)] if os.path.exists(self._path) else []
-        later = [other[len(name) + 1 :] for other in _names(directory) if other.startswith(f"{name}.")]
-        return sorted(first + [(int(base), f"{self._path}.{base}") for base in later if _is_number(base)])
-
-    def _stamps(self) -> list[tuple[int, int]]:
-        try:
-            with open(f"{self._path}.at", "rb") as file:
-                data = file.read()
-        except FileNotFoundError:
-            return []
-        return list(_STAMP.iter_unpack(data[: len(data) // _STAMP.size * _STAMP.size]))
-
-
-def prune(data_dir: str, bytes_max: int, running: Mapping[int, Sequence[range]]) -> tuple[list[int], int]:
-    """Remove the oldest logs until the total size is at most `bytes_max`. Return the uids of the jobs that have lost
-    logs, and the size of the remaining logs.
-
-    `running` has the indexes of the unfinished tasks by job. Such a job may run for weeks, so it loses the logs of
-    its other tasks one by one. Any other job loses all its logs together.
-    """
-    removable, total = [], 0
-    for uid in job_uids(f"{data_dir}/logs"):
-        directory = f"{data_dir}/logs/{uid}"
-        files = list(_disk_usage(directory))
-        size = sum(size for _, size, _ in files)
-        total += size
-        if uid in running:
-            removable += [(*file, uid) for file in files if _has_ended(file[2], running[uid])]
-        elif files:
-            removable.append((max(files)[0], size, directory, uid))
-    removed: dict[int, None] = {}
-    for _, size, path, uid in sorted(removable):
-        if total <= bytes_max:
-            break
-        if uid in running:
-            with contextlib.suppress(OSError):
-                os.unlink(path)
-        else:
-            remove_tree(path)
-        removed[uid] = None
-        total -= size
-    return list(removed), total
-
-
-def _has_ended(path: str, unfinished: Sequence[range]) -> bool:
-    """Whether a path is a log of a task that is not among these."""
-    index, dot, _ = os.path.basename(path).partition(".")
-    return bool(dot) and _is_number(index) and not any(int(index) in indexes for indexes in unfinished)
-
-
-def job_uids(directory: str) -> list[int]:
-    """Return the uids of the jobs that have a subdirectory. Tasks may have made others with any name."""
-    return sorted(int(name) for name in _names(directory) if _is_number(name))
-
-
-def _is_number(name: str) -> bool:
-    return name.isascii() and name.isdigit() and int(name) < 2**53  # uids begin at the clock in microseconds
-
-
-def _disk_usage(path: str) -> Iterator[tuple[float, int, str]]:
-    """Yield the time of the last write, the size on disk in bytes, and the path of each directory and file."""
-    for directory, below, names in os.walk(path):
-        below.clear()  # a job's logs have no subdirectories, but a task may have made some
-        for entry in (directory, *(f"{directory}/{name}" for name in names)):
-            try:
-                stat = os.lstat(entry)
-            except FileNotFoundError:
-                continue
-            yield stat.st_mtime, stat.st_blocks * 512, entry
-
-
-def _size(path: str) -> int:
-    try:
-        return os.path.getsize(path)
-    except FileNotFoundError:
-        return 0
-
-
-def _names(directory: str) -> list[str]:
-    try:
-        return os.listdir(directory)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # a task may have changed it
-        return []

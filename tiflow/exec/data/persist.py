@@ -1,15 +1,17 @@
 """Moves a task's results and output files from its sandbox to permanent storage, where no task can reach them.
 
 A worker process keeps running meanwhile, and can put anything in its sandbox at any time. So files are moved first
-and checked afterwards. The functions block, are idempotent, and raise OSError.
+and checked afterwards. The functions block, are idempotent, and raise OSError. They tell `tally` how many bytes they
+have added to the directories of the job; see `JobIndex.tally`.
 """
 
 import errno
 import os
 import stat
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import PurePath
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -18,11 +20,13 @@ from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout, output_files
 from tiflow.exec.data.results import End
 from tiflow.exec.linux import task_user
-from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.linux.trees import remove_tree, size_bytes
 from tiflow.spec.failures import cut
 from tiflow.spec.model import KeptResult, Result
 
 ENTRIES_MAX = 3 * output_files.FILES_MAX  #: files and directories of one attempt
+
+Tally: TypeAlias = Callable[[int], None]
 
 
 class AttemptKey(NamedTuple):
@@ -36,23 +40,27 @@ def task_of(run: Run, index: int) -> AttemptKey:
 
 
 def store_result(
-    sandbox: str, task: AttemptKey, result: Result | None, *, is_exception: bool = False, fence: int = 0
+    sandbox: str, task: AttemptKey, result: Result | None, tally: Tally, *, is_exception: bool = False, fence: int = 0
 ) -> None:
     """See `layout.new_result` for `fence`."""
     if not isinstance(result, KeptResult):
         return
     data_dir = layout.data_dir_of(sandbox)
+    stored_bytes = 0
     try:
         if result.url:
             layout.mark_shared(data_dir, task.job_uid)
         else:
             path = layout.result_path(data_dir, *task, result.sha256 if is_exception else "")
             _move(layout.new_result(sandbox, task.number, task.attempt, fence), path, 0)
+            stored_bytes = os.lstat(path).st_blocks * 512
     except OSError as error:
         raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from error
+    finally:
+        tally(stored_bytes)
 
 
-def store_files(sandbox: str, task: AttemptKey) -> None:
+def store_files(sandbox: str, task: AttemptKey, tally: Tally) -> None:
     """Move a task's output files and sync their directories: a loss could not be detected after a power cut."""
     target = layout.files_path(layout.data_dir_of(sandbox), *task)
     try:
@@ -61,9 +69,13 @@ def store_files(sandbox: str, task: AttemptKey) -> None:
             sync_directory(parent)
     except OSError as error:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
+    finally:
+        tally(size_bytes(target))
 
 
-def store_ends(sandbox: str, first: AttemptKey, ends: list[End], *, has_outputs: bool, fence: int = 0) -> list[End]:
+def store_ends(
+    sandbox: str, first: AttemptKey, ends: list[End], tally: Tally, *, has_outputs: bool, fence: int = 0
+) -> list[End]:
     """Store the results and files of a worker process's consecutive tasks, and return their Ends.
 
     A task whose result or files cannot be stored is returned as failed."""
@@ -74,8 +86,8 @@ def store_ends(sandbox: str, first: AttemptKey, ends: list[End], *, has_outputs:
             task = first._replace(number=first.number + at)
             try:
                 if has_outputs:
-                    store_files(sandbox, task)
-                store_result(sandbox, task, outcome, is_exception=not end.result, fence=fence)
+                    store_files(sandbox, task, tally)
+                store_result(sandbox, task, outcome, tally, is_exception=not end.result, fence=fence)
             except OSError as error:
                 if end.result is not None:
                     kept[at] = replace(end, result=None, error=cut(str(error)), is_fault=True)

@@ -2,23 +2,24 @@
 
     logs/cluster-<history>/<job uid>/<index>.<attempt>
 
-One object has all files of an attempt, so a reader never sees a part of a log. Neither tasks nor their reports wait
-for a copy. If a copy fails, the executor's own files remain, and so does the end that the masters keep.
+One object has both streams of an attempt, as the files of `logs`, so a reader never sees a part of a log. Neither
+tasks nor their reports wait for a copy. If a copy fails, the executor's own log remains, and so does the end that the
+masters keep.
 """
 
 import asyncio
-import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from pathlib import Path
 from typing import Annotated, TypeAlias
 
 import structlog
 from msgspec import Meta, msgpack
 
 from tiflow.base import shared_store
-from tiflow.errors import redact
+from tiflow.errors import Unavailable, redact
+from tiflow.exec.data import layout
+from tiflow.exec.data.index.job_index import JobIndex
+from tiflow.exec.data.logs import STREAMS, Content, Segment, log_name
 from tiflow.exec.linux import task_user
 
 COPIERS = 4
@@ -35,36 +36,35 @@ log = structlog.get_logger()
 class StoredLogs:
     """The logs in the shared store at `url`. Without a URL, nothing is copied."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, index: JobIndex) -> None:
         self.url = url and f"{url.rstrip('/')}/logs"
         self.lineage: Sequence[tuple[str, int]] = ()  #: of the cluster; see `set_aside.Lineage`
-        self.pending: asyncio.Queue[tuple[str, Sequence[str]]] = asyncio.Queue(PENDING_MAX)
+        self.pending: asyncio.Queue[tuple[str, tuple[int, int, int]]] = asyncio.Queue(PENDING_MAX)
+        self._index = index
         self._threads = ThreadPoolExecutor(COPIERS, thread_name_prefix="tiflow-logs")
 
-    def add(self, task: tuple[int, int, int], paths: Sequence[str]) -> None:
-        """Queue the files of an attempt. `task` is the uid of the job, the index and the attempt."""
+    def add(self, task: tuple[int, int, int]) -> None:
+        """Queue the log of an attempt. `task` is the uid of the job, the index and the attempt."""
         if not self.url:
             return
         try:
-            self.pending.put_nowait((shared_store.result_url(self.url, self._directories(task[0])[0], *task), paths))
+            self.pending.put_nowait((shared_store.result_url(self.url, self._directories(task[0])[0], *task), task))
         except asyncio.QueueFull:
             log.warning("log_not_stored", throttle="queue", error="too many logs are waiting for the shared store")
 
     async def copy_pending(self) -> None:
         """Copy one queued log after another, until canceled. `COPIERS` of these loops may run at once."""
         while True:
-            url, paths = await self.pending.get()
+            url, task = await self.pending.get()
             try:
-                await asyncio.get_running_loop().run_in_executor(self._threads, _copy, url, paths)
-            except OSError as error:
+                streams = await self._index.read_log(*task)
+                await asyncio.get_running_loop().run_in_executor(self._threads, _copy, url, task, streams)
+            except (OSError, Unavailable) as error:
                 log.warning("log_not_stored", throttle="store", url=redact(url), error=str(error))
             self.pending.task_done()
 
-    def download(self, job_uid: int, index: int, attempt: int, data_dir: str) -> None:
-        """Write the files of an attempt to an empty data directory, if the store has them. Blocks; raises OSError."""
-        directory = Path(data_dir, "logs", str(job_uid))
-        directory.parent.mkdir()  # this fails if the reader has left, and has removed its data directory
-        directory.mkdir()
+    def download(self, job_uid: int, index: int, attempt: int) -> dict[str, Content]:
+        """Return the streams of an attempt by name, if the store has them. Blocks; raises OSError."""
         for name in self._directories(job_uid):
             url = shared_store.result_url(self.url, name, job_uid, index, attempt)
             try:
@@ -72,16 +72,14 @@ class StoredLogs:
                     files = msgpack.decode(shared_store.get(url, OBJECT_BYTES_MAX, is_exact=False), type=_Files)
             except (FileNotFoundError, ValueError):
                 continue
-            for file_name, (written_ns, data) in files.items():
-                (directory / file_name).write_bytes(data)
-                os.utime(directory / file_name, ns=(written_ns, written_ns))
-            return
+            return {stream: _content(files, log_name(index, attempt, stream)) for stream in STREAMS}
+        return {}
 
     def job_uids(self) -> set[int]:
         """Return the uids of the jobs that have logs in the store, from any executor. Blocks; raises OSError."""
         with task_user.file_access():
             found = [name for one in self._directories(0) for name in shared_store.names_in(f"{self.url}/{one}")]
-        return {int(name) for name in found if name.isascii() and name.isdigit() and int(name) < 2**53}
+        return {int(name) for name in found if layout.is_uid(name)}
 
     def remove(self, job_uid: int) -> None:
         """Remove the logs of a job. Blocks, and raises the errors of the store's backend."""
@@ -100,15 +98,33 @@ class StoredLogs:
         return directories
 
 
-def _copy(url: str, paths: Sequence[str]) -> None:
-    files, room_bytes = {}, OBJECT_BYTES_MAX - 1_024  # the rest is for the names
-    for path in map(Path, paths):
-        with suppress(FileNotFoundError):  # not every log has time stamps, and the job may have been deleted
-            status = path.stat()
-            room_bytes -= status.st_size
-            if room_bytes < 0:
-                raise OSError(f"the log has more than {OBJECT_BYTES_MAX} bytes; lower log-size-max")
-            files[path.name] = status.st_mtime_ns, path.read_bytes()
-    if files:
+def _copy(url: str, task: tuple[int, int, int], streams: Mapping[str, Content]) -> None:
+    size_bytes = 1_024  # for the names
+    for content in streams.values():
+        size_bytes += len(content.stamps) + sum(segment.size for segment in content.segments)
+    if size_bytes > OBJECT_BYTES_MAX:
+        raise OSError(f"the log has more than {OBJECT_BYTES_MAX} bytes; lower log-size-max")
+    files = {}
+    for stream, content in streams.items():
+        name, written_ns = log_name(*task[1:], stream), content.written_ms * 1_000_000
+        for segment in content.segments:
+            suffix = f".{segment.start}" if segment.start else ""
+            files[name + suffix] = written_ns, segment.read(segment.start, segment.size)
+        if content.stamps:
+            files[f"{name}.at"] = written_ns, content.stamps
+    if files:  # otherwise the job has been deleted
         with task_user.file_access():
             shared_store.put(url, msgpack.encode(files))
+
+
+def _content(files: _Files, first_name: str) -> Content:
+    """Return the log whose first segment has this name."""
+    segments, stamps, written_ms = [], b"", 0
+    for name, (written_ns, data) in files.items():
+        if name == f"{first_name}.at":
+            stamps = data
+        elif name.startswith(first_name):
+            offset = int(name.removeprefix(first_name)[1:] or 0)
+            segments.append(Segment(offset, len(data), data))
+            written_ms = max(written_ms, written_ns // 1_000_000)
+    return Content(sorted(segments), stamps, written_ms)

@@ -1,16 +1,17 @@
 """Passes the output of attempts to all its readers, and decides what happens to a log when its attempt ends.
 
-Output goes to the files of `logs`, to the client of a submitted call, and, with `print-task-logs`, to the executor's
-stdout, where `tiflow dev` reads it too. Its end stays in memory for the report of a failure.
+Output goes to the index or to files (see `logs`), to the client of a submitted call, and, with `print-task-logs`, to
+the executor's stdout, where `tiflow dev` reads it too. Its end stays in memory for the report of a failure.
 
 A program may submit calls to one job for weeks, and has usually printed their output already. So the logs of
 submitted calls that have succeeded are not copied to the shared store, and have a limit of their own, or they would
 push out the logs of failures and of other jobs. The logs that were written before a restart are left to
-`logs.prune`.
+`disk_space`.
 """
 
 import asyncio
 import re
+import time
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from datetime import UTC, datetime
@@ -22,15 +23,19 @@ from msgspec import json
 from tiflow.daemon.log.queued import QueuedStream
 from tiflow.daemon.log.sinks import write_blocking
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
-from tiflow.exec.data.logs import BoundedLog, log_path
+from tiflow.exec.data.index.changes import Dropped, LogKey, Written
+from tiflow.exec.data.index.job_index import JobIndex
+from tiflow.exec.data.logs import SHORT_BYTES_MAX, BoundedLog, chunk, chunks, log_path
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.data.shared_store_logs import StoredLogs
 from tiflow.exec.dev.feed import Feed, dropped_notice
 from tiflow.spec import names
 from tiflow.spec.data.logs import END_BYTES_MAX, LogEnd, StreamEnd
 
-KEPT_MAX = 10_000  #: logs of submitted calls that have succeeded; each takes at least one block and one inode
+KEPT_MAX = 10_000  #: logs of submitted calls that have succeeded
 KEPT_BYTES_MAX = 256 << 20
+GROWTH_BYTES = 1 << 20  #: the index learns the size of a running log whenever it has grown by this much
+STALE_MS = 1_000  #: the age of a log counts from the end of its attempt, if that is so much later than its last write
 UNENDED_MAX = 20_000  #: an attempt whose end is never recorded must not stay in memory
 LINE_CHARS_MAX = 200  #: of the line that is added to an error
 PRINTED_LINE_BYTES_MAX = 16 << 10  #: an incomplete line is printed once it has this length
@@ -45,6 +50,7 @@ class TaskLogs:
     def __init__(
         self,
         data_dir: str,
+        index: JobIndex,
         bytes_max: int,
         kept_bytes_max: int = KEPT_BYTES_MAX,
         store_url: str = "",
@@ -55,9 +61,10 @@ class TaskLogs:
         #: by job uid, index and attempt, the attempts that have written output and have not ended
         self.unended: OrderedDict[tuple[int, int, int], AttemptOutput] = OrderedDict()
         self.data_dir = data_dir
+        self.index = index
         self.bytes_max = bytes_max
         self.recent = RecentOutput()
-        self.stored = StoredLogs(store_url)
+        self.stored = StoredLogs(store_url, index)
         self.printed: QueuedStream | None = None
         self.feed: Feed | None = None
         if is_dev:
@@ -67,7 +74,7 @@ class TaskLogs:
             notice = '{{"dropped_lines":{}}}'.format
             self.printed = QueuedStream(partial(write_blocking, 1), notice, PRINT_QUEUE_BYTES_MAX)
         self._kept_bytes_max = kept_bytes_max
-        self._kept: deque[tuple[BoundedLog, int]] = deque()  #: oldest first, with their sizes
+        self._kept: deque[tuple[LogKey, BoundedLog | None, int]] = deque()  #: oldest first, with files and sizes
         self._kept_bytes = 0
 
     def end_of(self, task: Assignment, index: int) -> list[LogEnd]:
@@ -89,9 +96,11 @@ class TaskLogs:
             if self.feed is not None:
                 self.feed.ended(ended, traceback)
         while len(self._kept) > KEPT_MAX or self._kept_bytes > self._kept_bytes_max:
-            log, size_bytes = self._kept.popleft()
+            key, file, size_bytes = self._kept.popleft()
             self._kept_bytes -= size_bytes
-            log.remove()
+            if file is not None:
+                file.remove()
+            self.index.changes.add(Dropped(key))
 
     async def flush(self, print_s_max: float) -> None:
         """Wait until the finished logs are in the shared store, and at most `print_s_max` until they are printed."""
@@ -100,25 +109,67 @@ class TaskLogs:
         await self.stored.pending.join()
 
     def _finish(self, output: "AttemptOutput", *, is_routine: bool) -> None:
-        files = [stream.file for stream in output.streams.values()]
         for stream in output.streams.values():
             if stream.unprinted:
                 output.print_lines(stream, b"\n")
+            stream.finish()
+            if is_routine:
+                size_bytes = stream.file.size_bytes if stream.file else stream.written_bytes
+                self._kept.append((stream.key, stream.file, size_bytes))
+                self._kept_bytes += size_bytes
         if not is_routine:
-            self.stored.add(output.key, [path for file in files for path in file.paths])
-            return
-        for file in files:
-            self._kept.append((file, file.size_bytes))
-            self._kept_bytes += file.size_bytes
+            self.stored.add(output.key)
 
 
 class _Stream:
-    def __init__(self, name: Any, file: BoundedLog) -> None:
+    """The stdout or the stderr of one attempt. It is a short log until it outgrows that form."""
+
+    def __init__(self, logs: TaskLogs, task: Assignment, index: int, name: Any) -> None:
         self.name = name
-        self.file = file
+        self.key = LogKey(task.job_uid, logs.index.history_of(task.job_uid), index, task.attempt, name)
+        self.file: BoundedLog | None = None
         self.tail = b""
         self.written_bytes = 0
         self.unprinted = b""  #: the beginning of a line
+        self._logs = logs
+        self._task = task
+        self._bytes_max = min(task.spec.ulimits.output_bytes or logs.bytes_max, logs.bytes_max)
+        self._short_log = b""
+        self._written_ms = 0
+        self._note_at_bytes = 0  #: when to tell the index the size of the files again
+
+    def write(self, data: bytes) -> None:
+        now_ms = self._written_ms = time.time_ns() // 1_000_000
+        self.tail = (self.tail + data[-END_BYTES_MAX:])[-END_BYTES_MAX:]
+        self.written_bytes += len(data)
+        if self.file is None and len(self._short_log) + len(data) <= min(SHORT_BYTES_MAX, self._bytes_max):
+            added = chunk(data, now_ms)
+            self._short_log += added
+            self._logs.index.changes.add(Written(self.key, now_ms, added))
+            return
+        if self.file is None:
+            self.file = self._move_to_file()
+        self.file.write(data, now_ms)
+        if self.written_bytes >= self._note_at_bytes:
+            self._note_at_bytes = self.written_bytes + GROWTH_BYTES
+            self._logs.index.changes.add(Written(self.key, now_ms, file_bytes=self.file.size_bytes))
+
+    def _move_to_file(self) -> BoundedLog:
+        job_uid, _, index, attempt, name = self.key
+        file = BoundedLog(log_path(self._logs.data_dir, job_uid, index, attempt, name), self._bytes_max)
+        self._logs.index.tally(self._task)(0)
+        for data, at_ms in chunks(self._short_log):
+            file.write(data, at_ms)
+        self._short_log = b""
+        return file
+
+    def finish(self) -> None:
+        """Tell the index the final size of the log, and the end of the attempt."""
+        now_ms = time.time_ns() // 1_000_000
+        if self.file is not None:
+            self._logs.index.changes.add(Written(self.key, now_ms, file_bytes=self.file.size_bytes))
+        elif now_ms - self._written_ms > STALE_MS:
+            self._logs.index.changes.add(Written(self.key, now_ms))
 
     def end(self) -> StreamEnd:
         data = self.tail
@@ -145,9 +196,7 @@ class AttemptOutput:
         if not data:
             return
         stream = self.streams.get(name) or self._open(name)
-        stream.file.write(data)
-        stream.tail = (stream.tail + data[-END_BYTES_MAX:])[-END_BYTES_MAX:]
-        stream.written_bytes += len(data)
+        stream.write(data)
         if is_traceback and self._logs.feed is not None:
             self.traceback = data.decode(errors="replace")
         elif self._logs.printed is not None:
@@ -165,8 +214,7 @@ class AttemptOutput:
             logs.unended[self.key] = self
             if len(logs.unended) > UNENDED_MAX:
                 logs.unended.popitem(last=False)
-        bytes_max = min(self._task.spec.ulimits.output_bytes or logs.bytes_max, logs.bytes_max)
-        self.streams[name] = _Stream(name, BoundedLog(log_path(logs.data_dir, *self.key, name), bytes_max))
+        self.streams[name] = _Stream(logs, self._task, self._index, name)
         return self.streams[name]
 
     def print_lines(self, stream: _Stream, data: bytes) -> None:
@@ -199,7 +247,8 @@ class AttemptOutput:
     def close(self) -> None:
         """Close the files. A later write opens them again."""
         for stream in self.streams.values():
-            stream.file.close()
+            if stream.file is not None:
+                stream.file.close()
 
 
 def last_line(data: bytes) -> str:

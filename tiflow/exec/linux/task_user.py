@@ -23,7 +23,7 @@ from tiflow.exec.linux.recipes import Recipe, instruction
 _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
 _PR_SET_DUMPABLE = 4
 #: see `layout`
-_OF_EXECUTOR = ("results", "files", "logs", "journal", "lock", "executor.json", "histories.json", "projects.msgpack")
+_OF_EXECUTOR = ("results", "files", "logs", "index", "journal", "lock", "executor.json", "histories.json")
 
 
 class UnusableUser(Exception):

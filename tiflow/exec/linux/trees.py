@@ -19,6 +19,21 @@ def remove_tree(path: str) -> None:
             shutil.rmtree(path, ignore_errors=True)
 
 
+def size_bytes(directory: str) -> int:
+    """Return the disk space that the content of a directory takes. Symbolic links are not followed."""
+    total_bytes, directories = 0, [directory]
+    while directories:
+        try:
+            with os.scandir(directories.pop()) as entries:
+                for entry in entries:
+                    total_bytes += entry.stat(follow_symlinks=False).st_blocks * 512
+                    if entry.is_dir(follow_symlinks=False):
+                        directories.append(entry.path)
+        except OSError:  # removed meanwhile
+            continue
+    return total_bytes
+
+
 def make_writable(directory: str) -> None:
     """Give the owner of a directory all permissions again, if possible."""
     with suppress(OSError):

@@ -13,7 +13,6 @@ from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data.disk_monitor import DiskMonitor
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.session import LeaderSession
 from tiflow.exec.run.runner import AgentRunner
@@ -27,14 +26,12 @@ CONNECTIONS_MAX: Final = 16  #: most open files are reserved for tasks
 
 
 class ExecutorMonitoring:
-    def __init__(
-        self, context: ExecutorContext, runner: AgentRunner, session: LeaderSession, disk: DiskMonitor
-    ) -> None:
+    def __init__(self, context: ExecutorContext, runner: AgentRunner, session: LeaderSession) -> None:
         self._holder = runner.preparer.blobs.holder
         self._runner = runner
         self._agent = context.agent
         self._session = session
-        self._disk = disk
+        self._index = context.index
         self._usage = context.usage
         self._data_dir = context.data_dir
         self._process = ProcessMetrics()
@@ -81,8 +78,7 @@ class ExecutorMonitoring:
         with suppress(OSError):
             free = shutil.disk_usage(self._data_dir).free
             page.gauge("tiflow_executor_disk_free_bytes", "Free space in the data directory", free)
-        if self._disk.logs_bytes is not None:
-            page.gauge("tiflow_executor_logs_bytes", "Size of the logs of tasks", self._disk.logs_bytes)
+        page.gauge("tiflow_executor_logs_bytes", "Size of the logs of tasks", self._index.usage.log_bytes)
         page.gauge(
             "tiflow_executor_data_bytes", "Data of jobs and clients in its store", self._holder.store.size_bytes()
         )

@@ -3,7 +3,6 @@
 import asyncio
 import hashlib
 import os
-import tempfile
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -50,6 +49,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._config = context.config
         self._data_dir = context.data_dir
         self._recent = context.task_logs.recent
+        self._index = context.index
         self._stored_logs = context.task_logs.stored
         self._agent = context.agent
         self._attempts = context.ended_attempts
@@ -144,45 +144,45 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:
-        if not request.from_store:
-            async for chunk in self._read_log(self._data_dir, request):
-                yield chunk
-            return
-        if not self._stored_logs.url:
-            raise FailedPrecondition("this executor has no results.store")
-        with tempfile.TemporaryDirectory(dir=layout.sandboxes_dir(self._data_dir), prefix="log-") as copy_dir:
-            task = request.job_uid, request.index, request.attempt
-            try:
-                await asyncio.wrap_future(self._store_reader.submit(self._stored_logs.download, *task, copy_dir))
-            except OSError as error:
-                raise Unavailable(str(error)) from None
-            async for chunk in self._read_log(copy_dir, request):
-                yield chunk
-
-    async def _read_log(self, data_dir: str, request: pb.LogsRequest) -> AsyncIterator[pb.LogChunk]:
         streams = _streams(request.stream)
-        attempt = self._attempt(data_dir, request)
-        task = (request.job_uid, request.index, attempt)
-        readers = [(stream, logs.LogReader(logs.log_path(data_dir, *task, stream))) for stream in streams]
-        for stream, reader in readers:
-            if stream in request.offsets:
-                reader.begin_at(request.offsets[stream])
-            elif request.since_ms:
-                reader.begin_at_time(time.time_ns() // 1_000_000 - request.since_ms)
-            elif request.tail_bytes:
-                reader.begin_at_tail(request.tail_bytes)
-            if request.HasField("tail_lines") and stream not in request.offsets:
-                await asyncio.to_thread(reader.skip_to_last_lines, request.tail_lines)
+        attempt = request.attempt or await self._newest_attempt(request)
+        task = request.job_uid, request.index, attempt
+        # checked before each read, so that the last output is not missed
+        is_running = not request.from_store and self._agent.slots.runs(*task)
+        contents = await (self._download(task) if request.from_store else self._index.read_log(*task))
+        if not (contents or is_running):
+            raise NotFound(
+                f"log of task {request.index} of the job with uid {request.job_uid} not found on"
+                " this executor: the task ran on another executor, or wrote nothing"
+            )
+        readers = {name: await _reader(request, name, contents.get(name, logs.Content())) for name in streams}
         while True:
-            ended = not self._agent.slots.runs(*task)  # checked before reading, so that the last output is not missed
-            for stream, reader in readers:
+            for stream, reader in readers.items():
                 while data := reader.read(LOG_CHUNK_BYTES):
                     parts = reader.with_times(data) if request.timestamps else [(data, reader.offset, 0)]
                     for part, end, at_ms in parts:
                         yield pb.LogChunk(stream=stream, data=part, attempt=attempt, end=end, at_ms=at_ms)
-            if ended or not request.follow:
+            if not (is_running and request.follow):
                 return
             await asyncio.sleep(FOLLOW_S)
+            is_running = self._agent.slots.runs(*task)
+            contents = await self._index.read_log(*task)
+            for stream, reader in readers.items():
+                reader.content = contents.get(stream, logs.Content())
+
+    async def _newest_attempt(self, request: pb.LogsRequest) -> int:
+        """Return the newest attempt that runs or has a log here; 0: none."""
+        task = request.job_uid, request.index
+        newest = await self._index.newest_attempt(*task)
+        return next((one for one in range(newest, newest + 600) if self._agent.slots.runs(*task, one)), newest)
+
+    async def _download(self, task: tuple[int, int, int]) -> dict[str, logs.Content]:
+        if not self._stored_logs.url:
+            raise FailedPrecondition("this executor has no results.store")
+        try:
+            return await asyncio.wrap_future(self._store_reader.submit(self._stored_logs.download, *task))
+        except OSError as error:
+            raise Unavailable(str(error)) from None
 
     async def Output(self, request: pb.OutputRequest, context: _Context) -> AsyncIterator[pb.OutputPiece]:
         async for piece in self._recent.read(request.reader, request.position, follow=request.follow):
@@ -208,23 +208,20 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             raise NotFound(f"result of task {task.index} not found in the shared store")
         return data
 
-    def _attempt(self, data_dir: str, request: pb.LogsRequest) -> int:
-        """Return the requested attempt, or the newest one. Raises NotFound if it neither runs nor has a log here."""
-        task = (request.job_uid, request.index)
-        if request.attempt:
-            paths = (logs.log_path(data_dir, *task, request.attempt, stream) for stream in logs.STREAMS)
-            is_running = not request.from_store and self._agent.slots.runs(*task, request.attempt)
-            if is_running or any(logs.LogReader(path).exists() for path in paths):
-                return request.attempt
-        else:
-            newest = logs.newest_attempt(data_dir, *task)
-            running = next((a for a in range(newest, newest + 600) if self._agent.slots.runs(*task, a)), 0)
-            if newest or running:
-                return max(newest, running)
-        raise NotFound(
-            f"log of task {request.index} of the job with uid {request.job_uid} not found on"
-            " this executor: the task ran on another executor, or wrote nothing"
-        )
+
+async def _reader(request: pb.LogsRequest, stream: str, content: logs.Content) -> logs.LogReader:
+    """Return a reader that begins where the request says."""
+    reader = logs.LogReader(content)
+    if stream in request.offsets:
+        reader.offset = request.offsets[stream]
+        return reader
+    if request.since_ms:
+        reader.begin_at_time(time.time_ns() // 1_000_000 - request.since_ms)
+    elif request.tail_bytes:
+        reader.begin_at_tail(request.tail_bytes)
+    if request.HasField("tail_lines"):
+        await asyncio.to_thread(reader.skip_to_last_lines, request.tail_lines)
+    return reader
 
 
 def _streams(stream: str) -> list[str]:

@@ -44,8 +44,7 @@ UNREACHABLE_S = 10.0  #: for how long a master counts as unreachable after a fai
 STABLE_S = 1.0  #: a stream that ends sooner counts as a failed connection, which prevents a busy loop
 GOODBYE_S_MAX = 0.5
 HELD_BEATS = 20  #: number of heartbeats between two messages that list all fences
-KEPT_S = 60.0  #: how often to list the jobs with files here; the leader replies with the deleted jobs
-KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_limits`
+KEPT_S = 60.0  #: how often to name some of the jobs with data here; the leader replies with the deleted jobs
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while one is in flight and tasks run
 BUSY_FLUSH_S = 0.02  #: the same interval while every slot has a next task waiting
 SHARED_MESSAGE_BYTES_MAX = 64 << 10  #: larger requests of workflows share no message with reports
@@ -261,18 +260,19 @@ class LeaderSession:
         hello, batches = self._old_spool
         if hello is not None and batches:
             await self._send_old_spool(address, stream, hello, batches)
-        if self._agent.executor_lease.has_lapsed:
-            # its hello would list no tasks, so the leader would think that they had never begun
-            raise _Disconnect("the lease is lost")
+        self._check_lease()  # the hello would list no tasks, so the leader would think that they had never begun
         self._sent.clear()
         stream.send(pb.ExecutorMessage(hello=self._hello()))
         needed_lease_s = self._lease_left_s() if self._agent.slots.busy else 0.0
         async with asyncio.timeout(self._pace.welcome_within_s(needed_lease_s)):
             welcome = await self._read_welcome(stream)
+        self._check_cluster(address, welcome)
+        await self._job_data.join_cluster(welcome)
+        self._check_lease()
         self._welcome(address, welcome)
         self.is_open = True
         opened_at = now()
-        loops = [self._receive(stream), self._send(stream), self._watch_leader(stream)]
+        loops = [self._receive(stream), self._send(stream), self._watch_leader(stream), self._ask_about_jobs(stream)]
         if welcome.relayed_from:
             log.warning("session_relayed", by=address, unreachable_leader=welcome.relayed_from)
             loops.append(self._leave_relay(welcome.relayed_from))
@@ -283,6 +283,10 @@ class LeaderSession:
             if now() - opened_at >= STABLE_S:
                 self._search.reset()
             log.info("session_closed", address=address)
+
+    def _check_lease(self) -> None:
+        if self._agent.executor_lease.has_lapsed:
+            raise _Disconnect("the lease is lost")
 
     def _take_access(self, access: pb.Access) -> None:
         self._gate.take_access(access)
@@ -319,7 +323,7 @@ class LeaderSession:
         self._handle(answer)
         raise _Disconnect("no welcome")
 
-    def _welcome(self, address: str, welcome: pb.Welcome) -> None:
+    def _check_cluster(self, address: str, welcome: pb.Welcome) -> None:
         if self._cluster_id and self._cluster_id == welcome.replaces:
             self._term = 0  # the new cluster replaces a lost one and has its own terms
         self._check_term(welcome.term)
@@ -328,7 +332,8 @@ class LeaderSession:
                 f"{address} belongs to cluster {welcome.cluster_id}, but this executor belongs to {self._cluster_id};"
                 " join must list masters of one cluster only"
             )
-        self._job_data.join_cluster(welcome)
+
+    def _welcome(self, address: str, welcome: pb.Welcome) -> None:
         is_new = not self._incarnation
         if is_new:
             log.info("executor_registered", address=address, incarnation=welcome.incarnation)
@@ -377,11 +382,13 @@ class LeaderSession:
                 self._wake.set()
 
     async def _send(self, stream: SessionStream) -> None:
-        """Send the unacknowledged reports of the previous stream, and then all messages that depend on the time."""
+        """Send the unacknowledged reports of the previous stream, and then all messages that depend on the time.
+
+        These include the heartbeats, so this loop must wait for nothing else."""
         for batch in self._agent.report_queue.in_flight.values():
             self._send_now(stream, batch)
         self._stream = stream
-        kept_at = progress_at = now()
+        progress_at = now()
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the fences
         last_beat_at = float("-inf")
         sent_draining = False
@@ -396,16 +403,6 @@ class LeaderSession:
                 last_beat_at = self._beat_time()
                 self._sent_unhealthy = self._agent.intake.problem
                 self._send_heartbeat(stream)
-            if now() >= kept_at:
-                kept_at = now() + KEPT_S
-                kept = await asyncio.to_thread(self._job_data.job_uids)
-                if len(kept) > KEPT_MAX:  # at random, so that each job is included eventually
-                    kept = Random().sample(kept, KEPT_MAX)
-                stream.send(
-                    pb.ExecutorMessage(
-                        kept=pb.Kept(job_uids=kept, has_store=bool(self._context.settings.results_url))
-                    )
-                )
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
                 self._context.progress.read_all(self._runner.sandboxes())
@@ -422,9 +419,17 @@ class LeaderSession:
                 stream.finish()
                 await asyncio.sleep(GOODBYE_S_MAX)  # `_receive` ends sooner if the leader closes the stream
                 return
-            if self._agent.executor_lease.has_lapsed:
-                raise _Disconnect("the lease is lost")
+            self._check_lease()
             await self._wake.wait(max(0.0, wake_at - now()))
+
+    async def _ask_about_jobs(self, stream: SessionStream) -> None:
+        """Find the jobs whose deletion this executor has missed."""
+        has_store = bool(self._context.settings.results_url)
+        while True:
+            job_uids = await self._job_data.next_job_uids()
+            if not self._closing:
+                stream.send(pb.ExecutorMessage(kept=pb.Kept(job_uids=job_uids, has_store=has_store)))
+            await asyncio.sleep(KEPT_S)
 
     def _send_reports(self, stream: SessionStream) -> None:
         """Send the pending reports and the requests of workflows, or set the time until which they are collected.
@@ -505,7 +510,7 @@ class LeaderSession:
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = math.ceil(self._lease_left_s() * 1_000)
         beat.certificate_due_ms = self._certificate_due_ms
-        beat.full_projects.extend(self._runner.shares.full_projects)
+        beat.full_projects.extend(self._context.disk_space.full_projects)
         preparing = self._runner.preparer.activities() | self._runner.gpu_gate.activities()
         if preparing:
             beat.preparing.update(preparing)

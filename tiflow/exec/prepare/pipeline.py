@@ -151,7 +151,7 @@ class Preparer:
         try:
             with bugs_fail_tasks(assignment.job_id):
                 assignment = await self.blobs.prepare(assignment)
-                assignment = self._task_files.prepare(assignment)
+                assignment = await self._task_files.prepare(assignment)
                 assignment = await self._environments.prepare(assignment)
                 assignment = await self._project_groups.prepare(assignment)
                 assignment = await self._images.prepare(assignment)

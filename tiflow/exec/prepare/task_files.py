@@ -18,24 +18,25 @@ class TaskFiles:
 
     def __init__(self, context: ExecutorContext, in_use: Callable[[], list[Assignment]]) -> None:
         self._agent = context.agent
+        self._disk_space = context.disk_space
         self._in_use = in_use
         self._public_dir = layout.public_dir(context.data_dir)
         self._reserve_bytes = context.config.retention.disk_reserve.bytes
 
-    def prepare(self, assignment: Assignment) -> Assignment:
+    async def prepare(self, assignment: Assignment) -> Assignment:
         """See `step.py`. The attachments must have been fetched."""
         if assignment.spec.files is None:
             return assignment
         sent = (one for one in assignment.spec.attachments if one.role == "pack")
         found = [Pack(f"{assignment.blob_dir}/{one.blob.sha256}", one.start, one.stop) for one in sent]
-        self._check_room_for_copy(assignment)
+        await self._check_room_for_copy(assignment)
         return replace(assignment, packs=tuple(found), reserve_bytes=2 * self._reserve_bytes)
 
     def has_room(self, assignment: Assignment) -> bool:
         """Whether another copy of the common files would fit. Raises OSError."""
         return self._free_bytes() >= _common_bytes(assignment)
 
-    def _check_room_for_copy(self, assignment: Assignment) -> None:
+    async def _check_room_for_copy(self, assignment: Assignment) -> None:
         """Refuse tasks if not even one copy of their common files would fit.
 
         `unpacking` knows the exact size and checks it again, but by then the attempt has begun."""
@@ -45,6 +46,7 @@ class TaskFiles:
         needed = _common_bytes(assignment)
         if not needed or assignment.start_in_copy is None:
             return
+        await self._disk_space.make_room(needed)
         free = self._free_bytes()
         if free < needed:
             raise NoSpace(unpacking.lack_of_room(needed, free))

@@ -89,9 +89,9 @@ def _read_ends(memory_fd: int, batch: _SalvagedBatch) -> list[End]:
 def _reports_of(sandbox: str, batch: _SalvagedBatch, part: _Tasks, ends: list[End]) -> list[PendingReport]:
     first = persist.AttemptKey(part.job_uid, part.start, part.attempt)
     found = []
-    for at, end in enumerate(
-        persist.store_ends(sandbox, first, ends, has_outputs=batch.has_outputs), start=part.start
-    ):
+    # the next agent scans the directories that its index does not know
+    stored = persist.store_ends(sandbox, first, ends, lambda _: None, has_outputs=batch.has_outputs)
+    for at, end in enumerate(stored, start=part.start):
         if batch.has_durable_result and is_only_here(end.result or end.exception):
             continue  # the task does not count as ended until its outcome is on two machines
         if end.result is not None:

@@ -77,7 +77,9 @@ class StdoutResult:
         except UnicodeDecodeError:
             self._decoder = None
 
-    def store(self, result_writer: ResultWriter, task: persist.AttemptKey, *, is_durable: bool) -> Result:
+    def store(
+        self, result_writer: ResultWriter, task: persist.AttemptKey, tally: persist.Tally, *, is_durable: bool
+    ) -> Result:
         """Store the result. Raises ResultTooLarge, or OSError if the disk is full."""
         if self._size > self._bytes_max:
             raise ResultTooLarge(
@@ -93,7 +95,7 @@ class StdoutResult:
         access = task_user.file_access if result_writer.results_url else contextlib.nullcontext
         with access():
             result = result_writer.write(*task, self._file.read(), is_durable=is_durable)
-        persist.store_result(result_writer.sandbox, task, result)
+        persist.store_result(result_writer.sandbox, task, result, tally)
         return result
 
     def close(self) -> None:
@@ -111,6 +113,7 @@ class CommandProcess:
         self.sandbox.write_token(run)
         self.work_dir = self.sandbox.work_dir
         self._sandboxes = context.sandboxes
+        self._index = context.index
         self.last_line = ""  #: of its stderr, without notes; set by `read_remaining`
         self._masks = [run.assignment.mask() for _ in streams.NAMES]
         self._output = AttemptOutput(context.task_logs, run.assignment, run.start)
@@ -150,7 +153,8 @@ class CommandProcess:
         run = self.run
         if self._stdout_result is not None:
             task, is_durable = persist.task_of(run, run.start), run.assignment.spec.has_durable_result
-            return await asyncio.to_thread(self._stdout_result.store, result_writer, task, is_durable=is_durable)
+            store, tally = self._stdout_result.store, self._index.tally(run.assignment)
+            return await asyncio.to_thread(store, result_writer, task, tally, is_durable=is_durable)
         spec = run.assignment.spec
         return NOTHING if spec.outputs or spec.is_attached else None
 

@@ -65,7 +65,7 @@ class Driver(ABC, Generic[P]):
         self._context = context
         self._agent = context.agent
         self._perform = perform
-        self._outputs = OutputCollector(context.supervisor)
+        self._outputs = OutputCollector(context.supervisor, context.index)
 
     # ---- actions of the agent
 
@@ -161,6 +161,7 @@ class Driver(ABC, Generic[P]):
         if self._context.settings.results_url:
             with suppress(OSError):
                 layout.mark_shared(self._context.data_dir, run.assignment.job_uid)
+            self._context.index.tally(run.assignment)(0)
 
     def _describe_problem(self, run: Run, problem: Exception) -> str:
         """Return the error of a task whose result or files could not be stored. A task controls what it leaves

@@ -8,8 +8,11 @@ from contextlib import suppress
 import structlog
 
 from tiflow.base import shared_store
+from tiflow.errors import Unavailable
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
+from tiflow.exec.data.index.changes import Stored
+from tiflow.exec.data.index.job_index import KeptJobs
 from tiflow.exec.data.set_aside import LineageStore
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.worker_pool import WorkerPool
@@ -17,7 +20,7 @@ from tiflow.exec.sandboxes.pool import REMOVER
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.store.local import Store
 
-LISTED_AT_ONCE = 20_000  #: jobs from the list of the shared store in one `Kept` message
+ASKED_AT_ONCE = 5_000  #: jobs in one `Kept` message from the index, and as many from the list of the shared store
 
 log = structlog.get_logger()
 
@@ -31,25 +34,37 @@ class JobData:
         self._blobs = blobs
         self._lineages = LineageStore(context.data_dir)
         self._stored_logs = context.task_logs.stored
+        self._index = context.index
+        self._asked_until = 0  #: the uid after which the next `Kept` message continues
         self._listed: list[int] = []  #: jobs with logs in the shared store about which the leader was not asked yet
         self._asked: set[int] = set()  #: such jobs in the last `Kept` message
 
-    def join_cluster(self, welcome: pb.Welcome) -> None:
+    async def join_cluster(self, welcome: pb.Welcome) -> None:
         """Set aside the data of jobs that the cluster cannot know. Raises OSError, FailedPrecondition."""
+        context, lineages = self._context, self._lineages
         lineage = tuple((one.id, one.after) for one in welcome.histories)
-        set_aside = self._lineages.join(welcome.cluster_id, lineage, welcome.replaces)
-        self._blobs.join([id for id, _ in self._lineages.lineage])
-        self._stored_logs.lineage = self._lineages.lineage
-        if set_aside:
-            self._forget(welcome.cluster_id, set_aside)
-        if self._context.settings.results_url:
-            layout.set_store_dir(self._context.data_dir, welcome.store_dir)
+        if not lineages.has_joined(welcome.cluster_id, lineage):
+            replaced = await asyncio.to_thread(lineages.join, welcome.cluster_id, lineage, welcome.replaces)
+            await self._index.join(lineages.lineage, replaced)
+            self._blobs.join([id for id, _ in lineages.lineage])
+            self._stored_logs.lineage = lineages.lineage
+            if replaced:
+                self._workers.end_jobs(replaced)
+                context.tasks.spawn(context.ended_attempts.forget_from(welcome.cluster_id, replaced.start))
+        if context.settings.results_url:
+            layout.set_store_dir(context.data_dir, welcome.store_dir)
 
-    def job_uids(self) -> list[int]:
-        """Return the uids of the jobs that have results or logs here, and the next uids of `list_store`. Blocks."""
-        self._asked = set(self._listed[-LISTED_AT_ONCE:])
-        del self._listed[-LISTED_AT_ONCE:]
-        return sorted(self._asked.union(layout.job_uids(self._context.data_dir)))
+    async def next_job_uids(self) -> list[int]:
+        """Return the next jobs about which to ask the leader: jobs with data here, and jobs from `list_store`.
+
+        The calls take turns through all jobs, and begin with the oldest, which are the first to expire."""
+        uids = []
+        with suppress(Unavailable):
+            uids = await self._index.jobs_after(self._asked_until, ASKED_AT_ONCE)
+        self._asked_until = uids[-1] if len(uids) == ASKED_AT_ONCE else 0
+        self._asked = set(self._listed[-ASKED_AT_ONCE:])
+        del self._listed[-ASKED_AT_ONCE:]
+        return sorted(self._asked.union(uids))
 
     def list_store(self) -> None:
         """Find the jobs with logs in the shared store in the background. Their executors may be gone."""
@@ -64,32 +79,41 @@ class JobData:
     def remove(self, job_uids: Sequence[int]) -> None:
         """Remove the results and logs of deleted jobs in the background."""
         if job_uids:
-            self._forget(self._context.cluster.id, job_uids)
-            asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_files, job_uids)
+            context = self._context
+            self._workers.end_jobs(job_uids)
+            context.tasks.spawn(context.ended_attempts.forget(context.cluster.id, job_uids))
+            context.tasks.spawn(self._remove(job_uids))
 
     def remove_results(self, results: Sequence[pb.FetchRequest]) -> None:
         """Remove single large results in the background. Those that remain are removed with their job."""
         if results:
             asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_results, results)
 
-    def _forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:
-        context = self._context
-        self._workers.end_jobs(job_uids)
-        context.tasks.spawn(context.ended_attempts.forget(cluster_id, job_uids))
+    async def _remove(self, job_uids: Sequence[int]) -> None:
+        # every executor is told about a deletion, and most of them have nothing to remove
+        kept = await self._index.kept_among(job_uids)
+        kept.with_logs.update(self._asked.intersection(job_uids))
+        if kept.with_logs or kept.with_directories:
+            removed = await asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_files, kept)
+            with suppress(Unavailable):
+                await self._index.forget(removed)
 
-    def _remove_files(self, job_uids: Sequence[int]) -> None:
-        url = self._context.settings.results_url.rstrip("/")
-        for uid in job_uids:
+    def _remove_files(self, kept: KeptJobs) -> list[int]:
+        """Return the uids of the jobs whose files are gone."""
+        url, removed = self._context.settings.results_url.rstrip("/"), []
+        for uid in kept.with_logs | kept.with_directories:
             try:
-                if url:
+                if url and uid in kept.with_directories:
                     self._remove_shared(url, uid)
-                # every executor is told about a deletion, and most of them need not ask the store
-                if url and (uid in self._asked or os.path.exists(f"{self._context.data_dir}/logs/{uid}")):
+                if url and uid in kept.with_logs:
                     self._stored_logs.remove(uid)
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
                 log.warning("result_removal_failed", job_uid=uid, store=url, error=str(error))
-                continue  # the mark stays, so that the removal is retried after the next `Kept` message
-            layout.remove_job(self._context.data_dir, uid)
+                continue  # the job stays in the index, so that the removal is retried after a later `Kept` message
+            if uid in kept.with_directories:
+                layout.remove_job(self._context.data_dir, uid)
+            removed.append(uid)
+        return removed
 
     def _remove_shared(self, url: str, uid: int, part: str = "") -> None:
         for directory in layout.store_dirs(self._context.data_dir, uid):
@@ -102,4 +126,7 @@ class JobData:
             with suppress(Exception):  # fsspec's backends raise their own
                 if url:
                     self._remove_shared(url, result.job_uid, f"{result.index}.{result.attempt}")
-                os.unlink(layout.result_path(data_dir, result.job_uid, result.index, result.attempt))
+                path = layout.result_path(data_dir, result.job_uid, result.index, result.attempt)
+                size_bytes = os.lstat(path).st_blocks * 512
+                os.unlink(path)
+                self._index.changes.add(Stored(result.job_uid, "", -size_bytes))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout, persist
+from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.exec.supervisor.protocol import CollectOutputs
@@ -17,7 +18,8 @@ class OutputCollector:
     """Collecting is part of a task and occupies its slot. So it has no time limit until the task is stopped, and must
     end within COLLECT_S_MAX after that."""
 
-    def __init__(self, supervisor: SupervisorClient) -> None:
+    def __init__(self, supervisor: SupervisorClient, index: JobIndex) -> None:
+        self._index = index
         self._supervisor = supervisor
         self._stopped: set[int] = set()  #: slots whose batches were signaled
         self._unlimited: dict[int, asyncio.Timeout] = {}  #: the collections that have no deadline yet, by slot
@@ -56,4 +58,6 @@ class OutputCollector:
         for line in lines:
             note(line)
         if task.spec.outputs:
-            await asyncio.to_thread(persist.store_files, sandbox.path, persist.task_of(run, index))
+            await asyncio.to_thread(
+                persist.store_files, sandbox.path, persist.task_of(run, index), self._index.tally(task)
+            )

@@ -23,7 +23,6 @@ from tiflow.exec.agent.actions import (
 )
 from tiflow.exec.agent.calls_per_worker import Beats
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data.project_disk_shares import DiskShares
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
@@ -78,7 +77,6 @@ class AgentRunner:
         self._agent.probes.read_log_end = context.task_logs.end_of
         self._agent.probes.hold_prefetched = self._python_driver.hold_prefetched
         self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
-        self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.gpu_gate.secure)
         self.warm_ups = WarmUps(context, self.preparer, self.workers)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
@@ -97,7 +95,6 @@ class AgentRunner:
 
     def assign(self, assignments: Sequence[Assignment]) -> None:
         """Accept assignments, and prepare those that are not ready."""
-        self.shares.note(assignments)
         accepted = self.preparer.reuse(assignments)
         unprepared = [one for one in accepted if not (one.is_ready or self._agent.leases.has(one.fence))]
         self.perform(self._agent.assign(accepted, now()))

@@ -287,7 +287,8 @@ class _Channel:
         if isinstance(result, bytes) and len(result) > RESULT_INLINE_BYTES_MAX and not spec.has_durable_result:
             raise ValueError(f"a result has {len(result)} bytes")
         task, fence = persist.task_of(call.run, call.index), call.run.assignment.fence
-        (end,) = persist.store_ends(sandbox.path, task, [ended.end], has_outputs=False, fence=fence)
+        tally = self._context.index.tally(call.run.assignment)
+        (end,) = persist.store_ends(sandbox.path, task, [ended.end], tally, has_outputs=False, fence=fence)
         if end.trace:
             self._log(call, "stderr", end.trace.encode(), is_last=True, is_traceback=True)
         return CallEnd(

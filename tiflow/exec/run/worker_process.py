@@ -357,17 +357,19 @@ class WorkerProcess:
             if end.error:
                 ends[at] = replace(end, error=cut(self.sandbox.explain(end.error, run.assignment.spec.directory)))
         if run.assignment.spec.outputs:
-            return self._persist(persist.task_of(run, first), ends, blocks=blocks)
+            return self._persist(run, first, ends, blocks=blocks)
         if has_stored:
-            return persist.store_ends(self.sandbox.path, persist.task_of(run, first), ends, has_outputs=False)
+            return self._store(run, first, ends, has_outputs=False)
         return ends
 
-    def _persist(self, first: persist.AttemptKey, ends: list[End], *, blocks: bool) -> list[End]:
+    def _store(self, run: Run, first: int, ends: list[End], *, has_outputs: bool) -> list[End]:
+        task, tally = persist.task_of(run, first), self._context.index.tally(run.assignment)
+        return persist.store_ends(self.sandbox.path, task, ends, tally, has_outputs=has_outputs)
+
+    def _persist(self, run: Run, first: int, ends: list[End], *, blocks: bool) -> list[End]:
         """Store the output files of tasks in a thread. Return the Ends of the tasks for which that is complete."""
         if ends:
-            self._persisting.append(
-                PERSIST_THREADS.submit(persist.store_ends, self.sandbox.path, first, ends, has_outputs=True)
-            )
+            self._persisting.append(PERSIST_THREADS.submit(self._store, run, first, ends, has_outputs=True))
             asyncio.wrap_future(self._persisting[-1]).add_done_callback(lambda _: self._on_ends(self))
         kept: list[End] = []
         while self._persisting and (blocks or self._persisting[0].done()):
@@ -391,8 +393,9 @@ class WorkerProcess:
         """Try to move a durable result out of the sandbox. If the disk is full, call `on_ends` again later."""
         has_waited = self._next_try is not None
         self._cancel_next_try()
+        task, tally = persist.task_of(run, run.start), self._context.index.tally(run.assignment)
         try:
-            persist.store_result(self.sandbox.path, persist.task_of(run, run.start), end.result)
+            persist.store_result(self.sandbox.path, task, end.result, tally)
         except OSError as error:  # `ends` will hit any other error again, and fail the task
             if is_out_of_room(error):
                 self._next_try = asyncio.get_running_loop().call_later(NO_ROOM_PAUSE_S, self._on_ends, self)

@@ -40,7 +40,7 @@ class Session:
         self.closed = False
         self.draining = False  #: whether the executor accepts no more tasks
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
-        self.full_projects: list[str] = []  #: see `exec.data.project_disk_shares`
+        self.full_projects: list[str] = []  #: see `exec.data.disk_space`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
         self.usage = Sample()  #: the newest sample

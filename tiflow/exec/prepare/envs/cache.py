@@ -13,7 +13,9 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import NamedTuple, Never, TypeVar
 
 import structlog
@@ -27,6 +29,7 @@ from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk_monitor, layout
+from tiflow.exec.data.disk_space import Cache, Cached
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
@@ -52,6 +55,7 @@ log = structlog.get_logger()
 class _Built(NamedTuple):
     path: str
     size_bytes: int
+    used_ms: int  #: in ms since 1970
 
 
 class Environments:
@@ -63,7 +67,7 @@ class Environments:
         self._variables = context.settings.env
         self._supervisor = context.supervisor
         self._sandboxes = context.sandboxes
-        self._data_dir = context.data_dir
+        self._disk_space = context.disk_space
         self._directory = f"{layout.public_dir(context.data_dir)}/envs"
         self._index = PackageIndex(context.config.packages, os.environ)
         self._built: dict[str, _Built] = {}  #: by key, least recently used first
@@ -75,9 +79,10 @@ class Environments:
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
                 match found.name.split("."):
                     case [key, size, _] if size.isdecimal() and key not in self._built:
-                        self._built[key] = _Built(found.path, int(size))
+                        self._built[key] = _Built(found.path, int(size), found.stat().st_mtime_ns // 1_000_000)
                     case _:
                         REMOVER.submit(remove_tree, found.path)
+        context.disk_space.caches.append(Cache(self._size_bytes, self._unused))
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """Return the assignment with its environment. Raises CannotRun, NoSpace, OSError."""
@@ -149,7 +154,7 @@ class Environments:
             os.utime(built.path)
         except FileNotFoundError:  # an operator has removed it to free space
             return None
-        self._built[key] = built
+        self._built[key] = built._replace(used_ms=time.time_ns() // 1_000_000)
         return built.path
 
     @asynccontextmanager
@@ -183,7 +188,7 @@ class Environments:
                 self._sandboxes.release(sandbox, may_run=True)
         took_s = round(time.monotonic() - started_s, 1)
         log.info("environment_built", job=assignment.job_id, size_bytes=built.size_bytes, took_s=took_s)
-        self._evict(self._config.packages.cache_size.bytes)
+        self._limit_size()
 
     async def _enforce_limits(self, sandbox: Sandbox, name: str) -> Never:
         """Raise CannotRun or NoSpace when a build exceeds the limits of time or space."""
@@ -193,9 +198,7 @@ class Environments:
             await asyncio.sleep(DISK_CHECK_S)
             if time.monotonic() - started_s > config.packages.build_timeout.seconds:
                 raise CannotRun(f"{name}: not built within {config.packages.build_timeout} (packages.build-timeout)")
-            # stop before the disk reserve is reached, because tasks are killed at that point
-            if disk_monitor.missing_bytes(self._data_dir, 2 * config.retention.disk_reserve.bytes):
-                self._evict(0)
+            if not await self._disk_space.has_room_to_prepare():
                 raise NoSpace(f"{name} cannot be built: the disk of the executor is full")
             if config.limits.disk and time.monotonic() - measured_s > SIZE_CHECK_S:
                 if (
@@ -223,19 +226,32 @@ class Environments:
             raise failure(f"{name} cannot be kept", error) from None
         finally:
             remove_tree(draft)
-        return _Built(path, size_bytes)
+        return _Built(path, size_bytes, time.time_ns() // 1_000_000)
 
-    def _evict(self, bytes_max: int) -> None:
-        """Remove the least recently used environments that are not in use, until the rest fits in `bytes_max`."""
-        excess = sum(one.size_bytes for one in self._built.values()) - bytes_max
+    def _limit_size(self) -> None:
+        """Remove the least recently used environments that are not in use, until the rest fits in the cache."""
+        excess = self._size_bytes() - self._config.packages.cache_size.bytes
         if excess <= 0:
             return
-        used: Collection[str] = {_key(one) for one in self._in_use() if one.spec.packages is not None}
-        for key in [key for key in self._built if key not in used]:
+        for one in self._unused():
             if excess > 0:
-                built = self._built.pop(key)
-                excess -= built.size_bytes
-                REMOVER.submit(self._remove, built.path)
+                excess -= one.size_bytes
+                one.remove()
+
+    def _size_bytes(self) -> int:
+        return sum(one.size_bytes for one in self._built.values())
+
+    def _unused(self) -> list[Cached]:
+        """Return the environments that are not in use, the least recently used first."""
+        used: Collection[str] = {_key(one) for one in self._in_use() if one.spec.packages is not None}
+        return [
+            Cached(built.used_ms, built.size_bytes, partial(self._evict, key))
+            for key, built in self._built.items()
+            if key not in used
+        ]
+
+    def _evict(self, key: str) -> Future[None]:
+        return REMOVER.submit(self._remove, self._built.pop(key).path)
 
     def _remove(self, path: str) -> None:
         draft = self._new_path()

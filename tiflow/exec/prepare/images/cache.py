@@ -12,7 +12,9 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import IO
 from weakref import WeakValueDictionary
@@ -25,7 +27,8 @@ from tiflow.base.files import memory_file, sync_directory
 from tiflow.errors import NoSpace, redact
 from tiflow.exec.agent.actions import Assignment, Container, Mount
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import disk_monitor, layout
+from tiflow.exec.data import layout
+from tiflow.exec.data.disk_space import Cache, Cached
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.images import contents, pull
@@ -63,8 +66,9 @@ class Images:
         self._failures: dict[tuple[str, int, int], Exception] = {}  #: by name, job uid and attempt
         with suppress(OSError):  # the directory does not exist yet
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
-                if not (re.fullmatch("[0-9a-f]{64}", found.name) and self._use(found.name)):
+                if not (re.fullmatch("[0-9a-f]{64}", found.name) and self._load(found.name)):
                     REMOVER.submit(remove_tree, found.path)
+        context.disk_space.caches.append(Cache(self._size_bytes, self._unused))
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """Return the assignment with its container. Raises CannotRun, NoSpace, OSError."""
@@ -115,9 +119,15 @@ class Images:
 
     def _use(self, image_id: str) -> bool:
         """Mark an image as recently used. Return whether it is unpacked."""
+        with suppress(FileNotFoundError):
+            os.utime(f"{self._directory}/{image_id}")
+        return self._load(image_id)
+
+    def _load(self, image_id: str) -> bool:
+        """Put an image at the end of `_sizes`. Return whether it is unpacked."""
         size_bytes = self._sizes.pop(image_id, 0)
         try:
-            os.utime(f"{self._directory}/{image_id}")
+            os.stat(f"{self._directory}/{image_id}")
             self._sizes[image_id] = size_bytes or int(Path(self._directory, image_id, "size").read_text())
         except FileNotFoundError:
             return False
@@ -161,14 +171,12 @@ class Images:
         if image.id not in self._sizes:
             log.info("image_unpacked", image=name, id=image.id)
         self._use(image.id)
-        self._evict(self._config.cache_size.bytes, spared=image.id)
+        self._limit_size(spared=image.id)
         return image
 
     async def _run_pull(self, name: str, draft: str, output: IO[bytes], errors: IO[bytes]) -> int:
         """Return the exit code of `pull.main`. Without a `draft`, it only looks for the image, which needs no space.
         Raises NoSpace, OSError."""
-        # a pull stops before the disk reserve is reached, because tasks are killed at that point
-        needed_bytes = 2 * self._context.config.retention.disk_reserve.bytes
         engine = self._context.image_engine
         arguments = str(os.getpid()), engine, name, self._directory, draft, str(self._config.cache_size.bytes)
         argv = procs.tiflow_program("prepare.images.pull", *arguments)
@@ -182,8 +190,7 @@ class Images:
                     raise OSError(
                         f"image = {name}: not pulled within {self._config.pull_timeout} (images.pull-timeout)"
                     )
-                if draft and disk_monitor.missing_bytes(self._directory, needed_bytes):
-                    self._evict(0)
+                if draft and not await self._context.disk_space.has_room_to_prepare():
                     raise NoSpace(f"image = {name} cannot be pulled: the disk of the executor is full")
                 await asyncio.sleep(POLL_S)
         finally:
@@ -192,25 +199,41 @@ class Images:
                 self._remove(draft)
         return process.returncode
 
-    def _evict(self, bytes_max: int, spared: str = "") -> None:
-        """Remove the least recently used images that are not in use, until the rest fits in `bytes_max`."""
+    def _limit_size(self, spared: str) -> None:
+        """Remove the least recently used images that are not in use, until the rest fits in the cache."""
+        for one in self._unused(spared):
+            if self._size_bytes() > self._config.cache_size.bytes:
+                one.remove()
+
+    def _size_bytes(self) -> int:
+        return sum(self._sizes.values())
+
+    def _unused(self, spared: str = "") -> list[Cached]:
+        """Return the images that are not in use, the least recently used first."""
         used = set()
         for assignment in self._in_use():
             if assignment.container is not None:
                 used.add(assignment.container.root)
             elif image := self._resolved.get((assignment.spec.image, assignment.job_uid)):
                 used.add(self._root_of(image.id))  # a later step of its preparation may wait, as for a gang
-        for image_id in list(self._sizes):
-            is_needed = image_id == spared or self._root_of(image_id) in used
-            if not is_needed and sum(self._sizes.values()) > bytes_max:
-                del self._sizes[image_id]
-                self._remove(image_id)
+        unused = []
+        for image_id, size_bytes in self._sizes.items():
+            if image_id != spared and self._root_of(image_id) not in used:
+                unused.append(Cached(self._used_ms(image_id), size_bytes, partial(self._remove, image_id)))
+        return unused
 
-    def _remove(self, name: str) -> None:
+    def _used_ms(self, image_id: str) -> int:
+        try:
+            return os.stat(f"{self._directory}/{image_id}").st_mtime_ns // 1_000_000
+        except FileNotFoundError:  # an operator has removed it to free space
+            return 0
+
+    def _remove(self, name: str) -> Future[None]:
+        self._sizes.pop(name, None)
         trash = f"{self._directory}/{os.urandom(12).hex()}"
         with suppress(FileNotFoundError):
             os.rename(f"{self._directory}/{name}", trash)
-            REMOVER.submit(_remove_renamed, trash)
+        return REMOVER.submit(_remove_renamed, trash)
 
 
 def _stop(process: "subprocess.Popen[bytes]") -> None:

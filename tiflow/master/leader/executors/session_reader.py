@@ -21,7 +21,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.cluster import Ending
 
 KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
-SWEEP_S = 3_600.0  #: how often the shared store is searched for the logs of jobs that no longer exist
+SWEEP_S = 24 * 3_600.0  #: how often the shared store is searched for the logs of jobs that no longer exist
 KEPT_PAUSE_S = 0.005
 BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
 PENDING_PAUSE_S = 0.005

@@ -1,0 +1,196 @@
+"""Keeps room on an executor's disk by removing what can go: the logs of ended attempts, and unused caches.
+
+Logs are limited by `retention.logs-size`. Together with unused caches, they may also take at most SHARE times the
+room that is still free. So they shrink as the disk fills, and are gone before the executor refuses a task. The oldest
+go first, whether they are logs or caches. Results and output files never go, because a guarantee may depend on them.
+
+For results and output files, the same rule applies to each project. A project is *full* on an executor while its
+files take more than SHARE times the space that is free or can be freed. The leader then places its tasks elsewhere,
+so the rest of the disk remains for other projects.
+
+The rule is the dynamic threshold of Choudhury and Hahne (1998) for shared buffers: it needs no setting, and reserves
+nothing for idle projects.
+"""
+
+import asyncio
+import math
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import NamedTuple
+
+import structlog
+
+from tiflow.config.executor import RetentionConfig
+from tiflow.daemon.eventloop import next_round
+from tiflow.errors import Unavailable
+from tiflow.exec.data.disk_monitor import CHECK_S, INODES_RECOVERED, missing_bytes
+from tiflow.exec.data.index.job_index import JobIndex
+from tiflow.store.files import room_bytes
+
+SHARE = 4
+#: Removing the last logs would free nothing, and they may explain why the disk is full.
+LOG_BYTES_MIN = 1 << 20
+#: Logs are removed in steps of this fraction of their limit, so that not every new log causes a removal.
+STEP = 0.01
+#: A cache that was used within this time stays until there is no room at all, or it would be built again and again.
+RECENT_MS = 24 * 3_600_000
+#: A twentieth of the inodes is kept free, up to this number, which is enough for a large environment.
+SPARE_INODES_MAX = 100_000
+
+log = structlog.get_logger()
+
+
+class Cached(NamedTuple):
+    """An environment or an image that no task uses."""
+
+    used_ms: int  #: the time of its last use, in ms since 1970
+    size_bytes: int
+    remove: Callable[[], Future[None]]  #: the future is done when the space is free
+
+
+class Cache(NamedTuple):
+    size_bytes: Callable[[], int]  #: of all its entries
+    unused: Callable[[], list[Cached]]
+
+
+class DiskSpace:
+    """`running` returns the indexes of the unfinished tasks by job, whose logs stay."""
+
+    def __init__(
+        self,
+        data_dir: str,
+        retention: RetentionConfig,
+        index: JobIndex,
+        running: Callable[[], Mapping[int, Sequence[range]]],
+    ) -> None:
+        self.caches: list[Cache] = []  #: each cache adds itself
+        self.full_projects: list[str] = []
+        self._data_dir = data_dir
+        self._log_bytes_max = retention.logs_size.bytes
+        self._reserve_bytes = retention.disk_reserve.bytes
+        self._index = index
+        self._running = running
+        self._removing = asyncio.Lock()
+
+    async def keep_room(self) -> None:
+        """Call `make_room` periodically, until canceled."""
+        await self._index.has_joined.wait()
+        while True:
+            await self.make_room()
+            await next_round(CHECK_S)
+
+    async def watch_projects(self) -> None:
+        """Keep `full_projects` up to date, until canceled."""
+        while True:
+            with suppress(OSError):  # the disk monitor reports a disk that fails
+                self.full_projects = self._find_full_projects()
+            await next_round(CHECK_S)
+
+    async def make_room(self, needed_bytes: int = 0) -> None:
+        """Remove logs and caches until the rest is within its limits, or nothing more can go.
+
+        With `needed_bytes`, return as soon as that much fits. Nothing is removed for data that can never fit."""
+        with suppress(OSError):
+            while self._is_worth_removing(needed_bytes):
+                async with self._removing:
+                    if not await self._remove_some(needed_bytes):
+                        return
+
+    async def has_room_to_prepare(self) -> bool:
+        """Make room for a build or a pull, whose size is unknown. Return whether it may continue.
+
+        It must stop before the disk reserve is reached, because tasks are killed at that point."""
+        if missing_bytes(self._data_dir, 2 * self._reserve_bytes):
+            await self.make_room(needed_bytes=1)
+        return not missing_bytes(self._data_dir, 2 * self._reserve_bytes)
+
+    def _is_worth_removing(self, needed_bytes: int) -> bool:
+        if not self._index.has_joined.is_set():
+            return False
+        if not needed_bytes:
+            return True
+        disk = os.statvfs(self._data_dir)
+        if needed_bytes <= room_bytes(disk, self._reserve_bytes):
+            return False
+        possible_bytes = disk.f_bavail * disk.f_frsize + self._removable_bytes()
+        return needed_bytes <= possible_bytes or not self._index.is_complete
+
+    async def _remove_some(self, needed_bytes: int) -> bool:
+        """Remove the oldest logs, or the oldest cache, if there is too much. Return whether to continue."""
+        disk = os.statvfs(self._data_dir)
+        room = room_bytes(disk, self._reserve_bytes) - needed_bytes
+        log_bytes = self._index.usage.log_bytes
+        allowed_bytes = SHARE * max(0, room)
+        lacks_inodes = _lacks_inodes(disk)
+        caches = []
+        if lacks_inodes or log_bytes + sum(cache.size_bytes() for cache in self.caches) > allowed_bytes:
+            caches = self._unused_caches(spares_recent=room > 0 and not lacks_inodes)
+        excess_bytes = log_bytes + sum(one.size_bytes for one in caches) - allowed_bytes
+
+        if lacks_inodes and await self._remove_oldest(math.inf, caches, only_files=True):
+            return True
+        if log_bytes > self._log_bytes_max:
+            return await self._remove_oldest(log_bytes - (1 - STEP) * self._log_bytes_max, [])
+        if excess_bytes > 0 or room <= 0:
+            # each removed byte also adds to the room, and so allows SHARE more
+            wanted_bytes = max(0, -room) + excess_bytes / (1 + SHARE) + STEP * allowed_bytes
+            return await self._remove_oldest(min(wanted_bytes, log_bytes - LOG_BYTES_MIN), caches)
+        return False
+
+    async def _remove_oldest(self, log_bytes: float, caches: list[Cached], *, only_files: bool = False) -> bool:
+        """Remove up to `log_bytes` of the logs that are older than all `caches`, or else the oldest of the caches.
+
+        Return whether anything has changed."""
+        oldest = min(caches, key=lambda one: one.used_ms, default=None)
+        before_ms = oldest.used_ms if oldest else 1 << 62
+        with suppress(Unavailable):
+            has_scanned = not self._index.is_complete
+            if has_scanned:
+                await self._index.scan_slice()
+            count = 0
+            if log_bytes > 0:
+                count = await self._index.remove_oldest_logs(
+                    log_bytes, self._running(), before_ms, only_files=only_files
+                )
+            if count:
+                log.info("logs_pruned", throttle="logs_pruned", logs=count)
+            if count or has_scanned:
+                return True
+        if oldest is None:
+            return False
+        # a task may have begun to use the cache meanwhile
+        for one in self._unused_caches():
+            if one.used_ms <= oldest.used_ms:
+                with suppress(OSError):
+                    await asyncio.shield(asyncio.wrap_future(one.remove()))
+                break
+        return True
+
+    def _unused_caches(self, *, spares_recent: bool = False) -> list[Cached]:
+        unused = [one for cache in self.caches for one in cache.unused()]
+        if spares_recent:
+            return [one for one in unused if one.used_ms < time.time_ns() // 1_000_000 - RECENT_MS]
+        return unused
+
+    def _removable_bytes(self) -> int:
+        return self._index.usage.log_bytes + sum(one.size_bytes for one in self._unused_caches())
+
+    def _find_full_projects(self) -> list[str]:
+        disk, sizes = os.statvfs(self._data_dir), self._index.usage.project_bytes
+        free_bytes = max(0, disk.f_bavail * disk.f_frsize - self._reserve_bytes)
+        largest_bytes = max(sizes.values(), default=0)
+        if largest_bytes <= SHARE * free_bytes:
+            return []
+        # running tasks may have left almost no space, which must not stop the projects that have used little
+        limit_bytes = max(SHARE * (free_bytes + self._removable_bytes()), largest_bytes // 2)
+        return [project for project, size_bytes in sizes.items() if size_bytes > limit_bytes]
+
+
+def _lacks_inodes(disk: os.statvfs_result) -> bool:
+    if not disk.f_files:  # the file system has no fixed number of inodes
+        return False
+    spare = min(disk.f_files // 20, SPARE_INODES_MAX)
+    return disk.f_favail < max(spare, INODES_RECOVERED)

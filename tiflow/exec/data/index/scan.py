@@ -1,0 +1,68 @@
+"""Finds what the data directory contains without the knowledge of the index.
+
+That is the case after an upgrade from 0.2, after a crash, and after data that was set aside has been brought back. A
+scan first lists the directories of all jobs, and then looks into those that are new to the index, the oldest first.
+The files stay where they are. The functions block.
+"""
+
+import heapq
+import os
+from array import array
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from sqlite3 import Connection
+
+from tiflow.exec.data import layout, logs
+from tiflow.exec.data.index import tables
+from tiflow.exec.linux.trees import size_bytes
+
+LISTED_AT_ONCE = 5_000
+
+
+def version_of(data_dir: str) -> str:
+    """Return a text that changes whenever the directory of a job is created or removed."""
+    times = []
+    for kind in layout.KINDS:
+        with suppress(OSError):
+            times.append(os.stat(f"{data_dir}/{kind}").st_ctime_ns)
+    return str(times)
+
+
+def listing(data_dir: str) -> Iterator[list[int]]:
+    """Yield the uids of the jobs that have directories, in ascending order, with little work for each list.
+
+    The first lists are empty, because all names must be read first. In the order of the directory, each uid would
+    change another page of the index."""
+    runs = []
+    for kind in layout.KINDS:
+        for uids in _in_lists(layout.job_uids(f"{data_dir}/{kind}")):
+            runs.append(array("q", sorted(uids)))
+            if len(uids) == LISTED_AT_ONCE:
+                yield []
+    yield from _in_lists(heapq.merge(*runs))
+
+
+def _in_lists(uids: Iterable[int]) -> Iterator[list[int]]:
+    remaining = iter(uids)
+    while part := list(islice(remaining, LISTED_AT_ONCE)):
+        yield part
+
+
+def scan_job(db: Connection, data_dir: str, job: int, history: int) -> None:
+    """Add the content of a job's directories to the index."""
+    stored_bytes = size_bytes(f"{data_dir}/results/{job}") + size_bytes(f"{data_dir}/files/{job}")
+    tables.set_scanned(db, job, history, stored_bytes, _log_files(f"{data_dir}/logs/{job}"))
+
+
+def _log_files(directory: str) -> Iterator[tuple[int, int, str, int, int]]:
+    with suppress(OSError), os.scandir(directory) as entries:  # a task without a sandbox may have changed it
+        for entry in entries:
+            log = logs.log_of_file(entry.name)
+            if log is None:
+                continue
+            try:
+                status = entry.stat(follow_symlinks=False)
+            except FileNotFoundError:
+                continue
+            yield *log, status.st_mtime_ns // 1_000_000, status.st_size
