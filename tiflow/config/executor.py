@@ -77,7 +77,7 @@ class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class RetentionConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Limits for the disk. Within them, logs and results are kept as long as their job."""
 
-    #: maximum size of all logs; the logs of the jobs with the oldest output are deleted first
+    #: maximum size of all logs; the oldest are deleted first, and earlier if the disk runs short
     logs_size: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("10GiB")
     #: free disk space below which an executor accepts no new tasks
     disk_reserve: Annotated[Size, SettingRange("0B", "1TiB")] = Size("64MiB")
