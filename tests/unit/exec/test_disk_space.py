@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from msgspec import msgpack
@@ -48,13 +47,13 @@ class Disk:
         """Make room, and return the ages of the remaining logs and caches."""
         await self.index.scan_slice()
         await self.space.make_room(needed_mib * MIB)
-        return await self.index.jobs_after(0, 1_000), sorted(self.caches)
+        return await self.index.jobs_after(-1, 1_000), sorted(self.caches)
 
-    def statvfs(self, _: str) -> SimpleNamespace:
+    def statvfs(self, _: str) -> os.statvfs_result:
         used_bytes = self.index.usage.log_bytes + 10 * MIB * len(self.caches)
         free_bytes = (128 + self.room_mib) * MIB - used_bytes  # twice the reserve is no room
         free_inodes = self.inodes - used_bytes // (10 * MIB) * 1_000
-        return SimpleNamespace(f_frsize=1, f_blocks=0, f_bavail=free_bytes, f_files=40_000, f_favail=free_inodes)
+        return os.statvfs_result((1, 1, 0, 0, free_bytes, 10_000_000, free_inodes, free_inodes, 0, 255))
 
     def _unused(self) -> list[Cached]:
         return [Cached(used_ms, 10 * MIB, partial(self._remove, age)) for age, used_ms in self.caches.items()]
@@ -101,7 +100,10 @@ async def test_room_is_made_for_data_only_if_the_data_can_fit(disk: Disk):
     disk.room_mib = 1_000
     disk.add(logs=range(1, 51))
 
-    assert len((await disk.left(needed_mib=5_000))[0]) == 50
+    await disk.index.scan_slice()
+    disk.index.is_complete = False  # as after an upgrade
+    await disk.space.make_room(5_000 * MIB)
+    assert len((await disk.left())[0]) == 50
     assert 15 <= len((await disk.left(needed_mib=750))[0]) <= 25
 
 
@@ -111,6 +113,13 @@ async def test_a_lack_of_inodes_removes_files_but_no_short_logs(disk: Disk):
     disk.inodes = 0
 
     assert await disk.left() == ([9], [])
+
+
+async def test_recent_logs_and_caches_stay_while_some_inodes_are_left(disk: Disk):
+    disk.add(logs=range(0, 6, 2), caches=(0, 3))
+    disk.inodes = 50_000
+
+    assert await disk.left() == ([0], [0])
 
 
 async def test_a_project_is_not_full_while_logs_can_go(disk: Disk):

@@ -1,5 +1,6 @@
 """The index of an executor: short logs, logs that release 0.2 has left, crashes, and costs."""
 
+import errno
 import os
 import shutil
 import sqlite3
@@ -9,6 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.support.volumes import Ballast, tmpfs
+from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.data import layout, logs
 from tiflow.exec.data.index import job_index, scan, tables
@@ -164,6 +167,47 @@ async def test_a_restart_lists_the_directories_only_if_they_have_changed(opened:
     while scan.version_of(str(tmp_path)) == version:  # the clock of the file system is coarse
         os.utime(tmp_path / "logs")
     assert await (await opened()).jobs_after(0, 10) == [1, 2]
+
+
+async def test_a_listing_that_fails_begins_again(opened: Opener, tmp_path, monkeypatch):
+    leave_old_log(tmp_path, 1)
+    index = await opened()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+        with pytest.raises(Unavailable):
+            await index.scan_slice()
+
+    await complete(index)
+
+    assert await index.jobs_after(0, 10) == [1]
+
+
+async def test_logs_that_the_previous_release_adds_to_a_known_job_can_be_read(opened: Opener, tmp_path):
+    index = await opened()
+    await complete(index)
+    run_task(index, 1, LONG, task=5)
+    (tmp_path / "logs/1/0.1.out").write_bytes(b"old\n")
+
+    assert (await index.newest_attempt(1, 0), await text_of(index, 1)) == (1, b"old\n")
+
+
+@pytest.mark.tier(2)
+async def test_short_logs_can_be_removed_from_a_disk_without_a_free_byte(opened: Opener, tmp_path):
+    with tmpfs(tmp_path / "disk", 48 << 20) as disk:
+        index = await opened(disk)
+        for uid in range(1, 6_000):
+            run_task(index, uid, bytes(2_100))
+            if uid % 1_000 == 0:
+                await complete(index)
+        await index.close()
+        assert 0.9 < (disk / "index/jobs.db").stat().st_size / index.usage.log_bytes < 1.1
+        Ballast(disk).leave(0)
+
+        index = await opened(disk)
+        while await index.remove_oldest_logs(1 << 30, {}, NEVER_MS, only_files=False):
+            pass
+
+        assert shutil.disk_usage(disk).free > 16 << 20
 
 
 async def test_a_damaged_index_is_rebuilt_from_the_directories(opened: Opener, tmp_path):

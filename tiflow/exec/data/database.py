@@ -26,13 +26,17 @@ class Database:
     Args:
         name: Names the thread, and the warning `<name>_unavailable`.
         schema: The statements that set up each connection.
+        file_format: The statements that precede `schema` in a new file.
         on_loss: Is called in the thread after a damaged file has been removed.
     """
 
-    def __init__(self, name: str, path: str, schema: str, on_loss: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, name: str, path: str, schema: str, file_format: str = "", on_loss: Callable[[], None] = lambda: None
+    ) -> None:
         self._name = name
         self._path = path
         self._schema = schema
+        self._file_format = file_format
         self._on_loss = on_loss
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"tiflow-{name}")
         self._db: sqlite3.Connection | None = None
@@ -59,6 +63,8 @@ class Database:
         os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, 0o600))  # the user of tasks must not read it
         db = sqlite3.connect(self._path)
         try:
+            if not os.path.getsize(self._path):
+                db.executescript(self._file_format)
             db.executescript(self._schema)
         except BaseException:
             db.close()

@@ -36,9 +36,12 @@ LOG_BYTES_MIN = 1 << 20
 #: Logs are removed in steps of this fraction of their limit, so that not every new log causes a removal.
 STEP = 0.01
 #: A cache that was used within this time stays until there is no room at all, or it would be built again and again.
+#: For inodes, the same holds for logs.
 RECENT_MS = 24 * 3_600_000
-#: A twentieth of the inodes is kept free, up to this number, which is enough for a large environment.
+#: A twentieth of the inodes is kept free, up to this number, which is enough for a large environment. With a tenth of
+#: those, there is no room at all.
 SPARE_INODES_MAX = 100_000
+NEVER_MS = 1 << 62
 
 log = structlog.get_logger()
 
@@ -93,8 +96,10 @@ class DiskSpace:
         """Remove logs and caches until the rest is within its limits, or nothing more can go.
 
         With `needed_bytes`, return as soon as that much fits. Nothing is removed for data that can never fit."""
-        with suppress(OSError):
-            while self._is_worth_removing(needed_bytes):
+        if not self._index.has_joined.is_set():
+            return
+        with suppress(OSError):  # the disk monitor reports a disk that fails
+            while not needed_bytes or self._room_bytes() < needed_bytes:
                 async with self._removing:
                     if not await self._remove_some(needed_bytes):
                         return
@@ -107,73 +112,77 @@ class DiskSpace:
             await self.make_room(needed_bytes=1)
         return not missing_bytes(self._data_dir, 2 * self._reserve_bytes)
 
-    def _is_worth_removing(self, needed_bytes: int) -> bool:
-        if not self._index.has_joined.is_set():
-            return False
-        if not needed_bytes:
-            return True
-        disk = os.statvfs(self._data_dir)
-        if needed_bytes <= room_bytes(disk, self._reserve_bytes):
-            return False
-        possible_bytes = disk.f_bavail * disk.f_frsize + self._removable_bytes()
-        return needed_bytes <= possible_bytes or not self._index.is_complete
+    def _room_bytes(self) -> int:
+        return room_bytes(os.statvfs(self._data_dir), self._reserve_bytes)
 
     async def _remove_some(self, needed_bytes: int) -> bool:
-        """Remove the oldest logs, or the oldest cache, if there is too much. Return whether to continue."""
+        """Take one step toward the limits. Return False if there is nothing more to do."""
         disk = os.statvfs(self._data_dir)
+        if needed_bytes and needed_bytes > disk.f_bavail * disk.f_frsize + self._removable_bytes():
+            return await self._scan()  # which may find more logs
         room = room_bytes(disk, self._reserve_bytes) - needed_bytes
-        log_bytes = self._index.usage.log_bytes
-        allowed_bytes = SHARE * max(0, room)
-        lacks_inodes = _lacks_inodes(disk)
-        caches = []
-        if lacks_inodes or log_bytes + sum(cache.size_bytes() for cache in self.caches) > allowed_bytes:
-            caches = self._unused_caches(spares_recent=room > 0 and not lacks_inodes)
-        excess_bytes = log_bytes + sum(one.size_bytes for one in caches) - allowed_bytes
+        return await self._free_inodes(disk) or await self._limit_logs() or await self._free_bytes(room)
 
-        if lacks_inodes and await self._remove_oldest(math.inf, caches, only_files=True):
-            return True
-        if log_bytes > self._log_bytes_max:
-            return await self._remove_oldest(log_bytes - (1 - STEP) * self._log_bytes_max, [])
-        if excess_bytes > 0 or room <= 0:
-            # each removed byte also adds to the room, and so allows SHARE more
-            wanted_bytes = max(0, -room) + excess_bytes / (1 + SHARE) + STEP * allowed_bytes
-            return await self._remove_oldest(min(wanted_bytes, log_bytes - LOG_BYTES_MIN), caches)
-        return False
-
-    async def _remove_oldest(self, log_bytes: float, caches: list[Cached], *, only_files: bool = False) -> bool:
-        """Remove up to `log_bytes` of the logs that are older than all `caches`, or else the oldest of the caches.
-
-        Return whether anything has changed."""
-        oldest = min(caches, key=lambda one: one.used_ms, default=None)
-        before_ms = oldest.used_ms if oldest else 1 << 62
-        with suppress(Unavailable):
-            has_scanned = not self._index.is_complete
-            if has_scanned:
-                await self._index.scan_slice()
-            count = 0
-            if log_bytes > 0:
-                count = await self._index.remove_oldest_logs(
-                    log_bytes, self._running(), before_ms, only_files=only_files
-                )
-            if count:
-                log.info("logs_pruned", throttle="logs_pruned", logs=count)
-            if count or has_scanned:
-                return True
-        if oldest is None:
+    async def _free_inodes(self, disk: os.statvfs_result) -> bool:
+        spare = min(disk.f_files // 20, SPARE_INODES_MAX)
+        if not disk.f_files or disk.f_favail >= max(spare, INODES_RECOVERED):  # some file systems have no limit
             return False
-        # a task may have begun to use the cache meanwhile
-        for one in self._unused_caches():
-            if one.used_ms <= oldest.used_ms:
-                with suppress(OSError):
-                    await asyncio.shield(asyncio.wrap_future(one.remove()))
-                break
+        has_room = disk.f_favail >= max(spare // 10, INODES_RECOVERED)
+        before_ms = _removable_before_ms(has_room=has_room)
+        return await self._remove_oldest(math.inf, before_ms, before_ms, only_files=True)
+
+    async def _limit_logs(self) -> bool:
+        excess_bytes = self._index.usage.log_bytes - self._log_bytes_max
+        if excess_bytes <= 0:
+            return False
+        return await self._remove_oldest(excess_bytes + STEP * self._log_bytes_max, NEVER_MS, 0)
+
+    async def _free_bytes(self, room: int) -> bool:
+        log_bytes, allowed_bytes = self._index.usage.log_bytes, SHARE * max(0, room)
+        if room > 0 and log_bytes + sum(cache.size_bytes() for cache in self.caches) <= allowed_bytes:
+            return False  # this is the usual case, and spares the search for unused caches
+        before_ms = _removable_before_ms(has_room=room > 0)
+        excess_bytes = log_bytes + sum(one.size_bytes for one in self._unused_caches(before_ms)) - allowed_bytes
+        if room > 0 and excess_bytes <= 0:
+            return False
+        # each removed byte also adds to the room, and so allows SHARE more
+        wanted_bytes = max(0, -room) + excess_bytes / (1 + SHARE) + STEP * allowed_bytes
+        return await self._remove_oldest(min(wanted_bytes, log_bytes - LOG_BYTES_MIN), NEVER_MS, before_ms)
+
+    async def _remove_oldest(
+        self, log_bytes: float, logs_before_ms: int, caches_before_ms: int, *, only_files: bool = False
+    ) -> bool:
+        """Remove up to `log_bytes` of the oldest logs, or one cache if that is older. Return False if nothing can go.
+
+        Logs and caches that were used since their given time (ms since 1970) stay."""
+        is_scanning = await self._scan()
+        before_ms = min([logs_before_ms, *(one.used_ms for one in self._unused_caches(caches_before_ms))])
+        if log_bytes > 0:
+            with suppress(Unavailable):
+                running = self._running()
+                if await self._index.remove_oldest_logs(log_bytes, running, before_ms, only_files=only_files):
+                    log.info("logs_pruned", throttle="logs_pruned")
+                    return True
+        if is_scanning:  # older logs may still be found
+            return True
+        caches = self._unused_caches(caches_before_ms)  # a task may have begun to use one meanwhile
+        if caches:
+            oldest = min(caches, key=lambda one: one.used_ms)
+            await asyncio.shield(asyncio.wrap_future(oldest.remove()))
+        return bool(caches)
+
+    async def _scan(self) -> bool:
+        """Continue the scan of the index without its usual rest. Return False if there is nothing to scan."""
+        if self._index.is_complete:
+            return False
+        try:
+            await self._index.scan_slice()
+        except Unavailable:
+            return False
         return True
 
-    def _unused_caches(self, *, spares_recent: bool = False) -> list[Cached]:
-        unused = [one for cache in self.caches for one in cache.unused()]
-        if spares_recent:
-            return [one for one in unused if one.used_ms < time.time_ns() // 1_000_000 - RECENT_MS]
-        return unused
+    def _unused_caches(self, before_ms: int = NEVER_MS) -> list[Cached]:
+        return [one for cache in self.caches for one in cache.unused() if one.used_ms < before_ms]
 
     def _removable_bytes(self) -> int:
         return self._index.usage.log_bytes + sum(one.size_bytes for one in self._unused_caches())
@@ -189,8 +198,7 @@ class DiskSpace:
         return [project for project, size_bytes in sizes.items() if size_bytes > limit_bytes]
 
 
-def _lacks_inodes(disk: os.statvfs_result) -> bool:
-    if not disk.f_files:  # the file system has no fixed number of inodes
-        return False
-    spare = min(disk.f_files // 20, SPARE_INODES_MAX)
-    return disk.f_favail < max(spare, INODES_RECOVERED)
+def _removable_before_ms(*, has_room: bool) -> int:
+    if has_room:
+        return time.time_ns() // 1_000_000 - RECENT_MS
+    return NEVER_MS

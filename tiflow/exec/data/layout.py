@@ -7,7 +7,7 @@
     logs/workers.log                                     output of worker processes outside of tasks
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `set_aside`
     histories.json                                       see `set_aside`
-    index/jobs.db, changes.<number>                      short logs, and what the directories above hold; see `index`
+    index/jobs.db, changes.<number>, ballast             short logs, and what the directories above hold; see `index`
     work/<sandbox>/                                      the only directory that a task's process can use
     work/<sandbox>/<process>/, tmp/, token               its working directory, temporary files and token
     work/<sandbox>/progress                              see `tiflow.python.progress`
@@ -31,6 +31,7 @@
 Standard library only: worker processes import this.
 """
 
+import errno
 import hashlib
 import os
 from collections.abc import Iterator
@@ -162,11 +163,19 @@ def _is_uint32(name: str) -> bool:
 
 def job_uids(directory: str) -> Iterator[int]:
     """Yield the uids of the jobs that have a subdirectory in `results/`, `files/` or `logs/`, in any order."""
-    # a task without a sandbox may have changed the directory, or made others with any name
-    with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as entries:
-        for entry in entries:
-            if is_uid(entry.name):
-                yield int(entry.name)
+    for entry in entries_in(directory):
+        if is_uid(entry.name):
+            yield int(entry.name)
+
+
+def entries_in(directory: str) -> Iterator[os.DirEntry[str]]:
+    """Yield the entries of a directory, which a task without a sandbox may have replaced with anything."""
+    try:
+        with os.scandir(directory) as entries:
+            yield from entries
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ELOOP):
+            raise
 
 
 def is_uid(name: str) -> bool:

@@ -19,7 +19,7 @@ import os
 import re
 import struct
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 STREAMS = {"stdout": "out", "stderr": "err"}
@@ -162,7 +162,7 @@ class BoundedLog:
         """Delete the files of the log. Later output is dropped."""
         self.close()
         self._lost = True
-        remove_files(self._path)
+        _remove(self._path, filter(None, (self._segment_path(), self._previous_path)))
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -172,7 +172,11 @@ class BoundedLog:
 
 def remove_files(path: str) -> None:
     """Delete the files of the log whose first segment has this path, and their directory if it is then empty."""
-    for file in (*(segment.source for segment in _segments(path)), f"{path}.at"):
+    _remove(path, [segment.source for segment in _segments(path)])
+
+
+def _remove(path: str, segments: Iterable[str | bytes]) -> None:
+    for file in (*segments, f"{path}.at"):
         with contextlib.suppress(OSError):
             os.unlink(file)
     with contextlib.suppress(OSError):

@@ -2,10 +2,12 @@
 
 import asyncio
 import os
+import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from sqlite3 import Connection, OperationalError
 from typing import NamedTuple, TypeVar
 from zlib import crc32
@@ -18,7 +20,7 @@ from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.data import layout, logs
 from tiflow.exec.data.database import Database
 from tiflow.exec.data.index import scan, tables
-from tiflow.exec.data.index.changes import ChangeQueue, Stored
+from tiflow.exec.data.index.changes import ChangeQueue, LogKey, Stored
 from tiflow.exec.data.set_aside import Lineage, owner_of
 
 T = TypeVar("T")
@@ -28,6 +30,8 @@ SCANNED_AT_ONCE = 200  #: jobs
 SCAN_CPU_SHARE = 0.01  #: of a core. A scan is only urgent when the disk is short of space, and then it does not rest
 RETRY_S = 10.0
 REMOVED_AT_ONCE = 1_000  #: logs
+REMOVED_SHORT_BYTES_MAX = 256 << 10  #: limits the disk space that a removal needs before it frees any
+BALLAST_BYTES = 4 << 20  #: a file that reserves this space, once there are four times as many bytes of logs
 
 log = structlog.get_logger()
 
@@ -49,9 +53,13 @@ class JobIndex:
         self.is_complete = False  #: whether the index knows the content of all directories
         self.has_joined = asyncio.Event()  #: until then, the index does not know to which history a job belongs
         self._data_dir = data_dir
-        self._database = Database("index", f"{directory}/jobs.db", tables.SCHEMA, self._begin_scan)
+        self._database = Database(
+            "index", f"{directory}/jobs.db", tables.SCHEMA, tables.FILE_FORMAT, self._begin_scan
+        )
         self._histories: list[tuple[int, int]] = [(0, 0)]  #: a lineage with hashed ids
         self._listing: Iterator[list[int]] | None = scan.listing(data_dir)  #: None: all directories have rows
+        self._ballast = f"{directory}/ballast"
+        self._has_ballast = False
         self._opened_ms = time.time_ns() // 1_000_000
 
     def history_of(self, job_uid: int) -> int:
@@ -134,7 +142,7 @@ class JobIndex:
         def read(db: Connection) -> dict[str, logs.Content]:
             self._scan_first(db, job_uid)
             contents = {}
-            for stream, has_files, short_log in tables.streams(db, job_uid, self.history_of(job_uid), index, attempt):
+            for stream, has_files, short_log in self._streams(db, job_uid, index, attempt):
                 content = logs.Content()
                 if has_files:
                     content = logs.Content.of_files(logs.log_path(self._data_dir, job_uid, index, attempt, stream))
@@ -146,12 +154,23 @@ class JobIndex:
 
         return await self._run(read)
 
+    def _streams(self, db: Connection, job_uid: int, index: int, attempt: int) -> list[tuple[str, bool, bytes]]:
+        """See `tables.streams`. Without rows there may still be files, if release 0.2 has continued a known job."""
+        streams = tables.streams(db, job_uid, self.history_of(job_uid), index, attempt)
+        if streams:
+            return streams
+        paths = {stream: logs.log_path(self._data_dir, job_uid, index, attempt, stream) for stream in logs.STREAMS}
+        return [(stream, True, b"") for stream, path in paths.items() if os.path.exists(path)]
+
     async def newest_attempt(self, job_uid: int, index: int) -> int:
         """Return the newest attempt of a task that has a log here; 0: none."""
 
         def find(db: Connection) -> int:
             self._scan_first(db, job_uid)
-            return tables.newest_attempt(db, job_uid, self.history_of(job_uid), index)
+            newest = tables.newest_attempt(db, job_uid, self.history_of(job_uid), index)
+            while self._streams(db, job_uid, index, newest + 1):
+                newest += 1
+            return newest
 
         return await self._run(find)
 
@@ -170,7 +189,7 @@ class JobIndex:
         def remove(db: Connection) -> int:
             # the logs that the scan has not reached yet are older than all logs of this agent
             until_ms = before_ms if self.is_complete else min(before_ms, self._opened_ms)
-            removed, freed_bytes = [], 0
+            removed, freed_bytes, short_bytes = [], 0, 0
             for old in tables.oldest_logs(db, until_ms, only_files=only_files):
                 job, history, task, attempt, stream = old.key
                 if any(task in indexes for indexes in running.get(job, ())):
@@ -179,14 +198,36 @@ class JobIndex:
                     logs.remove_files(logs.log_path(self._data_dir, job, task, attempt, stream))
                 removed.append(old.key)
                 freed_bytes += old.size_bytes
+                short_bytes += old.short_bytes
                 if freed_bytes >= size_bytes or len(removed) == REMOVED_AT_ONCE:
                     break
+                if short_bytes >= REMOVED_SHORT_BYTES_MAX:
+                    break
             if removed:
-                tables.remove_logs(db, removed)
-                tables.release_space(db)
+                self._remove_rows(db, removed)
             return len(removed)
 
         return await self._run(remove)
+
+    def _remove_rows(self, db: Connection, keys: Sequence[LogKey]) -> None:
+        try:
+            tables.remove_logs(db, keys)
+            tables.release_space(db)
+        except OperationalError as error:
+            if not _is_lack_of_space(error):
+                raise
+            db.rollback()
+            self._has_ballast = False
+            Path(self._ballast).unlink(missing_ok=True)
+            tables.remove_logs(db, keys)
+            tables.release_space(db)
+
+    def _add_ballast(self) -> None:
+        with suppress(OSError):
+            if shutil.disk_usage(self._data_dir).free > 2 * BALLAST_BYTES:
+                with open(self._ballast, "ab") as file:
+                    os.posix_fallocate(file.fileno(), 0, BALLAST_BYTES)
+                self._has_ballast = True
 
     # ---- jobs
 
@@ -205,12 +246,16 @@ class JobIndex:
 
         def find(db: Connection) -> KeptJobs:
             with_logs = tables.jobs_with_logs(db, self._with_histories(job_uids))
-            return KeptJobs(with_logs, tables.jobs_with_directories(db, job_uids))
+            with_directories = tables.jobs_with_directories(db, job_uids)
+            if self.is_complete:
+                return KeptJobs(with_logs, with_directories)
+            with_logs.update(uid for uid in job_uids if os.path.isdir(f"{self._data_dir}/logs/{uid}"))
+            return KeptJobs(with_logs, set(job_uids))
 
-        if self.is_complete:
-            with suppress(Unavailable):
-                return await self._run(find)
-        return KeptJobs(set(job_uids), set(job_uids))
+        try:
+            return await self._run(find)
+        except Unavailable:
+            return KeptJobs(set(job_uids), set(job_uids))
 
     async def forget(self, job_uids: Sequence[int]) -> None:
         """Remove the rows of jobs whose directories have been removed, including their short logs."""
@@ -246,11 +291,11 @@ class JobIndex:
 
     def _list_slice(self, db: Connection) -> None:
         assert self._listing is not None
-        uids = next(self._listing, None)
         try:
+            uids = next(self._listing, None)
             tables.add_unscanned(db, uids or ())
             db.commit()
-        except BaseException:
+        except BaseException:  # the listing cannot continue where it has failed
             self._begin_scan()
             raise
         if uids is None or 0 < len(uids) < scan.LISTED_AT_ONCE:
@@ -276,6 +321,8 @@ class JobIndex:
             result = work(db)
             db.commit()
             self.usage = tables.usage(db)
+            if not self._has_ballast and self.usage.log_bytes > 4 * BALLAST_BYTES:
+                self._add_ballast()
             return result
 
         return await self._database.run(after_changes)
@@ -289,6 +336,10 @@ class JobIndex:
                 with db:
                     tables.apply(db, batch, knows_all_directories=self._listing is None)
         except OperationalError as error:
-            if not error.sqlite_errorname.startswith(("SQLITE_FULL", "SQLITE_IOERR")):
+            if not _is_lack_of_space(error):
                 raise
             log.warning("index_not_written", throttle="index_not_written", error=str(error))
+
+
+def _is_lack_of_space(error: OperationalError) -> bool:
+    return error.sqlite_errorname.startswith(("SQLITE_FULL", "SQLITE_IOERR"))  # a quota causes the second

@@ -56,13 +56,12 @@ def scan_job(db: Connection, data_dir: str, job: int, history: int) -> None:
 
 
 def _log_files(directory: str) -> Iterator[tuple[int, int, str, int, int]]:
-    with suppress(OSError), os.scandir(directory) as entries:  # a task without a sandbox may have changed it
-        for entry in entries:
-            log = logs.log_of_file(entry.name)
-            if log is None:
-                continue
-            try:
-                status = entry.stat(follow_symlinks=False)
-            except FileNotFoundError:
-                continue
-            yield *log, status.st_mtime_ns // 1_000_000, status.st_size
+    for entry in layout.entries_in(directory):
+        log = logs.log_of_file(entry.name)
+        if log is None:
+            continue
+        try:
+            status = entry.stat(follow_symlinks=False)
+        except (FileNotFoundError, PermissionError):
+            continue
+        yield *log, status.st_mtime_ns // 1_000_000, status.st_size

@@ -11,24 +11,30 @@ from typing import NamedTuple
 from tiflow.exec.data.database import for_rows
 from tiflow.exec.data.index.changes import Batch, Dropped, LogKey, Stored, Written
 
-ROW_BYTES = 100  #: what a row of `logs` and its index entries take, besides the short log
-BLOCK_BYTES = 4 << 10
+ROW_BYTES = 50  #: what a row of `logs` takes besides the short log; its index entries take as much again
+BLOCK_BYTES = 4 << 10  #: of the disk, and of the file
 
 
 def _size_of(row: str) -> str:
-    """Return the SQL for the disk space of a log. Files take whole blocks, and the directory of a job takes another
-    block, which is charged to its first task."""
+    """Return the SQL for the disk space of a log.
+
+    A block holds only whole rows. Files take whole blocks, and the directory of a job takes another block, which is
+    charged to its first task."""
+    row_bytes = f"({ROW_BYTES} + length({row}.chunks))"
+    share_bytes = f"max({row_bytes}, {BLOCK_BYTES} / max(1, {BLOCK_BYTES} / {row_bytes}))"
     blocks = f"({row}.file_bytes + {BLOCK_BYTES - 1}) / {BLOCK_BYTES} + ({row}.task = 0)"
-    return f"({ROW_BYTES} + length({row}.chunks) + coalesce({BLOCK_BYTES} * ({blocks}), 0))"
+    return f"({ROW_BYTES} + {share_bytes} + coalesce({BLOCK_BYTES} * ({blocks}), 0))"
 
 
+# `auto_vacuum` returns the space of deleted rows to the file system.
+FILE_FORMAT = f"PRAGMA page_size = {BLOCK_BYTES}; PRAGMA auto_vacuum = FULL;"
 # With a write-ahead log, a power failure loses only the last transactions. The exclusive lock makes that log work
-# without shared memory. `auto_vacuum` returns the space of deleted rows to the file system.
+# without shared memory. None of these statements writes to a complete file, so it can be opened on a full disk.
 SCHEMA = f"""
     PRAGMA locking_mode = EXCLUSIVE;
-    PRAGMA auto_vacuum = FULL;
     PRAGMA journal_mode = WAL;
     PRAGMA journal_size_limit = {4 << 20};
+    PRAGMA wal_autocheckpoint = 256;
     PRAGMA synchronous = NORMAL;
     PRAGMA temp_store = MEMORY;
     BEGIN;
@@ -93,6 +99,7 @@ class Usage(NamedTuple):
 class OldLog(NamedTuple):
     key: LogKey
     size_bytes: int
+    short_bytes: int
     has_files: bool
 
 
@@ -140,10 +147,10 @@ def newest_attempt(db: Connection, job: int, history: int, task: int) -> int:
 def oldest_logs(db: Connection, before_ms: int, *, only_files: bool) -> Iterator[OldLog]:
     """Yield the logs that were last written before a time, the oldest first."""
     condition = "AND file_bytes IS NOT NULL" if only_files else ""
-    select = f"""SELECT job, history, task, attempt, stream, {_size_of("logs")}, file_bytes IS NOT NULL FROM logs
-        WHERE written_ms < ? {condition} ORDER BY written_ms"""
-    for *key, size_bytes, has_files in db.execute(select, [before_ms]):
-        yield OldLog(LogKey(*key), size_bytes, has_files)
+    select = f"""SELECT job, history, task, attempt, stream, {_size_of("logs")}, length(chunks),
+        file_bytes IS NOT NULL FROM logs WHERE written_ms < ? {condition} ORDER BY written_ms"""
+    for *key, size_bytes, short_bytes, has_files in db.execute(select, [before_ms]):
+        yield OldLog(LogKey(*key), size_bytes, short_bytes, has_files)
 
 
 def remove_logs(db: Connection, keys: Sequence[LogKey]) -> None:
