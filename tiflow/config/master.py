@@ -75,6 +75,8 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs; "": none
     #: how long finished jobs stay in memory; after that, they are archived
     retention: Annotated[Duration, SettingRange("0s", "3650d")] = Duration("5m")
+    #: how long the database keeps a job after it ends; a job that the masters still have stays longer
+    keep: Annotated[Duration, SettingRange("0s", "3650d")] = Duration("365d")
     #: memory that the records of all projects may use in each master; see `sched.actions.quotas`
     memory_max: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("4GiB")
     #: what masters without data do if the database has unfinished jobs of another cluster

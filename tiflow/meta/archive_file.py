@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from tiflow.errors import Unavailable
-from tiflow.meta import archive_schema
+from tiflow.meta import archive_schema, job_terms
 from tiflow.meta.archive_expiry import Expiry, Keep
 from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.job_records import PAGE_JOBS, Written, decode_blobs, read_records, write_records
@@ -109,6 +109,7 @@ class ArchiveFile:
         changes = [(number, record.uid, record.is_deleted) for number, record in page.changes]
         with self._transaction("BEGIN IMMEDIATE") as connection:
             old = _extent(connection)
+            unindexed = _last_unindexed(connection, old.position)
             written = write_records(connection, records)
             _write_blobs(connection, records, written)
             _write_code_uses(connection, records, written)
@@ -116,6 +117,7 @@ class ArchiveFile:
             horizon = max(old.horizon, page.horizon, (page.to // HORIZON_STEP - 1) * HORIZON_STEP)
             if horizon > old.horizon:
                 self._sweep = _Sweep(0, horizon, _last_dropped_deletion(connection))
+                _drop_empty_periods(connection)
             if self._sweep is not None:
                 self._sweep = _sweep_changes(connection, self._sweep, max(SWEPT_MIN, SWEPT_PER_CHANGE * len(changes)))
             _add_to_projects(connection, written.growth)
@@ -123,7 +125,20 @@ class ArchiveFile:
             new = Extent(page.to, horizon, size_bytes, max(old.lost_at_ms, page.lost_at_ms))
             connection.execute("DELETE FROM extent")
             write_rows(connection, "extent", Extent.__struct_fields__, [astuple(new)])
+            job_terms.note_progress(connection, new.position, unindexed)
+        self.history.is_indexed = not unindexed
         return new
+
+    def index_old_jobs(self) -> bool:
+        """Add a few of the jobs that the search index lacks. Return whether it is complete. This is a write."""
+        with self._transaction("BEGIN IMMEDIATE") as connection:
+            position = _extent(connection).position
+            unindexed = _last_unindexed(connection, position)
+            if unindexed:
+                unindexed = job_terms.index_old_jobs(connection, unindexed)
+                job_terms.note_progress(connection, position, unindexed)
+        self.history.is_indexed = not unindexed
+        return not unindexed
 
     def read(self, after: int, until: int) -> ArchivePage:
         """Return the first page of the changes between two positions, both of which this archive has reached."""
@@ -191,7 +206,7 @@ class ArchiveFile:
             path = Path(f"{self.path}{suffix}")
             if path.exists():
                 path.rename(f"{self.path}.damaged{suffix}")
-        self._has_tables = False
+        self._has_tables = self.history.is_indexed = False
 
     def close(self) -> None:
         """Close all connections. One that a thread is using is closed when its transaction ends."""
@@ -247,6 +262,15 @@ class ArchiveFile:
 def _extent(connection: ArchiveConnection) -> Extent:
     row = connection.execute(f"SELECT {names(Extent.__struct_fields__)} FROM extent").fetchone()
     return Extent() if row is None else Extent(*row)
+
+
+def _last_unindexed(connection: ArchiveConnection, position: int) -> int:
+    job_terms.create_tables(connection)  # not when the file is opened, because a full disk must still be readable
+    return job_terms.last_unindexed(connection, position)
+
+
+def _drop_empty_periods(connection: ArchiveConnection) -> None:
+    connection.execute("DELETE FROM periods WHERE highest_uid < (SELECT min(uid) FROM jobs)")
 
 
 def _add_to_projects(connection: ArchiveConnection, growth: Counter[str]) -> None:

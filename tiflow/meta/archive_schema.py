@@ -1,4 +1,7 @@
-"""The tables of a master's archive. The metadata database has the first three too; see `tables`."""
+"""The tables of a master's archive. The metadata database has the first three too; see `tables`.
+
+Both also have the tables of `job_terms`.
+"""
 
 import sqlite3
 from typing import Final
@@ -34,7 +37,7 @@ _STATEMENTS: Final = (
     "CREATE INDEX jobs_by_expiry ON jobs (kept_until_ms, state, ended_at_ms)",
     "CREATE INDEX jobs_by_project ON jobs (project, state, ended_at_ms)",
     # The range of the uids that were submitted in each period of PERIOD_MS, so that a search by time can skip all
-    # other jobs. Uids alone would not do, because clocks can go back. Rows stay when their jobs are removed.
+    # other jobs. Uids alone would not do, because clocks can go back. Rows stay longer than their jobs.
     "CREATE TABLE periods (number INTEGER PRIMARY KEY, lowest_uid INTEGER NOT NULL, highest_uid INTEGER NOT NULL)",
     f"""CREATE TRIGGER extend_period AFTER INSERT ON jobs BEGIN
         INSERT INTO periods VALUES (new.submitted_at_ms / {PERIOD_MS}, new.uid, new.uid) ON CONFLICT (number)

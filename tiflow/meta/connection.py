@@ -31,9 +31,11 @@ class PlainConnection:
         return statement if self.is_sqlite else statement.replace("?", "%s")
 
 
-def reader_of(engine: sa.Engine, cluster_id: str, hidden: Sequence[int] = ()) -> MirrorReader:
+def reader_of(
+    engine: sa.Engine, cluster_id: str, hidden: Sequence[int] = (), *, is_indexed: bool = False
+) -> MirrorReader:
     """Return a reader whose methods raise Unavailable unless the database belongs to this cluster."""
-    return MirrorReader(partial(_reading, engine, cluster_id), hidden)
+    return MirrorReader(partial(_reading, engine, cluster_id), hidden, is_indexed=is_indexed)
 
 
 @contextmanager

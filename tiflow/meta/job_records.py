@@ -2,11 +2,13 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec import Struct, msgpack
 from msgspec.structs import astuple
 
+from tiflow.meta import job_terms
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
 from tiflow.meta.sql import SqlConnection, delete_in, names, select_in, write_rows
 from tiflow.spec.model import Blob
@@ -17,6 +19,7 @@ PART_BYTES = 4 << 20  #: maximum size of a row of `job_archives`
 JOB_COLUMNS: Final = JobRow.__struct_fields__
 
 decode_blobs = msgpack.Decoder(tuple[Blob, ...]).decode
+_indexed_values = attrgetter(*job_terms.COLUMNS)
 
 
 class Written(Struct):
@@ -82,14 +85,16 @@ def _read_bodies(connection: SqlConnection, uids: Collection[int]) -> dict[int, 
 
 
 def write_records(connection: SqlConnection, records: Sequence[JobRecord]) -> Written:
-    """Write the last record of each job, and delete the code that no job needs any longer."""
+    """Write and index the last record of each job, and delete the code that no job needs any longer."""
     newest = {record.uid: record for record in records}
     written, old_code = Written(Counter(), [], []), set()
-    query = "SELECT uid, project, code, archived_bytes FROM jobs WHERE uid IN {keys}"
-    for uid, project, digest, size_bytes in select_in(connection, query, newest):
+    old_values, new_values = [], []
+    query = f"SELECT uid, project, code, archived_bytes, {names(job_terms.COLUMNS)} FROM jobs WHERE uid IN {{keys}}"
+    for uid, project, digest, size_bytes, *values in select_in(connection, query, newest):
         written.replaced.append(uid)
         written.growth[project] -= size_bytes
         old_code.add(digest)
+        old_values.append(values)
     delete_in(connection, "jobs", "uid", written.replaced)
     delete_in(connection, "job_archives", "uid", written.replaced)
 
@@ -99,12 +104,14 @@ def write_records(connection: SqlConnection, records: Sequence[JobRecord]) -> Wr
         if job is None:
             continue
         jobs.append(astuple(job))
+        new_values.append(_indexed_values(job))
         for number, start in enumerate(range(0, len(body), PART_BYTES)):
             parts.append((uid, number, body[start : start + PART_BYTES]))
         written.growth[job.project] += job.archived_bytes
         needed_code.add(job.code)
     write_rows(connection, "jobs", JOB_COLUMNS, jobs)
     write_rows(connection, "job_archives", ("uid", "part", "body"), parts)
+    job_terms.replace_jobs(connection, old_values, new_values)
 
     code = {one.code.digest: one.code for one in records if one.code is not None and one.code.digest in needed_code}
     _add_code(connection, code, written)

@@ -4,11 +4,14 @@ There is no queue that could be lost. The database stores up to which change it 
 source remembers which jobs of the state have changed during this term. That leaves the changes which an earlier
 leader has not written, or which a revert of the database to a backup has removed. In both cases, the projector
 compares the checksums of all jobs in the state with those in the database, one slice between any two batches.
+
+The projector also deletes the jobs that the database has kept for long enough, one slice at a time.
 """
 
 import asyncio
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 import sqlalchemy as sa
@@ -23,6 +26,7 @@ from tiflow.meta.sql import chunks, reason
 from tiflow.meta.tables import is_outage, shown
 from tiflow.meta.writer import ForeignWriter, MirrorWriter
 from tiflow.sched.state.cluster import History
+from tiflow.spec.model import Millis
 
 PAUSE_S: Final = 0.2  #: pause between two transactions, so that changes share a transaction
 CHECK_INTERVAL_S: Final = 3.0  #: interval at which the position is read, so that an idle leader notices a revert
@@ -31,6 +35,8 @@ BACKOFF_S_MAX: Final = 10.0
 REFUSED_RETRY_S: Final = 30.0  #: pause between attempts to write refused jobs again
 REFUSED_AT_ONCE: Final = 100
 COMPARED_AT_ONCE: Final = 500
+PRUNE_INTERVAL_S: Final = 600.0  #: pause between two searches for jobs that are too old
+PRUNED_AT_ONCE: Final = 500
 
 log = structlog.get_logger()
 
@@ -70,6 +76,9 @@ class ChangeSource(Protocol):
 class Projector:
     """Writes changes to the database during one term. Call its methods only in the event loop's thread.
 
+    Args:
+        kept_from_ms: Returns the time before which a job must have ended to be deleted; 0 deletes none.
+
     Attributes:
         position: The position of the database when it was last read or written.
         contacted: Whether the database was contacted at least once, successfully or not.
@@ -78,7 +87,14 @@ class Projector:
         revert_note: The description of a revert that this leader has seen; "": none.
     """
 
-    def __init__(self, engine: sa.Engine, cluster_id: str, term: int, source: ChangeSource) -> None:
+    def __init__(
+        self,
+        engine: sa.Engine,
+        cluster_id: str,
+        term: int,
+        source: ChangeSource,
+        kept_from_ms: Callable[[], Millis] = lambda: 0,
+    ) -> None:
         self.position = Position()
         self.contacted = False
         self.error = ""
@@ -87,6 +103,7 @@ class Projector:
         self._url = shown(engine.url)
         self._store = MirrorWriter(engine, cluster_id, term)
         self._source = source
+        self._kept_from_ms = kept_from_ms
         self._wakeup = Wakeup()
         self._logged_event = ""  #: the log event that has reported `error`
         self._is_compared = False  #: whether a comparison has ended since the first contact or the last revert
@@ -94,6 +111,8 @@ class Projector:
         self._ahead: Position | None = None  #: a database position that was ahead of the masters when it was read
         self._check_at_s = 0.0
         self._retry_at_s = 0.0
+        self._prune_at_s = 0.0
+        self._pruned_uid = 0  #: how far the search for old jobs has come; 0 between two searches
         self._current_at_s = asyncio.get_running_loop().time()
 
     @property
@@ -107,6 +126,11 @@ class Projector:
         if self._is_compared:
             return 0
         return max(1, len(self._unchecked or ()))
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether the search index of the database is complete."""
+        return self._store.is_indexed
 
     def wake(self) -> None:
         """Signal that the source has changed. This is cheap: call it after every entry."""
@@ -130,7 +154,8 @@ class Projector:
             backoff_s = BACKOFF_S_MIN
             if is_current:
                 await asyncio.sleep(PAUSE_S)
-                await self._wakeup.wait(CHECK_INTERVAL_S)
+                if self.is_indexed and not self._pruned_uid:
+                    await self._wakeup.wait(CHECK_INTERVAL_S)
 
     async def _step(self) -> bool:
         """Write the next batch. Return whether the database has caught up."""
@@ -142,9 +167,11 @@ class Projector:
         await self._compare_slice()
         if self.refused and now_s >= self._retry_at_s:
             await self._retry_refused()
+        if now_s >= self._prune_at_s:
+            await self._prune_slice()
         batch = await self._source.batch(self.position)
-        position = self.position
-        if batch.records or batch.receipts or (batch.revision, batch.archived) != astuple(position)[:2]:
+        has_moved = (batch.revision, batch.archived) != astuple(self.position)[:2]
+        if batch.records or batch.receipts or has_moved or not self.is_indexed:
             await self._write_batch(batch)
         self._source.note_written()
         if batch.is_cut or self._unchecked:
@@ -173,6 +200,7 @@ class Projector:
             log.warning("metadata_reverted", url=self._url, reason=self.revert_note)
         if found != self.position:
             self._is_compared, self._unchecked = False, None
+            self._store.is_indexed = False
         self.position = found
 
     async def _write(self, batch: ChangeBatch) -> None:
@@ -227,6 +255,16 @@ class Projector:
             del self.refused[uid]
         self._source.write_again(uid for uid in uids if uid in self.refused)
         self._retry_at_s = asyncio.get_running_loop().time() + REFUSED_RETRY_S
+
+    async def _prune_slice(self) -> None:
+        """Delete some jobs that ended long ago. A job that the masters still have stays, so that it can expire."""
+        query = partial(self._store.ended_before, self._kept_from_ms(), self._pruned_uid, PRUNED_AT_ONCE)
+        old, last_uid = await asyncio.to_thread(query)
+        if expired := await self._source.unknown(old):
+            await self._write(self._batch_of(*map(JobRecord, expired)))
+        self._pruned_uid = last_uid
+        if not last_uid:
+            self._prune_at_s = asyncio.get_running_loop().time() + PRUNE_INTERVAL_S
 
     async def _compare_slice(self) -> None:
         """Find some of the jobs in the state whose present version the database lacks."""

@@ -2,22 +2,41 @@
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import msgpack
 
+from tiflow.meta import job_terms
 from tiflow.meta.job_records import JOB_COLUMNS, PAGE_JOBS, job_row, read_records
 from tiflow.meta.records import ArchivedJob, JobRecord, JobRow
-from tiflow.meta.sql import UNFINISHED, Reading, chunks, marks, names
+from tiflow.meta.sql import TERMINAL, UNFINISHED, Reading, SqlConnection, chunks, marks, names
 from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.names import bare
-from tiflow.views.job_filter import STATES, JobFilter
+from tiflow.views.job_filter import JobFilter
 
 LIMIT_MAX = 1_000
+UID_MAX = 1 << 62
 ARCHIVED_JOB = names(ArchivedJob._fields)
 NEWEST_FIRST = "ORDER BY uid DESC LIMIT ?"
 
 Condition = tuple[str, Sequence[Any]]  #: SQL, and its parameters
+
+
+class Found(NamedTuple):
+    """The result of `MirrorReader.search`."""
+
+    rows: list[JobRow]
+    rest: range  #: the uids that are left to search
+    searched: int  #: about how many jobs were examined
+
+
+class _Index(NamedTuple):
+    """Some ranges of an index that is sorted by `column` and uid. Together they list all jobs that match a filter."""
+
+    table: str
+    column: str
+    keys: Sequence[Any]
+    share: int = 1  #: how many ranges there are for each state
 
 
 class MirrorReader:
@@ -25,62 +44,55 @@ class MirrorReader:
 
     Args:
         hidden: The uids of deleted jobs that the database may still have.
+        is_indexed: Whether `job_terms` is complete. Otherwise a search reads all jobs in the wanted states.
     """
 
-    def __init__(self, reading: Reading, hidden: Sequence[int] = ()) -> None:
+    def __init__(self, reading: Reading, hidden: Sequence[int] = (), *, is_indexed: bool = False) -> None:
+        self.is_indexed = is_indexed
         self._reading = reading
         # With IN, SQLite would use the index on `state`, and then sort all ended jobs.
         self._is_shown = [_is_none_of("state", UNFINISHED)]
         if hidden:
             self._is_shown.append(_is_none_of("uid", hidden))
 
-    def list_jobs(
-        self,
-        limit: int = 100,
-        *,
-        state: str = "",
-        before_uid: int = 0,
-        after_uid: int = 0,
-        like: JobFilter | None = None,
-    ) -> list[JobRow]:
-        """Return the ended jobs between the two uids, newest first.
+    def search(self, like: JobFilter, uids: range, limit: int, searched_max: int = UID_MAX) -> Found:
+        """Return the first ended jobs in a range of uids, which may be descending.
 
-        `before_uid` is the uid of the last job on the previous page. `like` filters out most jobs that do not match,
-        but the caller must still check the returned jobs.
+        `like` filters out most jobs that do not match, but the caller must still check the returned jobs. The search
+        ends once it has examined about `searched_max` jobs in each state.
         """
-        conditions = [*self._is_shown, ("info IS NOT NULL", ()), *_is_listed(state, before_uid)]
-        if after_uid:
-            conditions.append(("uid > ?", [after_uid]))
-        if like is not None:
-            conditions += _conditions(like)
-        rows = self._select(names(JOB_COLUMNS), conditions, NEWEST_FIRST, min(limit, LIMIT_MAX))
-        return list(map(job_row, rows))
+        conditions = [*self._is_shown, ("info IS NOT NULL", ()), *_conditions(like)]
+        rows: list[JobRow] = []
+        searched = 0
+        with self._reading() as connection:
+            indexes = self._indexes(connection, like)
+            if not all(index.keys for index in indexes):
+                uids = uids[:0]
+            while uids and len(rows) < limit and searched < searched_max:
+                # The steps grow, so that a search for frequent jobs reads little more than it returns.
+                count = min(max(limit, 8 * searched), searched_max - searched)
+                reaches = [(_reach(connection, index, uids, count), index) for index in indexes]
+                part, index = max(reaches, key=lambda pair: len(pair[0]))
+                rows += _listed_jobs(connection, index, part, conditions, limit - len(rows))
+                last_uid = rows[-1].uid if len(rows) == limit else part[-1]
+                uids = uids[uids.index(last_uid) + 1 :]
+                searched += count
+        return Found(rows, uids, searched)
 
-    def following(
-        self, *, state: str, like: JobFilter, after_uid: int, last_uid: int, searched_max: int, limit: int = 250
-    ) -> tuple[list[JobRow], int]:
-        """Like `list_jobs`, but oldest first. Also return the uid up to which the search is complete."""
-        is_after: Condition = ("uid > ?", [after_uid])
-        in_range = [*_is_listed(state, last_uid + 1), is_after]
-        bound = self._select("uid", in_range, "ORDER BY uid LIMIT ? OFFSET ?", 1, searched_max - 1)
-        if bound:
-            last_uid = bound[0][0]
-        conditions = [*self._is_shown, ("info IS NOT NULL", ()), *_is_listed(state, last_uid + 1), is_after]
-        rows = self._select(names(JOB_COLUMNS), [*conditions, *_conditions(like)], "ORDER BY uid LIMIT ?", limit)
-        jobs = list(map(job_row, rows))
-        if len(jobs) == limit:
-            last_uid = jobs[-1].uid
-        return jobs, last_uid
+    def _indexes(self, connection: SqlConnection, like: JobFilter) -> list[_Index]:
+        states = [state for state in TERMINAL if state in (like.state or TERMINAL)]
+        indexes = [_Index("jobs", "state", states)]
+        if not self.is_indexed:
+            return indexes
+        for properties in job_terms.stored_properties(connection, like):
+            terms = job_terms.terms_of(properties, states)
+            indexes.append(_Index("job_terms", "term", terms, len(properties)))
+        return indexes
 
     def runs_like(self, like: JobFilter, states: Sequence[str]) -> dict[str, int]:
         """Return the uids, by id, of the jobs that may be runs of schedules and may match a filter."""
         conditions = [*self._is_shown, _is_one_of("state", states), ("id LIKE ?", ["%-________T%Z%"])]
         return dict(self._select("id, uid", [*conditions, *_conditions(like)], ""))
-
-    def nth_uid(self, count: int, *, state: str, before_uid: int) -> int:
-        """Return the lowest uid among the first `count` jobs of `list_jobs`; 0 if there are fewer."""
-        rows = self._select("uid", _is_listed(state, before_uid), f"{NEWEST_FIRST} OFFSET ?", 1, count - 1)
-        return rows[0][0] if rows else 0
 
     def find(self, id: str, uid: int = 0) -> ArchivedJob | None:
         """Return the ended job with `uid`, or else the newest one with this id. If `uid` is set, the id may be ""."""
@@ -149,8 +161,13 @@ class MirrorReader:
             return list(map(tuple, connection.execute(f"{query} {order}", [*parameters, *of_order])))
 
 
-def _query(columns: str, conditions: Iterable[Condition]) -> tuple[str, list[Any]]:
-    query = f"SELECT {columns} FROM jobs WHERE TRUE"
+def newest_first(after_uid: int = 0, before_uid: int = 0) -> range:
+    """Return the uids between two others, in descending order. A `before_uid` of 0 sets no limit."""
+    return range(min(before_uid or UID_MAX, UID_MAX) - 1, after_uid, -1)
+
+
+def _query(columns: str, conditions: Iterable[Condition], tables: str = "jobs") -> tuple[str, list[Any]]:
+    query = f"SELECT {columns} FROM {tables} WHERE TRUE"
     parameters: list[Any] = []
     for condition, values in conditions:
         query += f" AND {condition}"
@@ -166,18 +183,42 @@ def _is_none_of(column: str, values: Sequence[Any]) -> Condition:
     return f"{column} NOT IN {marks(values)}", values
 
 
-def _is_listed(state: str, before_uid: int) -> Iterator[Condition]:
-    if state:
-        yield "state = ?", [state]
-    if before_uid:
-        yield "uid < ?", [before_uid]
+def _reach(connection: SqlConnection, index: _Index, uids: range, count: int) -> range:
+    """Return the first part of `uids` in which an index lists at most `count` jobs in each state."""
+    nth = f"SELECT uid FROM {index.table} WHERE {index.column} = ? AND uid BETWEEN ? AND ?"
+    nth = f"({nth} ORDER BY uid {_direction(uids)} LIMIT 1 OFFSET ?)"
+    offset = (count - 1) // index.share
+    parameters = [value for key in index.keys for value in (key, *_bounds(uids), offset)]
+    (ends,) = connection.execute(f"SELECT {', '.join([nth] * len(index.keys))}", parameters)
+    return uids[: min((uids.index(uid) + 1 for uid in ends if uid is not None), default=None)]
+
+
+def _listed_jobs(
+    connection: SqlConnection, index: _Index, uids: range, conditions: Iterable[Condition], limit: int
+) -> list[JobRow]:
+    """Return the first jobs that an index lists within `uids`, and that meet the conditions."""
+    # With the inner LIMIT and the CROSS JOIN, both databases begin with the index, whatever their statistics say.
+    is_listed = f"{index.column} IN {marks(index.keys)} AND uid BETWEEN ? AND ?"
+    listed = f"SELECT uid AS listed_uid FROM {index.table} WHERE {is_listed} LIMIT {UID_MAX}"
+    tables = f"({listed}) AS listed CROSS JOIN jobs ON uid = listed_uid"
+    query, parameters = _query(names(JOB_COLUMNS), conditions, tables)
+    query += f" ORDER BY listed_uid {_direction(uids)} LIMIT ?"
+    return list(map(job_row, connection.execute(query, [*index.keys, *_bounds(uids), *parameters, limit])))
+
+
+def _bounds(uids: range) -> list[int]:
+    return sorted((uids[0], uids[-1]))
+
+
+def _direction(uids: range) -> str:
+    return "ASC" if uids.step > 0 else "DESC"
 
 
 def _conditions(wanted: JobFilter) -> Iterator[Condition]:
     def as_ascii(text: str) -> str:  # MySQL refuses to compare other text with these columns
         return text.encode("ascii", "replace").decode()
 
-    other_states = [name for name in STATES if name not in wanted.state]
+    other_states = [name for name in TERMINAL if name not in wanted.state]
     if wanted.state and other_states:
         yield _is_none_of("state", other_states)  # not IN, which would use the index on `state`
     if wanted.type:

@@ -7,13 +7,14 @@ from typing import Any
 import sqlalchemy as sa
 from msgspec.structs import asdict
 
-from tiflow.meta import schema
+from tiflow.meta import job_terms, schema
 from tiflow.meta.connection import PlainConnection
 from tiflow.meta.job_records import write_records
 from tiflow.meta.records import ChangeBatch, Position, ReceiptRow
 from tiflow.meta.sql import UNFINISHED, write_rows
 from tiflow.meta.tables import JOBS, PROJECTION, RECEIPTS
 from tiflow.sched.state.cluster import History
+from tiflow.spec.model import Millis
 
 
 class ForeignWriter(Exception):
@@ -29,6 +30,7 @@ class MirrorWriter:
     """
 
     def __init__(self, engine: sa.Engine, cluster_id: str, term: int) -> None:
+        self.is_indexed = False  #: whether the last write has left `job_terms` complete
         self._engine = engine
         self._cluster_id = cluster_id
         self._term = term
@@ -68,6 +70,9 @@ class MirrorWriter:
                 f"the leader of term {row.term} has written to the database, but this is term {self._term}; if the "
                 "masters were restored from an older state, use a new database"
             )
+        if not self.is_indexed:
+            with self._engine.begin() as connection:
+                job_terms.create_tables(PlainConnection(connection))
         return Position(row.revision, row.archived, row.writes)
 
     def _claimed_row(self, histories: Sequence[History], origin: str) -> Any:
@@ -89,7 +94,14 @@ class MirrorWriter:
 
     def write(self, expected: Position, batch: ChangeBatch) -> Position | None:
         """Write a batch, and return the new position. Return None, and change nothing, if the database is not at the
-        expected position or has another writer."""
+        expected position or has another writer. Each write also adds a few jobs that the search index lacks."""
+        try:
+            return self._write(expected, batch)
+        except sa.exc.SQLAlchemyError:
+            self.is_indexed = False  # its tables may be gone
+            raise
+
+    def _write(self, expected: Position, batch: ChangeBatch) -> Position | None:
         position = Position(batch.revision, batch.archived, expected.writes + 1)
         guard = PROJECTION.update().where(
             PROJECTION.c.cluster_id == self._cluster_id,
@@ -103,10 +115,13 @@ class MirrorWriter:
             if connection.execute(guard.values(asdict(position))).rowcount != 1:
                 return None
             plain = PlainConnection(connection)
+            unindexed = job_terms.index_old_jobs(plain, job_terms.last_unindexed(plain, expected.writes))
+            job_terms.note_progress(plain, position.writes, unindexed)
             write_records(plain, batch.records)
             if batch.receipts:
                 connection.execute(RECEIPTS.delete().where(RECEIPTS.c.check_at_ms < batch.receipts_from_ms))
                 write_rows(plain, RECEIPTS.name, ReceiptRow._fields, list(map(tuple, batch.receipts)))
+        self.is_indexed = not unindexed
         return position
 
     def checksums(self, uids: Sequence[int]) -> dict[int, int]:
@@ -122,6 +137,17 @@ class MirrorWriter:
     def placeholders(self) -> list[int]:
         """Return the uids of the jobs that the database has rejected."""
         return self._uids(JOBS.c.checksum == 0)
+
+    def ended_before(self, before_ms: Millis, after_uid: int, count: int) -> tuple[list[int], int]:
+        """Examine the `count` jobs that follow a uid. Return those that ended before a time, and the uid after which
+        to continue, which is 0 once all examined jobs were submitted later."""
+        columns = JOBS.c.uid, JOBS.c.submitted_at_ms, JOBS.c.ended_at_ms
+        query = sa.select(*columns).where(JOBS.c.uid > after_uid).order_by(JOBS.c.uid).limit(count)
+        with self._engine.connect() as connection:
+            rows = connection.execute(query).all()
+        if all(row.submitted_at_ms >= before_ms for row in rows):
+            return [], 0
+        return [row.uid for row in rows if 0 < row.ended_at_ms < before_ms], rows[-1].uid
 
     def _uids(self, condition: sa.ColumnElement[bool]) -> list[int]:
         with self._engine.connect() as connection:

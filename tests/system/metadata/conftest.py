@@ -11,10 +11,11 @@ import sqlalchemy as sa
 from tests.support.mysql import Server
 from tiflow.meta import projector
 from tiflow.meta.connection import reader_of
-from tiflow.meta.queries import MirrorReader
+from tiflow.meta.queries import MirrorReader, newest_first
 from tiflow.meta.records import ChangeBatch, JobRecord, JobRow, Position
 from tiflow.meta.tables import METADATA, open_engine
 from tiflow.sched.state import cluster
+from tiflow.views.job_filter import JobFilter
 
 CLUSTER = "c0ffee"
 WAIT_S = 60  #: replaces the product's waits for a write, which a busy disk can exceed
@@ -202,3 +203,9 @@ def history_of(url: str, cluster_id: str = CLUSTER) -> Iterator[MirrorReader]:
         yield reader_of(engine, cluster_id)
     finally:
         engine.dispose()
+
+
+def listed(
+    history: MirrorReader, limit: int = 100, after_uid: int = 0, before_uid: int = 0, **like: Any
+) -> list[JobRow]:
+    return history.search(JobFilter(**like), newest_first(after_uid, before_uid), limit).rows

@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
+from tests.system.metadata.conftest import listed
 from tiflow.meta import archive_file
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent
@@ -14,7 +15,6 @@ from tiflow.meta.tables import JOB_ARCHIVES, JOB_CODE
 from tiflow.meta.tables import JOBS as JOBS_OF_MIRROR
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
-from tiflow.views.job_filter import JobFilter
 
 JOBS = 20_000
 FILL = f"""
@@ -137,17 +137,20 @@ def test_no_query_reads_all_jobs(tmp_path):
         with closing(sqlite3.connect(archive.path)) as connection, connection:
             connection.execute(FILL)
             connection.execute("INSERT INTO project_sizes VALUES ('p', ?)", (JOBS,))
+            connection.execute("DELETE FROM term_index")
+        while not archive.index_old_jobs():
+            pass
         instructions: list[None] = []
         (used,) = archive._idle
         used.set_progress_handler(lambda: instructions.append(None), 1)
 
         def uids(**filters: object) -> list[int]:
-            return [row.uid for row in archive.history.list_jobs(2, **filters)]
+            return [row.uid for row in listed(archive.history, 2, **filters)]
 
-        assert uids() == uids(state="succeeded") == [JOBS, JOBS - 1]
-        assert uids(state="failed") == uids(state="failed", before_uid=JOBS, after_uid=1) == [5]
-        assert (uids(before_uid=7), uids(state="succeeded", before_uid=7)) == ([6, 5], [6, 4])
-        assert uids(like=JobFilter(project=("p",))) == [JOBS, JOBS - 1]
+        assert uids() == uids(state=("succeeded",)) == [JOBS, JOBS - 1]
+        assert uids(state=("failed",)) == uids(state=("failed",), before_uid=JOBS, after_uid=1) == [5]
+        assert (uids(before_uid=7), uids(state=("succeeded",), before_uid=7)) == ([6, 5], [6, 4])
+        assert uids(project=("p",)) == [JOBS, JOBS - 1]
         assert archive.uids_submitted(0, 9) == (1, JOBS)
         assert archive.history.find("job-7").uid == 7
         assert archive.history.changes([7]) == {7: 7}

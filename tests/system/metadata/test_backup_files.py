@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from tests.system.metadata.conftest import listed
 from tests.system.metadata.masters import Master
 from tiflow.master.archive import backup as backup_file
 from tiflow.master.archive.backup_blobs import ExecutorAccess
@@ -52,7 +53,7 @@ def test_a_restore_has_the_state_and_the_archive_and_begins_a_history(master: Ma
     old, new = restored.state.cluster_row.histories
     assert (old.id, new.id, new.after, new.revision) == ("c", "", master.state.next_uid - 1, master.state.revision)
     with closing(ArchiveFile(tmp_path / "new/raft")) as file:
-        assert [row.id for row in file.history.list_jobs()] == ["second", "first"]
+        assert [row.id for row in listed(file.history)] == ["second", "first"]
 
 
 def test_a_restore_names_what_it_would_lose(master: Master, tmp_path: Path):

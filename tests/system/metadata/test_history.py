@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from msgspec import msgpack
 
-from tests.system.metadata.conftest import State, history_of
+from tests.system.metadata.conftest import State, history_of, listed
 from tests.system.metadata.test_projector import store_of
 from tiflow.errors import Unavailable
 from tiflow.meta.records import ChangeBatch, JobRecord, ReceiptRow
-from tiflow.views.job_filter import STATES, JobFilter
+from tiflow.views.job_filter import STATES
 
 
 def write(url: str, state: State) -> None:
@@ -24,16 +24,16 @@ def test_jobs_are_read_back_unchanged(url: str) -> None:
     write(url, state)
     rows = state.jobs
     with history_of(url, "mine") as history:
-        assert history.list_jobs() == [rows[uid] for uid in (4, 3, 1)]
-        assert history.list_jobs(limit=2) == [rows[4], rows[3]]
-        assert history.list_jobs(limit=2, before_uid=3) == [rows[1]]
-        assert history.list_jobs(limit=1, state="succeeded") == [rows[3]]
-        assert history.list_jobs(after_uid=1, before_uid=4) == [rows[3]]
+        assert listed(history) == [rows[uid] for uid in (4, 3, 1)]
+        assert listed(history, limit=2) == [rows[4], rows[3]]
+        assert listed(history, limit=2, before_uid=3) == [rows[1]]
+        assert listed(history, limit=1, state=("succeeded",)) == [rows[3]]
+        assert listed(history, after_uid=1, before_uid=4) == [rows[3]]
         assert history.changes([1, 2, 4, 9]) == {1: 0, 4: 0}
         assert history.unfinished() == [2]
         assert history.records([3, 9]) == [JobRecord(3, rows[3], state.bodies[3]), JobRecord(9)]
     with history_of(url, "yours") as history, pytest.raises(Unavailable, match="belongs to mine"):
-        history.list_jobs()
+        listed(history)
 
 
 def test_every_search_works_in_each_kind_of_database(url: str) -> None:
@@ -49,7 +49,7 @@ def test_every_search_works_in_each_kind_of_database(url: str) -> None:
     with history_of(url, "mine") as history:
 
         def uids(**wanted: object) -> list[int]:
-            return [row.uid for row in history.list_jobs(like=JobFilter(**wanted))]
+            return [row.uid for row in listed(history, **wanted)]
 
         assert uids() == uids(state=tuple(STATES)) == [3, 2, 1]
         assert uids(state=("failed",)) == uids(q="-2-") == uids(submitted_after_ms=10, submitted_before_ms=30) == [2]
@@ -58,7 +58,6 @@ def test_every_search_works_in_each_kind_of_database(url: str) -> None:
         assert (uids(error="\u00e4 KEYerror"), uids(error="shop")) == ([3], [])
         assert uids(schedule="nightly") == [2, 1]
         assert history.runs("nightly", "nightly-3") == [("nightly-20260101T000000Z", 1, 0)]
-        assert [history.nth_uid(count, state="succeeded", before_uid=4) for count in (1, 2, 3)] == [3, 1, 0]
         first, second = history.of_project("p", None, 9)
         assert history.of_project("p", first, 9) == [second]
         assert [history.find("p:a"), history.find("", 3), history.find("p:b")] == [first, first, None]
@@ -68,7 +67,7 @@ def test_every_search_works_in_each_kind_of_database(url: str) -> None:
 def test_a_missing_database_is_unavailable(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/no/such/directory/m.db"
     with history_of(url, "mine") as history, pytest.raises(Unavailable, match="unable to open database file"):
-        history.list_jobs()
+        listed(history)
 
 
 def test_each_client_has_one_receipt_until_the_masters_have_dropped_it(url: str) -> None:

@@ -10,6 +10,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.support.mysql import Server
+from tests.system.metadata import conftest
 from tests.system.metadata.conftest import backup, create_database, refusing_large, revert
 from tests.system.metadata.masters import Master, mirrored
 from tests.system.metadata.test_projector import in_database, until
@@ -21,7 +22,6 @@ from tiflow.master.views.history import job_events
 from tiflow.master.views.jobs import archived_info, job_info
 from tiflow.master.views.results import results_from
 from tiflow.master.work.outcomes import encode_result
-from tiflow.meta import queries
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.tables import PROJECTION, RECEIPTS
 from tiflow.sched.actions import cancel_and_pause
@@ -44,7 +44,7 @@ async def expire_all(master: Master, archive: Archive) -> None:
 
 
 async def listed(place) -> list[str]:
-    return [row.id for row in await place.read(queries.MirrorReader.list_jobs)]
+    return [row.id for row in await place.read(conftest.listed)]
 
 
 async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(master: Master, url: str):
@@ -121,6 +121,7 @@ async def test_a_job_that_has_run_again_does_not_expire_because_of_an_earlier_re
 
 async def test_a_new_id_needs_no_query_and_no_archived_id_is_missed(master: Master, monkeypatch):
     monkeypatch.setattr("tiflow.master.archive.id_filter.PAGE_IDS", 2)
+    monkeypatch.setattr("tiflow.master.archive.id_filter.QUESTIONS_PER_PAGE", 1)
     ids = []
 
     async def archive_and_find(*new_ids: str) -> None:
@@ -162,7 +163,7 @@ async def test_a_job_that_a_bug_keeps_from_being_shown_is_still_archived(master:
     async with master.leading() as archive:
         master.archive_ended()
 
-        (row,) = await archive.read(queries.MirrorReader.list_jobs)
+        (row,) = await archive.read(conftest.listed)
 
     assert (archived_info(row).id, row.state) == ("j", "canceled")
 

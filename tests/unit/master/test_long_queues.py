@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from tests.support.leader import Stage
 from tests.support.memory import CALL_BYTES_MAX, WORKFLOW_BYTES_MAX, allocated_bytes, own_bytes
+from tests.unit.master.views.support import Viewed
 from tests.unit.master.work.test_named_calls import PER_CUSTOMER, deploy, function
 from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS, Cluster, own
@@ -180,7 +181,7 @@ def test_a_restart_indexes_a_long_queue_in_bulk(monkeypatch: pytest.MonkeyPatch)
 
 async def test_the_jobs_of_a_snapshot_are_not_indexed_while_the_log_is_replayed(monkeypatch) -> None:
     monkeypatch.setattr(job_index, "SLICE_JOBS", 3)
-    cluster, machine = Cluster(checks=False), ReplicaMachine()
+    cluster, machine = Viewed(), ReplicaMachine()
     cluster.function()
     cluster.commit(*(cluster.starting() for _ in range(20)))
     jobs = JobIndex(machine)

@@ -17,7 +17,7 @@ from tiflow.master.views.jobs import archived_info, job_function, job_info, job_
 from tiflow.master.views.problems import RETRYING_STATES, has_signature
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.master.work import payloads
-from tiflow.meta.queries import MirrorReader
+from tiflow.meta.queries import UID_MAX, MirrorReader, newest_first
 from tiflow.meta.records import JobRow
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions.lookup import options_of
@@ -34,7 +34,7 @@ LISTED_ENTRIES_MAX = 10_000  #: maximum number of jobs and labels in a page: abo
 QUERY_ROWS_MAX = 250
 UIDS_PER_READ = 100
 WALKED_MAX = 5_000  #: jobs in the state that one request looks at
-SEARCHED_MAX = 20_000  #: archived jobs that one request searches for a filter that has no index there
+SEARCHED_MAX = 20_000  #: archived jobs in each state that one request examines for a filter
 
 
 async def list_jobs(
@@ -121,7 +121,7 @@ class _JobSearch:
             self._states &= {"failed", *RETRYING_STATES}
         if wanted.ended_after_ms or wanted.ended_before_ms:
             self._states.intersection_update(ENDED)
-        self.ended_states = tuple(name for name in self._states if name in ENDED)
+        self.ended_states = tuple(name for name in STATES if name in ENDED and name in self._states)
 
     async def in_state(self, before_uid: int) -> JobPage:
         return await self._first(((uid, self._current(uid)) for uid in self._uids(before_uid)), WALKED_MAX)
@@ -133,35 +133,22 @@ class _JobSearch:
             lowest, highest = await archive.uids_submitted(wanted.submitted_after_ms, wanted.submitted_before_ms)
             after_uid = max(0, lowest - 1)
             before_uid = min(before_uid or highest + 1, highest + 1)
-        # Each state is read through its index, so that the jobs in other states do not use up the search.
-        for state in self.ended_states if len(self.ended_states) < len(ENDED) else ("",):
-            page = await self._with_range(page, archive, state, after_uid, before_uid)
-        return page
+        return await self._with_range(page, archive, newest_first(max(after_uid, page.next - 1), before_uid))
 
-    async def _with_range(
-        self, page: JobPage, archive: "Archive | Mirror", indexed: str, after_uid: int, before_uid: int
-    ) -> JobPage:
-        """Add the jobs between two uids that are in the state `indexed`, or in any state if that is ""."""
-        wanted, size = self._wanted, min(self._limit, QUERY_ROWS_MAX)
-        if not wanted.has_only_states:
-            size = QUERY_ROWS_MAX
-            last = await archive.read(
-                partial(MirrorReader.nth_uid, count=SEARCHED_MAX, state=indexed, before_uid=before_uid)
-            )
-            if last > max(page.next, after_uid):
-                page = JobPage(tuple(job for job in page.jobs if job.uid >= last), last)
-        query = partial(MirrorReader.list_jobs, limit=size, state=indexed, like=wanted)
-        while rows := await archive.read(
-            partial(query, before_uid=before_uid, after_uid=max(after_uid, page.next - 1))
-        ):
+    async def _with_range(self, page: JobPage, archive: "Archive | Mirror", uids: range) -> JobPage:
+        query = partial(MirrorReader.search, like=replace(self._wanted, state=self.ended_states))
+        left = UID_MAX if self._wanted.has_only_states else SEARCHED_MAX
+        size = min(self._limit, QUERY_ROWS_MAX)
+        while uids and uids[0] >= page.next:
+            if left <= 0:
+                return JobPage(tuple(job for job in page.jobs if job.uid > uids[0]), uids[0] + 1)
+            rows, uids, searched = await archive.read(partial(query, uids=uids, limit=size, searched_max=left))
             known = {job.uid for job in page.jobs}  # a job may move in either direction between the reads
             found = filter(None, (self._archived(row) for row in rows if row.uid not in known))
             jobs = merge(page.jobs, found, key=attrgetter("uid"), reverse=True)
             merged = await self._first((job.uid, job) for job in jobs)
             page = JobPage(merged.jobs, merged.next or page.next)
-            before_uid = rows[-1].uid
-            if len(rows) < size or before_uid <= page.next:
-                break
+            left, size = left - searched, QUERY_ROWS_MAX
         return page
 
     async def _first(self, jobs: Iterable[tuple[int, JobInfo | None]], walked_max: int = 0) -> JobPage:
@@ -180,11 +167,11 @@ class _JobSearch:
         return JobPage(tuple(page), 0)
 
     def _uids(self, before_uid: int) -> Iterator[int]:
-        """Yield the indexed uids for the wanted projects and states, highest first."""
-        projects = set(self._wanted.project)
-        while uids := self._context.job_index.newest(projects, self._states, before_uid, UIDS_PER_READ):
+        """Yield the uids of the jobs in the state that may match, highest first."""
+        most = min(self._limit, UIDS_PER_READ)
+        while uids := self._context.job_index.newest(self._wanted, self._states, before_uid, most):
             yield from uids
-            before_uid = uids[-1]
+            before_uid, most = uids[-1], UIDS_PER_READ
 
     def _current(self, uid: int) -> JobInfo | None:
         state = self._context.state

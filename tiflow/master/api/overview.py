@@ -35,6 +35,7 @@ from tiflow.master.views.problems import (
     subject_of,
     under_its_cause,
     with_acknowledgement,
+    with_acknowledgements,
 )
 from tiflow.master.views.schedules import is_blocked, problem_of
 from tiflow.master.views.tasks import LIST_MAX
@@ -54,7 +55,7 @@ from tiflow.spec import names
 from tiflow.spec.model import DAY_MS, NOTIFICATION
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ExpiringToken, Overview, Problem
-from tiflow.views.records import JobInfo, MetadataInfo
+from tiflow.views.records import JobInfo, JobPage, MetadataInfo
 
 _JOB_STATES = ("stopped", "failed", "retrying", "undelivered", "failing", "waiting")
 STATES = (*RISKS, "gone", "unhealthy", "full", "blocked", *_JOB_STATES)
@@ -64,6 +65,7 @@ PAUSED_MAX = 20_000  #: paused jobs that are searched for those that a restore h
 CLASSES_MAX = 2_000  #: scheduling classes that are searched for the caller's queued jobs
 LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
 ARCHIVE_S_MAX = 0.5
+TOO_MANY_FAILURES = "older failed jobs were not read; list the failed jobs, or acknowledge all failures"
 
 
 class OverviewService:
@@ -96,6 +98,7 @@ class OverviewService:
             find_project(state, request.project)
             principal = replace(principal, projects=(request.project,))
         problems, warning = await self._problems(state, now_ms, principal)
+        problems = [one async for one in in_slices(with_acknowledgements(state, problems))]
         unseen = [one for one in problems if one.acknowledged is None]
         unseen += (one for one in full_projects(state) if principal.sees(one.name))
         by_state = {name: [one for one in unseen if one.state == name] for name in STATES}
@@ -185,31 +188,43 @@ class OverviewService:
             *await _executors(state, leader, now_ms),
             *await _schedules(state, principal, now_ms),
         )
-        return [with_acknowledgement(state, one) async for one in in_slices(problems)], warning
+        return list(problems), warning
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
         failures: dict[int, Problem] = {}
         warning = ""
         if self._may_lack_failures(state, now_ms, principal):
-            failures, warning = await self._listed_failures(principal)
+            failures, warning = await self._listed_failures(now_ms, principal)
         failures |= self._failed.by_uid
         recent = [one for one in failures.values() if now_ms - (one.at_ms or 0) < DAY_MS]
-        return [one for one in recent if principal.sees(names.project_in(one.name))], warning
+        if principal.projects:
+            recent = [one for one in recent if principal.sees(names.project_in(one.name))]
+        return recent, warning
 
-    async def _listed_failures(self, principal: Principal) -> tuple[dict[int, Problem], str]:
+    async def _listed_failures(self, now_ms: int, principal: Principal) -> tuple[dict[int, Problem], str]:
         """Return the failures of the newest failed jobs by uid, and why some may be missing."""
-        request = ListJobs(LIST_MAX, filter=JobFilter(state=("failed",), notifications=True))
-        warning = ""
+        listings = self._failed.listings
+        if principal.projects in listings.by_scope:
+            failures, warning = listings.by_scope[principal.projects]
+        else:
+            page = await self._failed_page(now_ms, principal)
+            failures = {job.uid: failure async for job in in_slices(page.jobs) if (failure := failure_of(job))}
+            warning = page.warning
+            if page.next:
+                warning = warning or TOO_MANY_FAILURES
+            if not page.warning:
+                listings.add(principal.projects, failures, warning)
+        return {uid: failure for uid, failure in failures.items() if uid not in listings.outdated}, warning
+
+    async def _failed_page(self, now_ms: int, principal: Principal) -> JobPage:
+        wanted = JobFilter(state=("failed",), notifications=True, ended_after_ms=max(0, now_ms - DAY_MS))
+        request = ListJobs(LIST_MAX, filter=wanted)
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):
-                page = await list_jobs(self._context, request, principal.projects)
+                return await list_jobs(self._context, request, principal.projects)
         except TimeoutError:
             page = await list_jobs(self._context, request, principal.projects, reads_archive=False)
-            warning = "archived jobs are missing: reading the archive took too long"
-        if page.next:
-            warning = warning or "older failed jobs were not read; list the failed jobs, or acknowledge all failures"
-        failures = {job.uid: failure async for job in in_slices(page.jobs) if (failure := failure_of(job))}
-        return failures, warning or page.warning
+            return replace(page, warning="archived jobs are missing: reading the archive took too long")
 
     def _may_lack_failures(self, state: State, now_ms: int, principal: Principal) -> bool:
         """Whether a failure that is missing from `FailedJobs` may still need attention."""

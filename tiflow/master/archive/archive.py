@@ -373,7 +373,9 @@ class Archive:
         """Remove jobs from the archive when they are old, or when the archive is too large."""
         expired = 0
         while True:
-            await asyncio.sleep(EXPIRE_PAUSE_S if expired else EXPIRE_INTERVAL_S)
+            # In a full archive, a few jobs are due at any moment. Each batch costs a log entry, and a transaction on
+            # every master, so only a large batch is followed by another one at once.
+            await asyncio.sleep(EXPIRE_PAUSE_S if expired >= REMOVED_AT_ONCE // 2 else EXPIRE_INTERVAL_S)
             self.forget_old()
             try:
                 expired = await self.expire_once()

@@ -34,6 +34,9 @@ QUEUE_MAX = 100_000
 COLLECT_S, COLLECT_MAX = 1.0, 500
 #: How many changes may wait for the leader's disk. Every read of the archive also waits for these changes.
 BEHIND_MAX = 1_000
+#: While old jobs are added to the search index, the copy rests this many times as long as a slice has taken.
+INDEX_REST = 3
+INDEX_RETRY_S = 60.0
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -51,6 +54,7 @@ class ArchiveCopy(ExternalState):
         self.peers = peers
         self._queue: deque[ArchiveUpdate] = deque()
         self._required = 0
+        self._index_at_s = 0.0
         self._is_open = self._is_damaged = False
         self._generation = 0  #: number of files that were set aside
         self._work, self._advanced = asyncio.Event(), asyncio.Event()
@@ -171,6 +175,7 @@ class ArchiveCopy(ExternalState):
                 continue
             self.error = ""
             if extent is None:
+                await self._index_until_work()
                 await self._work.wait()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(COLLECT_S):
@@ -179,6 +184,26 @@ class ArchiveCopy(ExternalState):
                 self._extent, self._is_open = extent, True
                 advanced, self._advanced = self._advanced, asyncio.Event()
                 advanced.set()
+
+    async def _index_until_work(self) -> None:
+        """Complete the search index while there are no changes to write. Until then, searches are only slower."""
+        loop = asyncio.get_running_loop()
+        while self.position and not self._file.history.is_indexed and not self._work.is_set():
+            if loop.time() >= self._index_at_s:
+                self._index_at_s = await self._index_slice() + loop.time()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._index_at_s):
+                    await self._work.wait()
+
+    async def _index_slice(self) -> float:
+        """Return the time to rest, in seconds."""
+        began_s = asyncio.get_running_loop().time()
+        try:
+            await asyncio.to_thread(self._file.index_old_jobs)
+        except (sqlite3.Error, OSError) as error:  # for example a full disk, which must not stop the reads
+            log.warning("archive_index_delayed", throttle="index", file=str(self._file.path), reason=reason(error))
+            return INDEX_RETRY_S
+        return INDEX_REST * (asyncio.get_running_loop().time() - began_s)
 
     def _follow(self, applied: Applied) -> None:
         if not applied.archive:

@@ -5,6 +5,7 @@ from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.rebuild import Takeover
 from tiflow.master.replica.replica import Replica
 from tiflow.meta.tables import open_engine
+from tiflow.spec.model import Millis
 
 
 class MetadataDatabase:
@@ -17,7 +18,14 @@ class MetadataDatabase:
 
     def mirror(self, term: int) -> Mirror:
         replica = self._replica
-        return Mirror(self._engine, replica.raft.cluster_id, term, replica.machine, self._copy)
+        return Mirror(self._engine, replica.raft.cluster_id, term, replica.machine, self._copy, self._kept_from_ms)
+
+    def _kept_from_ms(self) -> Millis:
+        """No job is deleted while the other masters disagree with this master's clock."""
+        replica = self._replica
+        if not replica.clocks.is_trusted():
+            return 0
+        return replica.proposer.wall_ms() - replica.config.metadata.keep.ms
 
     def takeover(self) -> Takeover:
         replica = self._replica

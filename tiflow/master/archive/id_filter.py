@@ -17,14 +17,16 @@ from tiflow.sched.machine import Applied
 BITS = 1 << 26
 #: The ids of removed jobs stay in the filter, so it is built again after this many changes to the archive.
 CHANGES_MAX = 10_000_000
-PAGE_IDS, PAGE_PAUSE_S = 1_000, 0.01
+#: A page of ids is read after this many questions that the filter could not answer, whose queries cost about as much
+#: as the page. So a few chosen ids do not make each new leader read the whole archive.
+PAGE_IDS, QUESTIONS_PER_PAGE = 1_000, 10
 RETRY_S = 1.0
 
 Read: TypeAlias = Callable[[Callable[[MirrorReader], list[str]]], Awaitable[list[str]]]
 
 
 class IdFilter:
-    """A Bloom filter of the archived ids. It is built after the first question, while `run` is active.
+    """A Bloom filter of the archived ids. It is built as questions arrive, while `run` is active.
 
     The filter follows the log before it begins to read the archive, and a read waits for all earlier changes. So each
     archived id reaches the filter in at least one of these two ways.
@@ -37,7 +39,8 @@ class IdFilter:
         self._is_complete = False
         self._built_at = 0  #: the number of the archive's last change when the build began
         self._position = 0  #: that number, plus the changes that the filter has seen since
-        self._needs_build = asyncio.Event()
+        self._unanswered = 0  #: questions since the last page
+        self._needs_page = asyncio.Event()
 
     def may_contain(self, job_id: str) -> bool:
         """Return False only if no archived job has this id."""
@@ -45,12 +48,14 @@ class IdFilter:
         if not position:
             return False
         if not self._is_complete or position != self._position or position > self._built_at + CHANGES_MAX:
-            self._needs_build.set()
+            self._unanswered += 1
+            if self._unanswered >= QUESTIONS_PER_PAGE:
+                self._needs_page.set()
             return True
         return all(self._bits[bit // 8] & (1 << bit % 8) for bit in _bits_of(job_id))
 
     async def run(self) -> NoReturn:
-        await self._needs_build.wait()
+        await self._needs_page.wait()
         self._machine.cluster_listeners.append(self._follow)
         try:
             while True:
@@ -58,8 +63,7 @@ class IdFilter:
                     await self._build()
                 except Unavailable:  # the queries of the starts report the problem
                     await asyncio.sleep(RETRY_S)
-                self._needs_build.clear()
-                await self._needs_build.wait()
+                await self._next_page()
         finally:
             self._machine.cluster_listeners.remove(self._follow)
 
@@ -75,8 +79,13 @@ class IdFilter:
             if len(ids) < PAGE_IDS:
                 break
             after = ids[-1]
-            await asyncio.sleep(PAGE_PAUSE_S)
+            await self._next_page()
         self._is_complete = True
+
+    async def _next_page(self) -> None:
+        self._unanswered = 0
+        self._needs_page.clear()
+        await self._needs_page.wait()
 
     def _follow(self, applied: Applied) -> None:
         for update in applied.archive:

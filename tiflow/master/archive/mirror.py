@@ -16,6 +16,7 @@ from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ArchivedJob
 from tiflow.meta.tables import shown
 from tiflow.sched.machine import Applied
+from tiflow.spec.model import Millis
 
 READ_THREADS_MAX = 2  #: a database that hangs can block only these threads
 HIDDEN_MAX = 10_000  #: deletions that reads take into account before the database has them
@@ -27,10 +28,16 @@ class Mirror:
     """The metadata database during one term. On a follower, `term` is 0, and only `read` is used."""
 
     def __init__(
-        self, engine: sa.Engine, cluster_id: str, term: int, machine: ReplicaMachine, copy: ArchiveCopy
+        self,
+        engine: sa.Engine,
+        cluster_id: str,
+        term: int,
+        machine: ReplicaMachine,
+        copy: ArchiveCopy,
+        kept_from_ms: Callable[[], Millis] = lambda: 0,
     ) -> None:
         self._source = MirrorSource(machine, copy)
-        self.projector = Projector(engine, cluster_id, term, self._source)
+        self.projector = Projector(engine, cluster_id, term, self._source, kept_from_ms)
         self._engine = engine
         self._cluster_id = cluster_id
         self._term = term
@@ -58,7 +65,8 @@ class Mirror:
         written, hidden = self.projector.position.archived, []
         if self._term and written < self._source.position().archived:  # the database learns of deletions later
             hidden = await self._copy.read(lambda file: file.deletions(written, HIDDEN_MAX))
-        return await self._reading.run(lambda: work(reader_of(self._engine, self._cluster_id, hidden)))
+        reader = reader_of(self._engine, self._cluster_id, hidden, is_indexed=self.projector.is_indexed)
+        return await self._reading.run(lambda: work(reader))
 
     async def confirm(self, jobs: list[ArchivedJob]) -> list[ArchivedJob]:
         """Return the archived jobs of which the database has this version, and queue the other jobs for writing.

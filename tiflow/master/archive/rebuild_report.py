@@ -12,7 +12,7 @@ from tiflow.master.views.jobs import rebuild_pause_reason
 from tiflow.master.work.outcomes import has_returned_none
 from tiflow.master.work.payloads import is_deployed
 from tiflow.meta.job_records import PAGE_JOBS
-from tiflow.meta.queries import MirrorReader
+from tiflow.meta.queries import MirrorReader, newest_first
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
@@ -96,7 +96,7 @@ async def _find_lost_children(state: State, archive: Archive | None, oldest_uid:
 
 def _read_page(after_uid: int, before_uid: int, database: MirrorReader) -> tuple[list[Call], int]:
     """Return the newest ended workflows between two uids, and the next `before_uid`, which is 0 at the end."""
-    listed = database.list_jobs(PAGE_JOBS, after_uid=after_uid, before_uid=before_uid, like=_WORKFLOWS)
+    listed = database.search(_WORKFLOWS, newest_first(after_uid, before_uid), PAGE_JOBS).rows
     if not listed:
         return [], 0
     records = database.records([row.uid for row in listed])

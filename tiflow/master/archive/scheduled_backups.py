@@ -30,6 +30,9 @@ from tiflow.errors import NoSpace, redact
 from tiflow.master.archive import backup as backup_file
 
 RETRY_S = 60.0
+#: A backup reads everything, and no job expires meanwhile. So the next attempt waits at least this many times as long
+#: as the last one has taken, whatever `every` says. The limit is for a destination that has merely hung.
+REST_FACTOR, REST_S_MAX = 4, 3_600.0
 SLOW_S = 600.0  #: a backup is reported if it takes longer than both this and `every`
 RESERVE_BYTES = 256 << 20  #: a backup leaves at least this much free, because the log may be on the same disk
 _TIME = "%Y%m%dT%H%M%SZ"
@@ -115,19 +118,23 @@ class ScheduledBackups:
     async def run(self) -> None:
         """Write backups until canceled."""
         every_s = self._settings.every.seconds
+        loop = asyncio.get_running_loop()
         while self._settings.to:
+            began_s = loop.time()
             try:
                 self.last_at_ms, path = await self._attempt()
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own exception types
                 self.error = redact(str(error), self._settings.to) or type(error).__name__
                 log.error("backup_failed", reason=self.error)
-                await asyncio.sleep(min(RETRY_S, every_s))
+                pause_s = min(RETRY_S, every_s)
             else:
                 self.error = ""
                 if path.endswith(_INCOMPLETE):
                     name = path.rpartition("/")[2]  # the directory may contain a login
                     self.error = f"{name} lacks data; `tiflow cluster backup --verify` lists the affected jobs"
-                await asyncio.sleep(max(0.1, every_s - (self._clock.now_ms() - self.last_at_ms) / 1_000))
+                pause_s = max(0.1, every_s - (self._clock.now_ms() - self.last_at_ms) / 1_000)
+            rest_s = min(REST_FACTOR * (loop.time() - began_s), REST_S_MAX)
+            await asyncio.sleep(max(pause_s, rest_s))
 
     async def _attempt(self) -> tuple[int, str]:
         """See `_back_up_if_due`. A destination that hangs raises no error, so a timer reports it."""

@@ -16,6 +16,22 @@ from tiflow.spec.model import DAY_MS
 from tiflow.views.overview import Problem
 
 KEPT_MAX = 2_000  #: failures that are left after a trim, which happens when there are twice as many
+SCOPES_MAX = 100  #: sets of projects whose listed failures are kept
+
+
+class Listings:
+    """Failures that were read from the list of jobs, because `FailedJobs` may lack them. Every open dashboard asks
+    every two seconds, so the list is read only once."""
+
+    def __init__(self) -> None:
+        #: by the projects of a caller, the failures by uid and the reason why some may be missing
+        self.by_scope: dict[tuple[str, ...], tuple[dict[int, Problem], str]] = {}
+        self.outdated: set[int] = set()  #: the jobs that may have changed since they were listed
+
+    def add(self, projects: tuple[str, ...], failures: dict[int, Problem], warning: str) -> None:
+        if len(self.by_scope) >= SCOPES_MAX:
+            self.by_scope.clear()
+        self.by_scope[projects] = failures, warning
 
 
 class FailedJobs:
@@ -26,14 +42,16 @@ class FailedJobs:
         #: Failures up to this revision and this time may be missing, because they are older than the snapshot from
         #: which this master has started, or because there were too many.
         self.missing_revision = self.missing_ms = 0
+        self.listings = Listings()  #: replaced when more failures may be missing
 
     def reset(self, state: State) -> None:
         self.by_uid.clear()
+        self.listings = Listings()
         self.missing_revision, self.missing_ms = state.revision, state.clock.wall_ms
 
     def note(self, state: State, job: Call) -> None:
         """Note the new row of a job that has failed, now or before a retry."""
-        self.by_uid.pop(job.uid, None)
+        self._forget(job.uid)
         if job_state(state, job) != "failed":
             return
         problem = full_failure(state, job)
@@ -46,11 +64,18 @@ class FailedJobs:
     def forget_deleted(self, updates: Iterable[ArchiveUpdate]) -> None:
         for update in updates:
             if update.change.action == "delete":
-                self.by_uid.pop(update.change.uid, None)
+                self._forget(update.change.uid)
+
+    def _forget(self, uid: int) -> None:
+        self.by_uid.pop(uid, None)
+        self.listings.outdated.add(uid)
+        if len(self.listings.outdated) > 2 * KEPT_MAX:
+            self.listings = Listings()
 
     def _trim(self, now_ms: int) -> None:
         """Drop what is too old for the overview, and then the oldest of the most frequent failures. A function that
         fails all the time thus cannot hide other failures."""
+        self.listings = Listings()
         counts = Counter[Subject]()
         ranks = {}
         for uid, problem in reversed(self.by_uid.items()):

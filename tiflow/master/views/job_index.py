@@ -1,9 +1,9 @@
-"""Finds and counts the jobs in the state by their projects and states, without looking at each job."""
+"""Finds and counts the jobs in the state by their states and other properties, without looking at each job."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator
 from heapq import merge
-from itertools import islice
+from itertools import groupby, islice
 from typing import NamedTuple
 
 from msgspec import Struct, msgpack
@@ -11,6 +11,7 @@ from msgspec import Struct, msgpack
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.failed_jobs import FailedJobs
+from tiflow.master.views.job_properties import JobProperties
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
 from tiflow.master.work.round_versions import arguments_of_round
@@ -20,6 +21,7 @@ from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.names import project_in
+from tiflow.views.job_filter import JobFilter
 
 SLICE_JOBS = 256  #: changed jobs that are indexed at once
 PAUSED_SEARCHED_MAX = 2_000  #: paused jobs of a project that are searched for those with running tasks
@@ -73,6 +75,7 @@ class JobIndex:
         #: By project, state, and whether the jobs sleep. "pausing" counts as "paused", because it depends on other
         #: rows. No set is empty.
         self._uids: dict[tuple[str, str, bool], SortedSet[int]] = {}
+        self._properties = JobProperties()
         #: The workflows and maps that are indexed as "running" or "retrying". Their calls can change that state.
         self._active_states: dict[int, str] = {}
         self._notifications: set[int] = set()
@@ -140,6 +143,7 @@ class JobIndex:
         uids.update(job.uid, sign)
         if not uids.size:
             del self._uids[key]
+        self._properties.count(state, job, name, sign)
 
         if request.cause is not None:
             self._count_follow_up(job, name, sign)
@@ -199,17 +203,23 @@ class JobIndex:
                 counts[name] -= count
         return +counts
 
-    def newest(self, projects: Collection[str], states: Collection[str], before_uid: int, most: int) -> list[int]:
-        """Return the highest uids below `before_uid`, or of all jobs if that is 0. The result may include paused jobs
-        although `states` has only "pausing", and the other way round."""
-        sets = self._sets(projects, {"paused" if name == "pausing" else name for name in states})
-        descending = [_descending(uids, before_uid or 1 << 63) for _, uids in sets]
-        return list(islice(merge(*descending, reverse=True), most))
+    def newest(self, wanted: JobFilter, states: Collection[str], before_uid: int, most: int) -> list[int]:
+        """Return the highest uids below `before_uid`, or of all jobs if that is 0. `states` replaces the states of
+        the filter. The result may include jobs that do not match, so the caller must check each job."""
+        descending = [_descending(uids, before_uid or 1 << 63) for uids in self._candidates(wanted, states)]
+        return _first_distinct(merge(*descending, reverse=True), most)
 
-    def following(self, projects: Collection[str], states: Collection[str], after_uid: int, most: int) -> list[int]:
+    def following(self, wanted: JobFilter, states: Collection[str], after_uid: int, most: int) -> list[int]:
         """Like `newest`, but return the lowest uids above `after_uid`."""
-        sets = self._sets(projects, {"paused" if name == "pausing" else name for name in states})
-        return list(islice(merge(*(uids.starting_at(after_uid + 1, most) for _, uids in sets)), most))
+        ascending = [uids.starting_at(after_uid + 1, most) for uids in self._candidates(wanted, states)]
+        return _first_distinct(merge(*ascending), most)
+
+    def _candidates(self, wanted: JobFilter, states: Collection[str]) -> list[SortedSet[int]]:
+        """Return the smallest sets that together have all jobs that match."""
+        names = {"paused" if name == "pausing" else name for name in states}
+        choices = [[uids for _, uids in self._sets(set(wanted.project), names)]]
+        choices += self._properties.choices(self._machine.state, wanted, names)
+        return min(choices, key=lambda sets: sum(uids.size for uids in sets))
 
     def oldest(self, projects: Collection[str], name: str, most: int, *, is_awake: bool = False) -> list[int]:
         """Return the lowest uids of the jobs in a state. `is_awake` leaves out delayed and suspended jobs."""
@@ -284,3 +294,7 @@ def _descending(uids: SortedSet[int], bound: int) -> Iterator[int]:
     while uid is not None:
         yield uid
         uid = uids.last_below(uid)
+
+
+def _first_distinct(uids: Iterator[int], most: int) -> list[int]:
+    return [uid for uid, _ in islice(groupby(uids), most)]

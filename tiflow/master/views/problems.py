@@ -1,7 +1,9 @@
 """Failures and full projects as problems of the overview, and the acknowledgements that hide them."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -10,7 +12,7 @@ from tiflow.master.views.error_groups import pattern_of
 from tiflow.master.views.jobs import last_failure
 from tiflow.sched.actions import quotas
 from tiflow.sched.actions.lookup import find_project
-from tiflow.sched.state.cluster import Subject
+from tiflow.sched.state.cluster import Acknowledgement, Subject
 from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
@@ -79,16 +81,23 @@ def merge_similar(problems: Iterable[Problem], *, is_complete: bool) -> list[Pro
     by_subject: dict[Subject, list[Problem]] = {}
     for problem in sorted(problems, key=lambda one: (one.revision, one.at_ms or 0), reverse=True):
         by_subject.setdefault(subject_of(problem), []).append(problem)
-    merged = []
-    for found in sorted(by_subject.values(), key=len, reverse=True):
-        newest = found[0]
-        if newest.similar is not None:
-            since_ms = min(one.similar.since_ms for one in found if one.similar)
-            similar = replace(newest.similar, count=len(found), since_ms=since_ms, is_lower_bound=not is_complete)
-            attempts = sum(one.similar.attempts for one in found if one.similar)
-            newest = replace(newest, similar=replace(similar, attempts=attempts))
-        merged.append(newest)
-    return merged
+    groups = sorted(by_subject.values(), key=_count_of, reverse=True)
+    return [_merged(found, is_complete=is_complete) for found in groups]
+
+
+def _count_of(problems: list[Problem]) -> int:
+    return sum([1 if one.similar is None else one.similar.count for one in problems])
+
+
+def _merged(problems: list[Problem], *, is_complete: bool = True) -> Problem:
+    """Return the newest of some problems that have one subject, with the numbers of all of them."""
+    newest = max(problems, key=attrgetter("revision"))
+    if newest.similar is None:
+        return newest
+    groups = [one.similar for one in problems if one.similar is not None]
+    since_ms, attempts = min(map(attrgetter("since_ms"), groups)), sum(map(attrgetter("attempts"), groups))
+    similar = replace(newest.similar, count=_count_of(problems), since_ms=since_ms, attempts=attempts)
+    return replace(newest, similar=replace(similar, is_lower_bound=not is_complete))
 
 
 def failing_delivery(state: State, info: JobInfo) -> Problem | None:
@@ -139,13 +148,33 @@ def subject_of(problem: Problem) -> Subject:
     return problem.kind, problem.name, problem.state
 
 
-def with_acknowledgement(state: State, problem: Problem) -> Problem:
-    """Add the earliest acknowledgement that covers a problem, if there is one."""
+def with_acknowledgements(state: State, problems: Iterable[Problem]) -> Iterator[Problem]:
+    """Apply `with_acknowledgement`. A function may have failed thousands of times, so its similar failures are first
+    merged into two problems: the acknowledged failures, and the others."""
+    by_signature = defaultdict[str, list[Problem]](list)
+    for problem in problems:
+        if problem.similar is not None and problem.state == "failed":
+            by_signature[problem.similar.signature].append(problem)
+        else:
+            yield with_acknowledgement(state, problem)
+    for similar in by_signature.values():
+        revision = max((row.revision for row in _acknowledgements_of(state, similar[0])), default=0)
+        seen = [one for one in similar if 0 < one.revision <= revision]
+        unseen = [one for one in similar if not 0 < one.revision <= revision]
+        for part in filter(None, (seen, unseen)):
+            yield with_acknowledgement(state, _merged(part))
+
+
+def _acknowledgements_of(state: State, problem: Problem) -> Iterator[Acknowledgement]:
     subjects = [subject_of(problem), ALL_EXECUTORS]
     if problem.kind != "executor":
         subjects[1:] = ALL_PROJECTS, ("project", names.project_in(problem.name), "")
-    rows = filter(None, map(state.acknowledgements.get, subjects))
-    covering = [row for row in rows if 0 < problem.revision <= row.revision]
+    return filter(None, map(state.acknowledgements.get, subjects))
+
+
+def with_acknowledgement(state: State, problem: Problem) -> Problem:
+    """Add the earliest acknowledgement that covers a problem, if there is one."""
+    covering = [row for row in _acknowledgements_of(state, problem) if 0 < problem.revision <= row.revision]
     if not covering:
         return problem
     first = min(covering, key=lambda row: row.revision)

@@ -22,7 +22,7 @@ from tiflow.sched.state.parts import Published
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.names import key_of
 from tiflow.spec.published import CHECKPOINTS, CONTINUED_AS
-from tiflow.views.job_filter import STATES
+from tiflow.views.job_filter import STATES, JobFilter
 
 
 async def test_the_index_equals_a_scan_of_the_jobs(monkeypatch: pytest.MonkeyPatch):
@@ -49,8 +49,9 @@ async def test_the_index_equals_a_scan_of_the_jobs(monkeypatch: pytest.MonkeyPat
 
         infos = [cluster.info(uid) for uid in sorted(cluster.state.index.jobs.values(), reverse=True)]
         assert index.counts() == Counter(info.state for info in infos)
-        assert index.newest((), STATES, infos[0].uid, 5) == [info.uid for info in infos[1:6]]
-        assert index.newest(["default"], ["failed"], 0, 99) == [info.uid for info in infos if info.state == "failed"]
+        assert index.newest(JobFilter(), STATES, infos[0].uid, 5) == [info.uid for info in infos[1:6]]
+        failed = index.newest(JobFilter(project=("default",)), ["failed"], 0, 99)
+        assert failed == [info.uid for info in infos if info.state == "failed"]
         due = [info for info in infos if not cluster[info.uid].start_at_ms]
         assert index.tasks_due()["default"] == sum(info.tasks.waiting for info in due)
 
@@ -63,7 +64,7 @@ def test_a_suspended_workflow_is_waiting_once_none_of_its_steps_is_at_work():
 
     def listed_as() -> str:
         state = cluster.info(run.uid).state
-        assert (index.counts(), index.newest((), [state], 0, 9)) == ({state: 1}, [run.uid])
+        assert (index.counts(), index.newest(JobFilter(), [state], 0, 9)) == ({state: 1}, [run.uid])
         return state
 
     step = run.call(1, cluster.function())

@@ -10,10 +10,12 @@ from functools import partial
 from heapq import nsmallest
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import InvalidArgument, NotFound, NotLeader, Unavailable
 from tiflow.master.api.bulk.selection import Selection
-from tiflow.master.api.job_list import SEARCHED_MAX
+from tiflow.master.api.job_list import QUERY_ROWS_MAX, SEARCHED_MAX
 from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import archived_info, job_state, task_counts
@@ -23,6 +25,7 @@ from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.cron import rank_of_run, schedule_of
+from tiflow.views.job_filter import STATES
 from tiflow.views.records import ENDED
 
 JOBS_MAX = 900  #: in one slice
@@ -69,7 +72,7 @@ class Search:
         self._request = request
         self._selection = selection
         self._archive = context.archive  # the context drops it with the leadership, which must not hide jobs
-        self._projects = set(selection.filter.project)
+        self._wanted = selection.filter
 
     async def find(self, cursor: str) -> Found:
         """Return the slice that begins at a cursor. Raises InvalidArgument or Unavailable."""
@@ -84,7 +87,7 @@ class Search:
         return await self._all(name, int(position))
 
     async def _waiting(self, before_uid: int) -> Found:
-        uids = self._context.job_index.newest(self._projects, self._selection.states, before_uid, JOBS_MAX)
+        uids = self._context.job_index.newest(self._wanted, self._selection.states, before_uid, JOBS_MAX)
         jobs = await self._in_state(uids, self._selection.includes_waiting)
         if len(uids) < JOBS_MAX:
             return Found(WAITING, jobs, f"{ALL}:0")
@@ -93,7 +96,7 @@ class Search:
     async def _all(self, name: str, after_uid: int) -> Found:
         selection, archive = self._selection, self._archive
         last_uid = selection.cutoff - 1  # every place has been searched up to this uid
-        uids = self._context.job_index.following(self._projects, selection.states, after_uid, JOBS_MAX)
+        uids = self._context.job_index.following(self._wanted, selection.states, after_uid, JOBS_MAX)
         if len(uids) == JOBS_MAX:
             last_uid = min(last_uid, uids[-1])
         # Jobs move from the state to the archive, and from there to the mirror, so this order misses none.
@@ -137,18 +140,22 @@ class Search:
 
     async def _add_archived(self, jobs: dict[int, Match], archive: Archive, after_uid: int, last_uid: int) -> int:
         """Add the archived and expired jobs between two uids. Return the uid up to which they are complete."""
-        wanted = self._selection.filter
-        query = partial(MirrorReader.following, like=wanted, after_uid=after_uid, searched_max=SEARCHED_MAX)
-        for name in sorted(self._selection.states.intersection(ENDED)):
-            if archive.has_jobs:
-                rows, last_uid = await archive.read(partial(query, state=name, last_uid=last_uid))
-                await self._add_rows(jobs, rows, are_expired=False)
-            mirror = archive.mirror_of_expired
-            if mirror is not None:
-                rows, last_uid = await mirror.read(partial(query, state=name, last_uid=last_uid))
-                # The mirror may still show the failure of a job that has succeeded since.
-                archived = await archive.read(partial(MirrorReader.changes, uids=[row.uid for row in rows]))
-                await self._add_rows(jobs, [row for row in rows if row.uid not in archived], are_expired=True)
+        states = tuple(name for name in STATES if name in ENDED and name in self._selection.states)
+        if not states:
+            return last_uid
+        wanted = replace(self._wanted, state=states)
+        query = partial(MirrorReader.search, like=wanted, limit=QUERY_ROWS_MAX, searched_max=SEARCHED_MAX)
+        if archive.has_jobs:
+            rows, rest, _ = await archive.read(partial(query, uids=range(after_uid + 1, last_uid + 1)))
+            last_uid -= len(rest)
+            await self._add_rows(jobs, rows, are_expired=False)
+        mirror = archive.mirror_of_expired
+        if mirror is not None:
+            rows, rest, _ = await mirror.read(partial(query, uids=range(after_uid + 1, last_uid + 1)))
+            last_uid -= len(rest)
+            # The mirror may still show the failure of a job that has succeeded since.
+            archived = await archive.read(partial(MirrorReader.changes, uids=[row.uid for row in rows]))
+            await self._add_rows(jobs, [row for row in rows if row.uid not in archived], are_expired=True)
         return last_uid
 
     async def _add_rows(self, jobs: dict[int, Match], rows: Sequence[JobRow], *, are_expired: bool) -> None:
@@ -175,7 +182,7 @@ class Search:
 
         runs: dict[str, int] = {}
         after_uid = 0
-        while uids := context.job_index.following(self._projects, selection.states, after_uid, JOBS_MAX):
+        while uids := context.job_index.following(self._wanted, selection.states, after_uid, JOBS_MAX):
             runs = first_of(runs | {job.id: job.uid for job in await self._in_state(uids, selection.includes)})
             after_uid = uids[-1]
         if self._archive is not None and self._archive.has_jobs:
