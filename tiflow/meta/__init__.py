@@ -6,11 +6,12 @@ Jobs are stored in the same form in two places:
   (`archive_file`, `archive_schema`). Masters copy the archive from each other, and into backups, in pages.
   `archive_expiry` chooses the jobs that leave the archive.
 - The optional *metadata database*, usually MySQL, is a mirror (`tables`). It contains every job, running or ended,
-  but without results and steps. It keeps jobs after they expire on the masters.
+  but without results and steps. It keeps jobs for longer than the masters do.
 
 A job is stored as one of the `records`: a row for lists and filters, its encoded rows from the state, and code that
-it shares with other jobs. `job_records` reads and writes records, and `queries` searches either place. Both use
-plain `sql`, which `connection` adapts to the mirror, so that a master without a mirror never loads SQLAlchemy.
+it shares with other jobs. `job_records` reads and writes records, and `queries` searches either place, with the
+index in `job_terms`. All three use plain `sql`, which `connection` adapts to the mirror, so that a master without a
+mirror never loads SQLAlchemy.
 
 Only the leader writes to the mirror: the `projector` asks its source what has changed, and `writer` stores these
 changes together with the new position in one transaction. Scheduling never waits for the mirror.

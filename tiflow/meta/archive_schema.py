@@ -1,6 +1,6 @@
 """The tables of a master's archive. The metadata database has the first three too; see `tables`.
 
-Both also have the tables of `job_terms`.
+Both databases also have the tables of `job_terms`.
 """
 
 import sqlite3

@@ -81,12 +81,15 @@ class MirrorReader:
 
     def _indexes(self, connection: SqlConnection, like: JobFilter) -> list[_Index]:
         states = [state for state in TERMINAL if state in (like.state or TERMINAL)]
-        indexes = [_Index("jobs", "state", states)]
+        jobs, job_terms_table = "jobs", "job_terms"
+        if not connection.is_sqlite:  # MariaDB would read each key from its end, and only then compare the uids
+            jobs, job_terms_table = "jobs FORCE INDEX (ix_jobs_state)", "job_terms FORCE INDEX (PRIMARY)"
+        indexes = [_Index(jobs, "state", states)]
         if not self.is_indexed:
             return indexes
         for properties in job_terms.stored_properties(connection, like):
             terms = job_terms.terms_of(properties, states)
-            indexes.append(_Index("job_terms", "term", terms, len(properties)))
+            indexes.append(_Index(job_terms_table, "term", terms, len(properties)))
         return indexes
 
     def runs_like(self, like: JobFilter, states: Sequence[str]) -> dict[str, int]:

@@ -78,12 +78,14 @@ class Master:
         self._may_archive = False
 
     @asynccontextmanager
-    async def leading(self, url: str = "", *, writes: bool = True, **retention: object) -> AsyncIterator[Archive]:
+    async def leading(
+        self, url: str = "", *, writes: bool = True, kept_from_ms: int = 0, **retention: object
+    ) -> AsyncIterator[Archive]:
         """Run a term, in which the projector runs unless `writes` is false."""
         self._term += 1
         machine, copy = self.machine, self._copy
         engine = open_engine(url) if url else None
-        mirror = engine and Mirror(engine, self._cluster_id, self._term, machine, copy)
+        mirror = engine and Mirror(engine, self._cluster_id, self._term, machine, copy, lambda: kept_from_ms)
         async with Scope("term") as scope:
             scope.spawn(copy.run())
             if mirror and writes:

@@ -1,7 +1,7 @@
 """The list of jobs, the overview and the tasks of a job, as a master without a leader answers them."""
 
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -18,8 +18,11 @@ from tiflow.master.views.problems import ALL_PROJECTS, subject_of
 from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetTimeline, ListExecutorTasks, ListTasks
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.rpc.api.overview import GetOverview
+from tiflow.sched.actions import archive
 from tiflow.sched.actions.admin.cluster import acknowledge
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
+from tiflow.sched.state.options import CallOptions, Overrides
 from tiflow.security.principal import USER, Principal
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import Problem
@@ -53,6 +56,44 @@ async def test_pages_of_jobs_are_filtered_and_counted(cluster: Viewed, context: 
     wanted = JobFilter(state=("failed", "running"), function="f", q="ail")
     assert [job.id for job in (await list_jobs(context, ListJobs(filter=wanted))).jobs] == ["failed"]
     assert not (await list_jobs(context, ListJobs(), projects=("other",))).jobs
+
+
+async def test_one_request_finds_rare_jobs_behind_a_long_queue(cluster: Viewed, context: Context, monkeypatch):
+    monkeypatch.setattr("tiflow.master.api.job_list.WALKED_MAX", 4)
+    cluster.start(cluster.function("rare"), id="function")
+    cluster.start(cluster.function("flow", is_workflow=True), id="type")
+    cluster.start(id="label", overrides=Overrides(("labels",), CallOptions(labels=(("order", "7"),))))
+    cluster.start(id="nightly-20260101T000000Z")
+    for _ in range(5):
+        cluster.start(delay_ms=60_000)
+
+    for job_id, wanted in {
+        "function": JobFilter(function="module.rare"),
+        "type": JobFilter(type=("workflow",)),
+        "label": JobFilter(function="f", label=("order=7",)),
+        "nightly-20260101T000000Z": JobFilter(schedule="nightly"),
+    }.items():
+        page = await list_jobs(context, ListJobs(filter=wanted))
+        assert ([job.id for job in page.jobs], page.next) == ([job_id], 0)
+
+
+async def test_the_failures_from_before_a_restart_are_listed_once(cluster: Viewed, context: Context):
+    service = explaining_service(cluster, context)
+    cluster.join()
+    for job_id in ("retried", "deleted", "kept"):
+        cluster.report(cluster.start(id=job_id), Code.RAISED, message="KeyError")
+    context.job_index.failed.reset(cluster.state)
+
+    async def failures() -> list[int]:
+        problems = (await service.get_overview(GetOverview(), CALLER)).problems
+        return [one.similar.count for one in problems if one.state == "failed"]
+
+    with patch("tiflow.master.api.overview.list_jobs", side_effect=list_jobs) as listing:
+        assert await failures() == [3]
+        cluster.run(manual_retries.retry, "retried", 0, "token")
+        cluster.run(archive.delete_job, "deleted")
+        assert await failures() == [1]
+    assert listing.call_count == 1
 
 
 def explaining_service(cluster: Viewed, context: Context) -> OverviewService:

@@ -5,6 +5,7 @@ import shutil
 import threading
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -83,3 +84,17 @@ def test_a_backup_that_hangs_is_reported(tmp_path: Path, monkeypatch):
     released.set()
 
     assert "has not finished" in backups.error
+
+
+@pytest.mark.parametrize(("took_s", "pause_s"), [(10, 300), (200, 800), (50_000, 3_600)])
+async def test_slow_backups_do_not_follow_each_other(took_s: int, pause_s: int):
+    config = MasterConfig(backup=BackupConfig(to="/backups", every=SimpleNamespace(seconds=300)))
+    backups = ScheduledBackups(config, lambda: "c", Mock(), SimpleNamespace(now_ms=lambda: NOW_MS))
+    backups._attempt = AsyncMock(return_value=(NOW_MS, "new.backup"))
+    fake = Mock(sleep=AsyncMock(side_effect=StopAsyncIteration))
+    fake.get_running_loop().time.side_effect = [0, took_s]
+
+    with patch.object(scheduled_backups, "asyncio", fake), pytest.raises(StopAsyncIteration):
+        await backups.run()
+
+    fake.sleep.assert_awaited_once_with(pause_s)

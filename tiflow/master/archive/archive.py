@@ -170,7 +170,7 @@ class Archive:
     async def lost_with_id(self, job_id: str) -> Call | None:
         """Return the job with this id that a lost cluster has left in the metadata database.
 
-        Such a job never expires, so its id stays taken until a user deletes the job. Raises Unavailable.
+        Such a job never expires, so its id stays taken until the job leaves the database. Raises Unavailable.
         """
         cluster = self._machine.state.cluster_row
         if not cluster.restored_from or self.mirror is None:

@@ -34,7 +34,7 @@ class Mirror:
         term: int,
         machine: ReplicaMachine,
         copy: ArchiveCopy,
-        kept_from_ms: Callable[[], Millis] = lambda: 0,
+        kept_from_ms: Callable[[], Millis],
     ) -> None:
         self._source = MirrorSource(machine, copy)
         self.projector = Projector(engine, cluster_id, term, self._source, kept_from_ms)

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Iterator
 from heapq import merge
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from typing import NamedTuple
 
 from msgspec import Struct, msgpack
@@ -11,7 +11,7 @@ from msgspec import Struct, msgpack
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.failed_jobs import FailedJobs
-from tiflow.master.views.job_properties import JobProperties
+from tiflow.master.views.job_properties import JobProperties, update_set
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
 from tiflow.master.work.round_versions import arguments_of_round
@@ -82,8 +82,7 @@ class JobIndex:
         self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
         self._delayed_items = Counter[str]()  #: by project
         self._app_jobs: dict[str, dict[str, int]] = {}  #: by app and version
-        self._workflows = Counter[tuple[str, str]]()  #: those that have started, by app and version
-        self._workflow_uids = SortedSet[int]()  #: of those workflows
+        self._workflows: dict[tuple[str, str], SortedSet[int]] = {}  #: those that have started, by app and version
         self._shapes = Counter[Shape]()
         self._map_shapes: dict[int, Shape] = {}
 
@@ -137,12 +136,7 @@ class JobIndex:
             elif name != "waiting":
                 self._active_states[job.uid] = name
         key = (request.project, name, job.phase is Phase.DELAYED or job.phase is Phase.SUSPENDED)
-        uids = self._uids.get(key)
-        if uids is None:
-            uids = self._uids[key] = SortedSet()
-        uids.update(job.uid, sign)
-        if not uids.size:
-            del self._uids[key]
+        update_set(self._uids, key, job.uid, sign)
         self._properties.count(state, job, name, sign)
 
         if request.cause is not None:
@@ -169,8 +163,7 @@ class JobIndex:
         if not self._app_jobs[app]:
             del self._app_jobs[app]
         if job.version and job.kind is Kind.WORKFLOW:
-            add_to(self._workflows, (app, job.version), sign)
-            self._workflow_uids.update(job.uid, sign)
+            update_set(self._workflows, (app, job.version), job.uid, sign)
         if job.version or job.owner or request.cause is not None:
             return  # it keeps its version, or its arguments are not checked
 
@@ -253,7 +246,7 @@ class JobIndex:
     def started_workflows(self, app: str) -> Counter[str]:
         """Return the number of unfinished workflows by the version that they keep."""
         self._index()
-        return Counter({version: count for (name, version), count in self._workflows.items() if name == app})
+        return Counter({version: uids.size for (name, version), uids in self._workflows.items() if name == app})
 
     async def workflows_of_other_versions(self, app: str, version: str) -> Counter[Shape]:
         """Return the number of unfinished workflows that keep another version, by their newest arguments.
@@ -262,14 +255,15 @@ class JobIndex:
         """
         self._index()
         workflows = Counter[Shape]()
-        for number, uid in enumerate(_descending(self._workflow_uids, 1 << 62), 1):
+        sets = [uids for (name, kept), uids in self._workflows.items() if name == app and kept != version]
+        for number, uid in enumerate(chain.from_iterable(_descending(uids, 1 << 62) for uids in sets), 1):
             if number % SLICE_JOBS == 0:
                 await next_slice()
             state = self._machine.state
             job = state.calls.get(uid)
             if job is None or job.outcome is not None or job.owner or job.request.cause is not None:
                 continue
-            if job.version == version or not job.request.function.startswith(f"{app}/"):
+            if job.version == version:  # it has just moved
                 continue
             given = arguments_of_round(state, job)
             if given is None:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection
+from typing import TypeVar
 
 from tiflow.master.views.jobs import job_function, job_type
 from tiflow.master.work import payloads
@@ -17,6 +18,7 @@ from tiflow.views.job_filter import JobFilter
 #: sets of its own.
 BUCKETS = 16_384
 
+Key = TypeVar("Key")
 _Origin = tuple[str, Kind, bool]  #: the template of a job, its kind, and whether it is a follow-up
 
 
@@ -45,12 +47,7 @@ class JobProperties:
         if labels or "Z" in request.id:
             buckets = buckets | _buckets_of(_own_properties(job, labels))
         for bucket in buckets:
-            uids = self._uids.get((bucket, name))
-            if uids is None:
-                uids = self._uids[bucket, name] = SortedSet()
-            uids.update(job.uid, sign)
-            if not uids.size:
-                del self._uids[bucket, name]
+            update_set(self._uids, (bucket, name), job.uid, sign)
 
     def choices(self, state: State, wanted: JobFilter, states: Collection[str]) -> list[list[SortedSet[int]]]:
         """Return lists of sets. Each list has all jobs that match the filter, and may have a job more than once."""
@@ -65,6 +62,16 @@ class JobProperties:
             keys = [(bucket, name) for bucket in _buckets_of(properties) for name in states]
             found.append([self._uids[key] for key in keys if key in self._uids])
         return found
+
+
+def update_set(sets: dict[Key, SortedSet[int]], key: Key, uid: int, sign: int) -> None:
+    """Add a uid to one of some sets, or remove it. An empty set is deleted."""
+    uids = sets.get(key)
+    if uids is None:
+        uids = sets[key] = SortedSet()
+    uids.update(uid, sign)
+    if not uids.size:
+        del sets[key]
 
 
 def _buckets_of(properties: Collection[int]) -> set[int]:

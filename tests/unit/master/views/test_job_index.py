@@ -18,6 +18,7 @@ from tiflow.sched.actions.data import published
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import Project, Template
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Published
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.names import key_of
@@ -52,6 +53,8 @@ async def test_the_index_equals_a_scan_of_the_jobs(monkeypatch: pytest.MonkeyPat
         assert index.newest(JobFilter(), STATES, infos[0].uid, 5) == [info.uid for info in infos[1:6]]
         failed = index.newest(JobFilter(project=("default",)), ["failed"], 0, 99)
         assert failed == [info.uid for info in infos if info.state == "failed"]
+        by_function = index._properties.choices(cluster.state, JobFilter(function="f"), STATES)
+        assert sorted(uid for uids in by_function[0] for uid in uids) == sorted(info.uid for info in infos)
         due = [info for info in infos if not cluster[info.uid].start_at_ms]
         assert index.tasks_due()["default"] == sum(info.tasks.waiting for info in due)
 
@@ -92,6 +95,18 @@ def test_the_waiting_calls_of_an_app_are_counted_by_their_arguments():
     cluster.run(cancel_and_pause.cancel, cluster.id_of(uids[2]))
     assert index.waiting_calls("app") == {Shape("app/f", 1, ("to",)): 1}
     assert index.jobs_of_app("app") == {"": 1, "v1": 1}
+
+
+def test_a_waiting_call_is_found_by_a_label_that_a_later_deploy_declares():
+    cluster = Viewed()
+    index = JobIndex(cluster.machine)
+    cluster.deploy("v1", Template("app/f"), Template("app/g"))
+    uid, _ = cluster.start("app/f"), cluster.start("app/g")
+    wanted = JobFilter(label=("team=billing",))
+    assert index.newest(wanted, STATES, 0, 9) == []
+
+    cluster.deploy("v2", Template("app/f", options=CallOptions(labels=(("team", "billing"),))), Template("app/g"))
+    assert index.newest(wanted, STATES, 0, 9) == index.following(wanted, STATES, 0, 9) == [uid]
 
 
 def test_a_failed_job_is_remembered_until_it_is_retried_or_deleted():
