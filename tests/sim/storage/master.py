@@ -77,7 +77,7 @@ class Master(Member):
             if world.database is None:
                 self.jobs = Archive(machine, self.proposer, copy, None, retention)
                 await asyncio.Event().wait()
-            self.mirror = Mirror(world.database, "cluster", term, machine, copy)
+            self.mirror = Mirror(world.database, "cluster", term, machine, copy, lambda: 0)
             self.jobs = Archive(machine, self.proposer, copy, self.mirror, retention)
             await self.mirror.run()
 

@@ -13,11 +13,11 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.support.leader import Stage
 from tests.support.memory import CALL_BYTES_MAX, WORKFLOW_BYTES_MAX, allocated_bytes, own_bytes
-from tests.unit.master.views.support import Viewed
 from tests.unit.master.work.test_named_calls import PER_CUSTOMER, deploy, function
 from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS, Cluster, own
@@ -32,18 +32,18 @@ from tiflow.master.views.job_index import JobIndex
 from tiflow.master.work import admission, named_calls
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.python.encoding import plain_arguments
-from tiflow.sched.actions import cancel_and_pause, workflows
+from tiflow.sched.actions import cancel_and_pause, templates, workflows
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state import interning
 from tiflow.sched.state.calls import Call, Code, Phase
-from tiflow.sched.state.cluster import RunTime
+from tiflow.sched.state.cluster import RunTime, Template
 from tiflow.sched.state.index import Index
 from tiflow.sched.state.state import State
 from tiflow.spec.deployed.apps import AppFunction
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import RetryPolicy
+from tiflow.spec.model import Command, RetryPolicy, TaskSpec
 from tiflow.spec.steps import SIGNAL, StepSpec
 
 CALLS, CALLS_PER_ENTRY = 500, 50
@@ -181,8 +181,8 @@ def test_a_restart_indexes_a_long_queue_in_bulk(monkeypatch: pytest.MonkeyPatch)
 
 async def test_the_jobs_of_a_snapshot_are_not_indexed_while_the_log_is_replayed(monkeypatch) -> None:
     monkeypatch.setattr(job_index, "SLICE_JOBS", 3)
-    cluster, machine = Viewed(), ReplicaMachine()
-    cluster.function()
+    cluster, machine = Cluster(checks=False), ReplicaMachine()
+    cluster.run(templates.put_template, Template("f", payload=msgpack.encode(TaskSpec(Command(("true",))))))
     cluster.commit(*(cluster.starting() for _ in range(20)))
     jobs = JobIndex(machine)
     machine.restore(b"".join(cluster.machine.snapshot()))

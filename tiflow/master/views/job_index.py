@@ -11,7 +11,7 @@ from msgspec import Struct, msgpack
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.failed_jobs import FailedJobs
-from tiflow.master.views.job_properties import JobProperties, update_set
+from tiflow.master.views.job_properties import Change, JobProperties, update_sets
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
 from tiflow.master.work.round_versions import arguments_of_round
@@ -25,6 +25,8 @@ from tiflow.views.job_filter import JobFilter
 
 SLICE_JOBS = 256  #: changed jobs that are indexed at once
 PAUSED_SEARCHED_MAX = 2_000  #: paused jobs of a project that are searched for those with running tasks
+
+_Key = tuple[str, str, bool]
 
 
 class Shape(NamedTuple):
@@ -74,7 +76,7 @@ class JobIndex:
         self._changed: dict[int, Call | None] = dict.fromkeys(reversed(state.index.jobs.values()))
         #: By project, state, and whether the jobs sleep. "pausing" counts as "paused", because it depends on other
         #: rows. No set is empty.
-        self._uids: dict[tuple[str, str, bool], SortedSet[int]] = {}
+        self._uids: dict[_Key, SortedSet[int]] = {}
         self._properties = JobProperties()
         #: The workflows and maps that are indexed as "running" or "retrying". Their calls can change that state.
         self._active_states: dict[int, str] = {}
@@ -112,19 +114,28 @@ class JobIndex:
             await next_slice()
 
     def _index(self, most: int = 1 << 62) -> None:
-        calls = self._machine.state.calls
+        state = self._machine.state
+        of_states: list[tuple[_Key, int, int]] = []
+        of_properties: list[Change] = []
         for _ in range(min(most, len(self._changed))):
             uid, old = self._changed.popitem()
-            new = calls.get(uid)
+            new = state.calls.get(uid)
             if old is not None:
-                self._count(old, -1)
+                self._count(old, -1, of_states, of_properties)
             if new is not None:
-                self._count(new, 1)
+                self._count(new, 1, of_states, of_properties)
+        update_sets(self._uids, of_states)
+        self._properties.update(state, of_properties)
         if not self._changed:
             self._changed.clear()  # an empty dict keeps its memory
 
-    def _count(self, job: Call, sign: int) -> None:
-        """Add or remove a job. What is counted must follow from its row or be remembered, to be removed later."""
+    def _count(
+        self, job: Call, sign: int, of_states: list[tuple[_Key, int, int]], of_properties: list[Change]
+    ) -> None:
+        """Add or remove a job. What is counted must follow from its row or be remembered, to be removed later.
+
+        The changes of the sets of uids are only appended to the two lists.
+        """
         state, request = self._machine.state, job.request
         name = job_state(state, job)
         if name == "pausing":
@@ -136,8 +147,8 @@ class JobIndex:
             elif name != "waiting":
                 self._active_states[job.uid] = name
         key = (request.project, name, job.phase is Phase.DELAYED or job.phase is Phase.SUSPENDED)
-        update_set(self._uids, key, job.uid, sign)
-        self._properties.count(state, job, name, sign)
+        of_states.append((key, job.uid, sign))
+        of_properties.append((job, name, sign))
 
         if request.cause is not None:
             self._count_follow_up(job, name, sign)
@@ -163,7 +174,7 @@ class JobIndex:
         if not self._app_jobs[app]:
             del self._app_jobs[app]
         if job.version and job.kind is Kind.WORKFLOW:
-            update_set(self._workflows, (app, job.version), job.uid, sign)
+            update_sets(self._workflows, [((app, job.version), job.uid, sign)])
         if job.version or job.owner or request.cause is not None:
             return  # it keeps its version, or its arguments are not checked
 

@@ -1,7 +1,7 @@
 """Finds the jobs in the state by their functions, types, schedules and labels; see also `tiflow.meta.job_terms`."""
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import TypeVar
 
 from tiflow.master.views.jobs import job_function, job_type
@@ -19,6 +19,7 @@ from tiflow.views.job_filter import JobFilter
 BUCKETS = 16_384
 
 Key = TypeVar("Key")
+Change = tuple[Call, str, int]  #: a job, its state, and 1 if it is added or -1 if it is removed
 _Origin = tuple[str, Kind, bool]  #: the template of a job, its kind, and whether it is a follow-up
 
 
@@ -32,22 +33,25 @@ class JobProperties:
         self._buckets: dict[_Origin, set[int]] = {}
         self._users = Counter[_Origin]()
 
-    def count(self, state: State, job: Call, name: str, sign: int) -> None:
-        """Add or remove a job that is in the state `name`."""
-        request = job.request
-        origin = request.function, job.kind, request.cause is not None
-        buckets = self._buckets.get(origin)
-        if buckets is None:
-            buckets = self._buckets[origin] = _buckets_of(_code_properties(state, job))
-        add_to(self._users, origin, sign)
-        if origin not in self._users:
-            del self._buckets[origin]
+    def update(self, state: State, changes: Iterable[Change]) -> None:
+        """Add and remove jobs. This takes many changes at once, because a call for each job would be noticeable."""
+        of_sets = []
+        for job, name, sign in changes:
+            request = job.request
+            origin = request.function, job.kind, request.cause is not None
+            buckets = self._buckets.get(origin)
+            if buckets is None:
+                buckets = self._buckets[origin] = _buckets_of(_code_properties(state, job))
+            add_to(self._users, origin, sign)
+            if origin not in self._users:
+                del self._buckets[origin]
 
-        labels = () if request.overrides is None else request.overrides.values.labels
-        if labels or "Z" in request.id:
-            buckets = buckets | _buckets_of(_own_properties(job, labels))
-        for bucket in buckets:
-            update_set(self._uids, (bucket, name), job.uid, sign)
+            labels = () if request.overrides is None else request.overrides.values.labels
+            if labels or "Z" in request.id:  # the id of a run ends with a time
+                buckets = buckets | _buckets_of(_own_properties(job, labels))
+            for bucket in buckets:
+                of_sets.append(((bucket, name), job.uid, sign))  # noqa: PERF401  a comprehension is a call
+        update_sets(self._uids, of_sets)
 
     def choices(self, state: State, wanted: JobFilter, states: Collection[str]) -> list[list[SortedSet[int]]]:
         """Return lists of sets. Each list has all jobs that match the filter, and may have a job more than once."""
@@ -64,14 +68,15 @@ class JobProperties:
         return found
 
 
-def update_set(sets: dict[Key, SortedSet[int]], key: Key, uid: int, sign: int) -> None:
-    """Add a uid to one of some sets, or remove it. An empty set is deleted."""
-    uids = sets.get(key)
-    if uids is None:
-        uids = sets[key] = SortedSet()
-    uids.update(uid, sign)
-    if not uids.size:
-        del sets[key]
+def update_sets(sets: dict[Key, SortedSet[int]], changes: Iterable[tuple[Key, int, int]]) -> None:
+    """Apply changes, each of which has the key of a set, a uid, and a sign. An empty set is deleted."""
+    for key, uid, sign in changes:
+        uids = sets.get(key)
+        if uids is None:
+            uids = sets[key] = SortedSet()
+        uids.update(uid, sign)
+        if not uids.size:
+            del sets[key]
 
 
 def _buckets_of(properties: Collection[int]) -> set[int]:
