@@ -201,8 +201,9 @@ def _listed_jobs(
 ) -> list[JobRow]:
     """Return the first jobs that an index lists within `uids`, and that meet the conditions."""
     # With the inner LIMIT and the CROSS JOIN, both databases begin with the index, whatever their statistics say.
+    # An outdated entry may list a job a second time.
     is_listed = f"{index.column} IN {marks(index.keys)} AND uid BETWEEN ? AND ?"
-    listed = f"SELECT uid AS listed_uid FROM {index.table} WHERE {is_listed} LIMIT {UID_MAX}"
+    listed = f"SELECT DISTINCT uid AS listed_uid FROM {index.table} WHERE {is_listed} LIMIT {UID_MAX}"
     tables = f"({listed}) AS listed CROSS JOIN jobs ON uid = listed_uid"
     query, parameters = _query(names(JOB_COLUMNS), conditions, tables)
     query += f" ORDER BY listed_uid {_direction(uids)} LIMIT ?"

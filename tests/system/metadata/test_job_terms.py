@@ -138,6 +138,15 @@ def test_a_search_reads_few_other_jobs_and_removed_jobs_leave_the_index(tmp_path
         assert connection.execute("SELECT count(*) FROM job_terms").fetchone() == (0,)
 
 
+def test_a_job_is_found_once_although_an_older_release_has_changed_its_state(tmp_path: Path):
+    with closing(Archived(tmp_path)) as place:
+        place.write(record(1, "failed", is_rare=True), *map(record, range(2, 30)))
+        with older_release():
+            place.write(record(1, "succeeded", is_rare=True))
+
+        assert [row.state for row in listed(place.reader(), 9, function="refund")] == ["succeeded"]
+
+
 @pytest.mark.mysql
 def test_mysql_reads_few_rows_for_a_page_in_the_middle(mysql: Server):
     with closing(Mirrored(create_database(mysql))) as place:
