@@ -170,7 +170,7 @@ class Archive:
     async def lost_with_id(self, job_id: str) -> Call | None:
         """Return the job with this id that a lost cluster has left in the metadata database.
 
-        Such a job never expires, so its id stays taken until a user deletes the job. Raises Unavailable.
+        Such a job never expires, so its id stays taken until the job leaves the database. Raises Unavailable.
         """
         cluster = self._machine.state.cluster_row
         if not cluster.restored_from or self.mirror is None:
@@ -373,7 +373,9 @@ class Archive:
         """Remove jobs from the archive when they are old, or when the archive is too large."""
         expired = 0
         while True:
-            await asyncio.sleep(EXPIRE_PAUSE_S if expired else EXPIRE_INTERVAL_S)
+            # In a full archive, a few jobs are due at any moment. Each batch costs a log entry, and a transaction on
+            # every master, so only a large batch is followed by another one at once.
+            await asyncio.sleep(EXPIRE_PAUSE_S if expired >= REMOVED_AT_ONCE // 2 else EXPIRE_INTERVAL_S)
             self.forget_old()
             try:
                 expired = await self.expire_once()

@@ -1,9 +1,9 @@
-"""Finds and counts the jobs in the state by their projects and states, without looking at each job."""
+"""Finds and counts the jobs in the state by their states and other properties, without looking at each job."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator
 from heapq import merge
-from itertools import islice
+from itertools import chain, groupby, islice
 from typing import NamedTuple
 
 from msgspec import Struct, msgpack
@@ -11,6 +11,7 @@ from msgspec import Struct, msgpack
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.failed_jobs import FailedJobs
+from tiflow.master.views.job_properties import Change, JobProperties, update_sets
 from tiflow.master.views.jobs import job_state, job_type
 from tiflow.master.work import payloads
 from tiflow.master.work.round_versions import arguments_of_round
@@ -20,9 +21,12 @@ from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.names import project_in
+from tiflow.views.job_filter import JobFilter
 
 SLICE_JOBS = 256  #: changed jobs that are indexed at once
 PAUSED_SEARCHED_MAX = 2_000  #: paused jobs of a project that are searched for those with running tasks
+
+_Key = tuple[str, str, bool]
 
 
 class Shape(NamedTuple):
@@ -72,15 +76,15 @@ class JobIndex:
         self._changed: dict[int, Call | None] = dict.fromkeys(reversed(state.index.jobs.values()))
         #: By project, state, and whether the jobs sleep. "pausing" counts as "paused", because it depends on other
         #: rows. No set is empty.
-        self._uids: dict[tuple[str, str, bool], SortedSet[int]] = {}
+        self._uids: dict[_Key, SortedSet[int]] = {}
+        self._properties = JobProperties()
         #: The workflows and maps that are indexed as "running" or "retrying". Their calls can change that state.
         self._active_states: dict[int, str] = {}
         self._notifications: set[int] = set()
         self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
         self._delayed_items = Counter[str]()  #: by project
         self._app_jobs: dict[str, dict[str, int]] = {}  #: by app and version
-        self._workflows = Counter[tuple[str, str]]()  #: those that have started, by app and version
-        self._workflow_uids = SortedSet[int]()  #: of those workflows
+        self._workflows: dict[tuple[str, str], SortedSet[int]] = {}  #: those that have started, by app and version
         self._shapes = Counter[Shape]()
         self._map_shapes: dict[int, Shape] = {}
 
@@ -110,19 +114,28 @@ class JobIndex:
             await next_slice()
 
     def _index(self, most: int = 1 << 62) -> None:
-        calls = self._machine.state.calls
+        state = self._machine.state
+        of_states: list[tuple[_Key, int, int]] = []
+        of_properties: list[Change] = []
         for _ in range(min(most, len(self._changed))):
             uid, old = self._changed.popitem()
-            new = calls.get(uid)
+            new = state.calls.get(uid)
             if old is not None:
-                self._count(old, -1)
+                self._count(old, -1, of_states, of_properties)
             if new is not None:
-                self._count(new, 1)
+                self._count(new, 1, of_states, of_properties)
+        update_sets(self._uids, of_states)
+        self._properties.update(state, of_properties)
         if not self._changed:
             self._changed.clear()  # an empty dict keeps its memory
 
-    def _count(self, job: Call, sign: int) -> None:
-        """Add or remove a job. What is counted must follow from its row or be remembered, to be removed later."""
+    def _count(
+        self, job: Call, sign: int, of_states: list[tuple[_Key, int, int]], of_properties: list[Change]
+    ) -> None:
+        """Add or remove a job. What is counted must follow from its row or be remembered, to be removed later.
+
+        The changes of the sets of uids are only appended to the two lists.
+        """
         state, request = self._machine.state, job.request
         name = job_state(state, job)
         if name == "pausing":
@@ -134,12 +147,8 @@ class JobIndex:
             elif name != "waiting":
                 self._active_states[job.uid] = name
         key = (request.project, name, job.phase is Phase.DELAYED or job.phase is Phase.SUSPENDED)
-        uids = self._uids.get(key)
-        if uids is None:
-            uids = self._uids[key] = SortedSet()
-        uids.update(job.uid, sign)
-        if not uids.size:
-            del self._uids[key]
+        of_states.append((key, job.uid, sign))
+        of_properties.append((job, name, sign))
 
         if request.cause is not None:
             self._count_follow_up(job, name, sign)
@@ -165,8 +174,7 @@ class JobIndex:
         if not self._app_jobs[app]:
             del self._app_jobs[app]
         if job.version and job.kind is Kind.WORKFLOW:
-            add_to(self._workflows, (app, job.version), sign)
-            self._workflow_uids.update(job.uid, sign)
+            update_sets(self._workflows, [((app, job.version), job.uid, sign)])
         if job.version or job.owner or request.cause is not None:
             return  # it keeps its version, or its arguments are not checked
 
@@ -199,17 +207,23 @@ class JobIndex:
                 counts[name] -= count
         return +counts
 
-    def newest(self, projects: Collection[str], states: Collection[str], before_uid: int, most: int) -> list[int]:
-        """Return the highest uids below `before_uid`, or of all jobs if that is 0. The result may include paused jobs
-        although `states` has only "pausing", and the other way round."""
-        sets = self._sets(projects, {"paused" if name == "pausing" else name for name in states})
-        descending = [_descending(uids, before_uid or 1 << 63) for _, uids in sets]
-        return list(islice(merge(*descending, reverse=True), most))
+    def newest(self, wanted: JobFilter, states: Collection[str], before_uid: int, most: int) -> list[int]:
+        """Return the highest uids below `before_uid`, or of all jobs if that is 0. `states` replaces the states of
+        the filter. The result may include jobs that do not match, so the caller must check each job."""
+        descending = [_descending(uids, before_uid or 1 << 63) for uids in self._candidates(wanted, states)]
+        return _first_distinct(merge(*descending, reverse=True), most)
 
-    def following(self, projects: Collection[str], states: Collection[str], after_uid: int, most: int) -> list[int]:
+    def following(self, wanted: JobFilter, states: Collection[str], after_uid: int, most: int) -> list[int]:
         """Like `newest`, but return the lowest uids above `after_uid`."""
-        sets = self._sets(projects, {"paused" if name == "pausing" else name for name in states})
-        return list(islice(merge(*(uids.starting_at(after_uid + 1, most) for _, uids in sets)), most))
+        ascending = [uids.starting_at(after_uid + 1, most) for uids in self._candidates(wanted, states)]
+        return _first_distinct(merge(*ascending), most)
+
+    def _candidates(self, wanted: JobFilter, states: Collection[str]) -> list[SortedSet[int]]:
+        """Return the smallest sets that together have all jobs that match."""
+        names = {"paused" if name == "pausing" else name for name in states}
+        choices = [[uids for _, uids in self._sets(set(wanted.project), names)]]
+        choices += self._properties.choices(self._machine.state, wanted, names)
+        return min(choices, key=lambda sets: sum(uids.size for uids in sets))
 
     def oldest(self, projects: Collection[str], name: str, most: int, *, is_awake: bool = False) -> list[int]:
         """Return the lowest uids of the jobs in a state. `is_awake` leaves out delayed and suspended jobs."""
@@ -243,7 +257,7 @@ class JobIndex:
     def started_workflows(self, app: str) -> Counter[str]:
         """Return the number of unfinished workflows by the version that they keep."""
         self._index()
-        return Counter({version: count for (name, version), count in self._workflows.items() if name == app})
+        return Counter({version: uids.size for (name, version), uids in self._workflows.items() if name == app})
 
     async def workflows_of_other_versions(self, app: str, version: str) -> Counter[Shape]:
         """Return the number of unfinished workflows that keep another version, by their newest arguments.
@@ -252,14 +266,15 @@ class JobIndex:
         """
         self._index()
         workflows = Counter[Shape]()
-        for number, uid in enumerate(_descending(self._workflow_uids, 1 << 62), 1):
+        sets = [uids for (name, kept), uids in self._workflows.items() if name == app and kept != version]
+        for number, uid in enumerate(chain.from_iterable(_descending(uids, 1 << 62) for uids in sets), 1):
             if number % SLICE_JOBS == 0:
                 await next_slice()
             state = self._machine.state
             job = state.calls.get(uid)
             if job is None or job.outcome is not None or job.owner or job.request.cause is not None:
                 continue
-            if job.version == version or not job.request.function.startswith(f"{app}/"):
+            if job.version == version:  # it has just moved
                 continue
             given = arguments_of_round(state, job)
             if given is None:
@@ -284,3 +299,7 @@ def _descending(uids: SortedSet[int], bound: int) -> Iterator[int]:
     while uid is not None:
         yield uid
         uid = uids.last_below(uid)
+
+
+def _first_distinct(uids: Iterator[int], most: int) -> list[int]:
+    return [uid for uid, _ in islice(groupby(uids), most)]
