@@ -220,7 +220,7 @@ PLANTS = {
         seeds=(1,),
     ),
     "projects-take-plain-turns": Plant(
-        (Edit(project_shares.Shares, "_rank", "slots_per_weight(self._state, project)", "0"),),
+        (Edit(Planner, "_project_rank", "slots_per_weight(self._state, project)", "0"),),
         changes=BUSY,
     ),
     "functions-take-plain-turns": Plant(

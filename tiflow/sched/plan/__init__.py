@@ -1,8 +1,8 @@
 """The planner, which decides where and when queued calls run. It sees queues, and never looks behind their heads.
 
 `planner.Planner` runs at the end of each of the leader's transactions. It asks `fair_queuing` for the next queue (and
-`project_shares` who holds the fewest slots), and passes the queue to `placing.serve`, the only code that places
-calls:
+`project_shares` who holds the fewest slots, and for how long), and passes the queue to `placing.serve`, the only code
+that places calls:
 
 1. `fit` checks the pauses and quotas of the call at the head of the queue, and `limit_admission` checks its limits.
    Both take the records in `demands`, and return `obstacles`.

@@ -1,8 +1,13 @@
 """Decides which queue is next, and keeps blocked queues out of the way until they are woken.
 
 The queues are the leaves of a tree whose levels are priority, project, function, scheduling class and keys. Of the
-children of a node, the one that holds the fewest slots goes first, and equal children take turns. So a function with
-a million keys gets no more slots than a function with one.
+children of a node, the one that holds the fewest slots goes first. So a function with a million keys gets no more
+slots than a function with one.
+
+Of the children that hold equally many slots, the one with the smallest **debt** goes first. A debt is the time for
+which a child has held slots, beyond the time of the least served child that waits. So a function with short calls
+gets many turns for each turn of a function with long calls. This is start-time fair queuing (Goyal, Vin and Cheng,
+1996), which needs to know the length of a call only afterwards. Children with equal debts keep their order.
 
 A blocked child is set aside in a line of its parent, under a wait channel that names what the child waits for. Waking
 the channel only opens that line. The planner then tries the children of the line, and the first child that is still
@@ -15,7 +20,7 @@ of their project, and so do a thousand classes that each have one key.
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Hashable, Iterator
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Any, TypeAlias
 
 Path: TypeAlias = tuple[Any, ...]  #: the names of the nodes from the root down
@@ -23,6 +28,8 @@ ChannelGroup: TypeAlias = Hashable  #: names the wait channels that one event wa
 WaitChannel: TypeAlias = tuple[ChannelGroup, Hashable]
 #: Only this many children are compared by their slots. A served child goes to the back, so all children move up.
 COMPARED_MAX = 64
+#: Longer use is forgiven, so that one call that hung for a day does not cost its function another day.
+DEBT_MS_MAX = 600_000
 _READY: WaitChannel = ("ready", None)  #: the line of the children that are not known to be blocked; it is always open
 #: The line of the exhausted nodes in which a line has opened; it is always open.
 _WOKEN: WaitChannel = ("woken", None)
@@ -32,7 +39,7 @@ _EXHAUSTED: WaitChannel = ("exhausted", None)  #: the line of the nodes that hav
 class _Node:
     """Each child is in exactly one line. No line is empty, and no node except the root is without children."""
 
-    __slots__ = ("line_of", "lines", "open", "parent", "path")
+    __slots__ = ("debts_ms", "line_of", "lines", "open", "parent", "path")
 
     def __init__(self, parent: "_Node | None", path: Path) -> None:
         self.parent = parent
@@ -40,17 +47,31 @@ class _Node:
         self.line_of: dict[Any, WaitChannel] = {}  #: by the name of the child
         self.lines: dict[WaitChannel, OrderedDict[Any, None]] = {}
         self.open: OrderedDict[WaitChannel, None] = OrderedDict()  #: the open lines, which take turns too
+        #: By name, in the order of the latest charges. No entry means no debt, so a child gains no credit while it is
+        #: blocked or absent. A debt outlasts its child, whose queue may be empty only while its call runs.
+        self.debts_ms: dict[Any, float] = {}
+
+    def compared_names(self) -> Iterator[Any]:
+        """Return the first children in open lines."""
+        names = chain.from_iterable(map(self.lines.__getitem__, self.open))
+        return islice(names, COMPARED_MAX)
 
     def poorest_child(self, slots_at: Callable[[Path], int]) -> Path:
-        """Return the first of the children in open lines that hold the fewest slots."""
-        names = chain.from_iterable(map(self.lines.__getitem__, self.open))
-        slots: dict[Path, int] = {}
-        for name in islice(names, COMPARED_MAX):
+        """Return the first of the children in open lines that have the fewest slots, and then the smallest debt."""
+        ranks: dict[Path, tuple[int, float]] = {}
+        for name in self.compared_names():
             path = (*self.path, name)
-            slots[path] = slots_at(path)
-            if not slots[path]:
+            ranks[path] = slots_at(path), self.debts_ms.get(name, 0)
+            if ranks[path] == (0, 0):
                 return path
-        return min(slots, key=slots.__getitem__)
+        return min(ranks, key=ranks.__getitem__)
+
+    def settle_debts(self, served: Any) -> None:
+        """Reduce all debts by the smallest debt among the children that have just competed for a slot."""
+        names = chain([served], self.compared_names())
+        least_ms = min(map(self.debts_ms.get, names, repeat(0)))
+        if least_ms:
+            self.debts_ms = {name: ms - least_ms for name, ms in self.debts_ms.items() if ms > least_ms}
 
 
 class RoundRobinTree:
@@ -163,12 +184,29 @@ class RoundRobinTree:
                     else:
                         yield from self.open_names(path, depth - len(path))
 
+    def debt_ms(self, path: Path) -> float:
+        """Return the debt of a node or a queue of the tree."""
+        return self._nodes[path[:-1]].debts_ms.get(path[-1], 0)
+
+    def charge(self, path: Path, time_ms: float) -> None:
+        """Add to the debt of a node or a queue, unless nothing waits below its parent."""
+        parent, name = self._nodes.get(path[:-1]), path[-1]
+        if parent is None:
+            return
+        debts_ms = parent.debts_ms
+        debts_ms[name] = min(debts_ms.pop(name, 0) + time_ms, DEBT_MS_MAX)
+        # This bounds the memory, and also the wait of a debtor behind an endless stream of new names.
+        if len(debts_ms) > COMPARED_MAX:
+            del debts_ms[next(iter(debts_ms))]
+
     def send_back(self, path: Path) -> None:
-        """Move a queue, and each node above it, behind its siblings."""
+        """Move a queue that was served, and each node above it, behind its siblings."""
         for depth, name in enumerate(path):
             node = self._nodes.get(path[:depth])
             if node is None:
                 return
+            if node.debts_ms:
+                node.settle_debts(name)
             line = node.line_of.get(name)
             if line is None or line not in node.open:
                 continue

@@ -13,7 +13,7 @@ from tiflow.sched.plan.limit_admission import queue_obstacle
 from tiflow.sched.plan.obstacles import UNLIMITED, Reason
 from tiflow.sched.plan.placing import Blocked
 from tiflow.sched.plan.prefetch_recalls import Recalls
-from tiflow.sched.plan.project_shares import Shares, slots_of
+from tiflow.sched.plan.project_shares import SlotMeter, slots_of, slots_per_weight
 from tiflow.sched.plan.reserve_or_preempt import is_new_and_large, may_preempt, reserve
 from tiflow.sched.plan.spare_processes import Spares
 from tiflow.sched.plan.wait_channels import Awaited, Waker, channel_of
@@ -59,7 +59,7 @@ class Planner:
         conditions.limit_reservations.clear()
         self._tree = RoundRobinTree(fixed_levels=2)  # priorities and projects
         self._waker = Waker(self._tree)
-        self._shares = Shares(state)
+        self._meter = SlotMeter(state, self._tree)
         self._contenders = Contenders(state, conditions, self._tree)
         self._recalls = Recalls(state, self._contenders)
         self._spares = Spares(state, conditions)
@@ -98,6 +98,7 @@ class Planner:
         self._visits_max = self.visits + VISITS_MAX
         self._writes_max = len(state.undo_log) + WRITES_MAX
         if self.is_idle:
+            self._meter.idle_until_ms = state.clock.wall_ms
             self._serve_only_queue(transaction)
         if state.index.sched_classes or not self.is_idle:
             self._follow_writes()
@@ -124,6 +125,8 @@ class Planner:
         if state.index.woken:
             self.next_alarm_ms = self._spares.earliest_ms(self.next_alarm_ms)
         self.is_idle = not (state.index.sched_classes or waker.alarms or self.is_behind)
+        if self.is_idle:
+            self._meter.charged_until_ms.clear()
 
     def _has_budget(self) -> bool:
         if self.visits >= self._visits_min and self._conditions.is_entry_late():
@@ -155,12 +158,14 @@ class Planner:
             return False
         priority = max(priorities)
         projects = self._tree.choices((priority,))
-        is_contested = len(projects) > 1
-        project = self._shares.choose(projects) if is_contested else projects[0]
-        path = self._next_queue((priority, project))
-        if self._visit(transaction, path) and is_contested:
-            self._shares.charge(project, projects)
+        project = projects[0]
+        if len(projects) > 1:
+            project = min(projects, key=lambda name: self._project_rank(priority, name))
+        self._visit(transaction, self._next_queue((priority, project)))
         return True
+
+    def _project_rank(self, priority: int, project: str) -> tuple[float, float]:
+        return slots_per_weight(self._state, project), self._tree.debt_ms((priority, project))
 
     def _next_queue(self, project: Path) -> Path:
         """Return the queue of a project that holds the fewest slots.
@@ -188,7 +193,10 @@ class Planner:
                 return path
             candidates.append(path)
             taken |= buckets
-        return min(candidates, key=lambda path: (self._slots_at(path[:-2]), self._slots_at(path)))
+        return min(candidates, key=lambda path: (self._rank(path[:-2]), self._rank(path)))
+
+    def _rank(self, path: Path) -> tuple[int, float]:
+        return self._slots_at(path), self._tree.debt_ms(path)
 
     def _slots_at(self, path: Path) -> int:
         """Return how many slots a function or a queue holds. The scheduling classes of a function count as equal."""
@@ -302,11 +310,14 @@ class Planner:
     # ---- keeping up with the state
 
     def _follow_writes(self) -> None:
-        """Add and remove queues, and wake channels, as the new writes of the transaction require."""
+        """Add and remove queues, wake channels and charge slots, as the new writes of the transaction require."""
         state = self._state
+        leased = []
         for table, key, old in state.undo_log[self._followed_writes :]:
             if table is state.calls:
                 self._follow_call(old, table.get(key))
+                if old is not None and old.lease is not None:
+                    leased.append(old)
             elif table is state.apps or (table is state.cluster and old is not None and old.is_paused):
                 self.wake_all()
             elif table is state.limits:
@@ -318,6 +329,8 @@ class Planner:
             elif table.name in _ROOM_TABLES:
                 self._waker.wake_groups(*Awaited)
                 self._spares.wake_all()
+        if leased:
+            self._meter.charge(leased)
         self._followed_writes = len(state.undo_log)
 
     def _follow_call(self, old: Call | None, new: Call | None) -> None:

@@ -1,13 +1,22 @@
 """Divides the slots among the work that waits at the same priority.
 
 A free slot goes to the project that holds the fewest slots for its weight. Within that project, it goes to the
-function and then to the limit key that hold the fewest. Equals take turns, and so do the scheduling classes of one
-function. This module counts the slots and chooses the project, and `fair_queuing` chooses within the project.
+function and then to the limit key that hold the fewest (weighted max-min fairness). Among equals, it goes to the one
+that has held slots for the shortest time. The scheduling classes of one function take turns. This module counts the
+slots and measures their time, and `fair_queuing` keeps the debts and chooses.
 """
 
+from collections.abc import Iterable
+from operator import itemgetter
+
+from msgspec.structs import replace
+
+from tiflow.sched.plan.fair_queuing import RoundRobinTree
+from tiflow.sched.state.calls import Call
 from tiflow.sched.state.index import Sharer
-from tiflow.sched.state.queues import SchedulingClass
+from tiflow.sched.state.queues import SchedulingClass, sched_class_of
 from tiflow.sched.state.state import State
+from tiflow.spec.model import Millis
 
 
 def weight_of(state: State, project: str) -> int:
@@ -43,31 +52,45 @@ def is_owed_slot(state: State, waiting: SchedulingClass, holder: SchedulingClass
     return not held or held < kept
 
 
-class Shares:
-    """The project that uses the fewest slots for its weight goes next (weighted max-min fairness).
+class SlotMeter:
+    """Measures how long each allocation holds its slot, and charges that time to the debts in the tree.
 
-    With fewer slots than projects, most projects use none. Such ties are broken by stride scheduling (Waldspurger and
-    Weihl, 1995): each grant puts a project behind by the inverse of its weight.
+    An allocation is charged whenever one of its calls changes, so the meter needs no timer and no estimate. A new
+    leader begins without debts, and charges the running calls from their grants.
     """
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, tree: RoundRobinTree) -> None:
         self._state = state
-        self._debts: dict[str, float] = {}  #: by project, how far it is ahead of the others; no entry means 0
+        self._tree = tree
+        #: By the id of a live allocation, in wall clock. Clear it before the meter misses any change of a lease.
+        self.charged_until_ms: dict[int, Millis] = {}
+        self.idle_until_ms: Millis = 0  #: wall clock until which no call has waited; earlier time is not charged
 
-    def choose(self, projects: list[str]) -> str:
-        """Return the project to serve next. Of equal projects, the first is chosen."""
-        return min(projects, key=self._rank)
+    def charge(self, calls: Iterable[Call]) -> None:
+        """Charge the allocations of some calls, given the rows that the calls had before they changed."""
+        state = self._state
+        seen: set[int] = set()
+        for call in calls:
+            lease = call.lease
+            if lease is None or lease.seat.id in seen:
+                continue
+            allocation = lease.seat
+            seen.add(allocation.id)
+            since_ms = self.charged_until_ms.pop(allocation.id, max(lease.granted_at_ms, self.idle_until_ms))
+            load = state.index.loads.get(allocation.executor)
+            if load is not None and allocation.id in load.allocations:
+                self.charged_until_ms[allocation.id] = state.clock.wall_ms
+            has_held_slot = not allocation.is_spare and lease.blocked != lease.left
+            if has_held_slot and since_ms < state.clock.wall_ms:
+                self._charge_sharers(call, state.clock.wall_ms - since_ms)
 
-    def charge(self, project: str, projects: list[str]) -> None:
-        """Record that one of these projects was served."""
-        self._debts[project] = self._debts.get(project, 0.0) + 1 / weight_of(self._state, project)
-        # The debts of all projects shrink together, so a project gains no credit while it has nothing to run.
-        least = min(self._debts.get(name, 0.0) for name in projects)
-        if least:
-            self._debts = {name: debt - least for name, debt in self._debts.items() if debt > least}
-        # A project that is alone below its share is served again and again, and must not pay for that later.
-        if self._debts.get(project, 0.0) > 1:
-            self._debts[project] = 1.0
-
-    def _rank(self, project: str) -> tuple[float, float]:
-        return slots_per_weight(self._state, project), self._debts.get(project, 0.0)
+    def _charge_sharers(self, call: Call, time_ms: Millis) -> None:
+        request = call.request
+        project = (call.priority, request.project)
+        function = (*project, request.function)
+        self._tree.charge(project, time_ms / weight_of(self._state, request.project))
+        self._tree.charge(function, time_ms)
+        keys = tuple(map(itemgetter(1), call.holds))
+        if any(keys):
+            queued_class = sched_class_of(replace(call, holds=()))
+            self._tree.charge((*function, queued_class, keys), time_ms)
