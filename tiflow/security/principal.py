@@ -21,6 +21,9 @@ METRICS, JOIN = "metrics", "join"  #: roles of tokens that have a single purpose
 RENEWAL: Final = "renewable certificate"
 PROJECTS_MAX: Final = 32
 DEFAULT_CLUSTER: Final = "default"
+#: The validity of a CA, and of the certificate that a master signs for itself. It is long enough for a clock that
+#: starts at 1970. A shorter validity would not be safer, because a stolen key requires a rotation in either case.
+AUTHORITY_DAYS: Final = 36_500
 #: a name in the certificate of each master, by which callers recognize it. No real host has this name (RFC 6761)
 MASTER_HOST: Final = "master.tiflow.invalid"
 

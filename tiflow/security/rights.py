@@ -41,8 +41,9 @@ class Right(Struct, frozen=True, cache_hash=True):
     #: whether the method shows all projects, so that callers limited to some projects may not use it
     shows_all: bool = False
     is_audited: bool = False  #: whether the method is audited even though it only reads
-    #: whether the method is called so often that the audit log merges identical calls into a count
-    repeats: bool = False
+    #: whether a method that writes may be called for every job, so that the audit log counts most of its calls. A
+    #: method that reads is routine unless it is for administrators
+    is_routine: bool = False
     submits: bool = False  #: whether it counts as a submission
     is_filtered: bool = False  #: whether the handler itself leaves out the objects of other projects
     is_common: bool = False  #: whether the method only reads facts that belong to no project

@@ -541,7 +541,8 @@ class ExecutorInfo(Struct, frozen=True):
     #: name of the master that relays the session if the executor cannot reach the leader; otherwise ""
     relay: str = ""
     requested: dict[str, int] = {}  #: resources that the placed tasks need, in the units of `capacity`
-    trouble: str = ""  #: why the executor is disconnected, excluded, unhealthy or stuck; otherwise ""
+    #: why the executor is disconnected, excluded, unhealthy or stuck, or that it keeps losing its lease; otherwise ""
+    trouble: str = ""
     gone_at_ms: Millis | None = None  #: time at which the executor stopped or was lost; None if it is alive
     lease_age_ms: Millis | None = None  #: time since the executor's lease was renewed; None if unknown
     #: number of attempts that failed on the executor in the last hour, as seen by the answering master; None if

@@ -160,3 +160,11 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }}, or its CA, expires soon."
           runbook_url: docs/operate/runbooks.md#tiflowcertificateexpires
+      - alert: TiflowTokenExpires
+        expr: |
+          max by (token) (tiflow_token_expiry_timestamp_seconds{job="tiflow"}) > 0
+        for: 10m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "The token {{ $labels.token }} is in use, and expires soon or has expired."
+          runbook_url: docs/operate/runbooks.md#tiflowtokenexpires

@@ -87,6 +87,11 @@ CASES: list[tuple[str, Series, Series]] = [
     ("MetadataBehind ticket", {"metadata_refused_jobs": 1}, {"metadata_refused_jobs": 0}),
     ("MetadataBehind ticket", {"archive_available": 0}, {"archive_available": 1}),
     ("BackupFailing ticket", {"backup_failing": 1}, {"backup_failing": "0x6 1x10"}),
+    (
+        "TokenExpires ticket",
+        {'token_expiry_timestamp_seconds token="3f9a1c07be52"': 1_800_000_000},
+        {'token_expiry_timestamp_seconds token="3f9a1c07be52"': "1800000000x5 stale"},
+    ),
     ("CertificateExpires ticket", {"certificate_expires_soon": 1}, {"certificate_expires_soon": 0}),
 ]
 

@@ -85,3 +85,25 @@ def test_status_warns_before_the_certificate_of_an_executor_expires(new_cluster:
     cluster = new_cluster(prepared)
 
     eventually(lambda: "the certificate of executor e1" in cluster.cli("status", check=False).stdout)
+
+
+def test_an_executor_that_keeps_falling_silent_needs_attention(new_cluster: Callable[..., Cluster], tmp_path: Path):
+    """With one master, the command has a long lease, so the executor's incarnation never ends."""
+    cluster = new_cluster(masters=1, executors=1)
+    with cluster.client() as client:
+        job = start_command(tmp_path / "pids")
+
+        def fall_silent() -> bool:
+            silences = cluster.log("m1").count("executor_silent")
+            cluster.pause("e1")
+            eventually(lambda: cluster.log("m1").count("executor_silent") > silences, within_s=30)
+            cluster.resume("e1")
+            eventually(lambda: client.admin.executors()[0].connected)
+            return client.admin.executors()[0].failures >= 3
+
+        eventually(fall_silent, within_s=120)  # a stall of the master would excuse a silence
+
+        eventually(
+            lambda: "executor e1 is unhealthy: keeps losing its lease" in cluster.cli("status").stdout, within_s=60
+        )
+        job.cancel()

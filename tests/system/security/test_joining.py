@@ -144,12 +144,12 @@ def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
                 masters.call(request)
 
 
-def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_path: Path):
+def test_an_expired_certificate_is_good_only_for_the_return_of_its_executor(tmp_path: Path):
     security = {"ca-key-path": f"{tmp_path}/certificates/ca-key.pem", "executor-cert-ttl": "8s"}
     config = {"security": security}
     with Cluster(masters=1, executors=0, tls=True, data_dir=tmp_path, master_config=config) as cluster:
         admin, (master,) = cluster.client(), cluster.addresses
-        names = "running", "restarted", "removed", "revoked"
+        names = "running", "restarted", "stopped", "revoked"
         for name in names:
             (token := tmp_path / f"{name}.token").write_text(admin.tokens.create_for_executor(name))
             cluster.join_executor(name, token)
@@ -168,12 +168,12 @@ def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_pat
             with MasterChannel(addresses, tls=Tls(cluster.tls.ca_path), anonymous=True, renewal=proof) as masters:
                 masters.call(request)
 
-        cluster.kill("removed", signal.SIGTERM)
-        too_late_s = time.time() + 8
+        cluster.kill("stopped", signal.SIGTERM)
+        long_after_s = time.time() + 8
         admin.admin.revoke_certificates("revoked")
         cluster.kill(master)
         cluster.kill("restarted")
-        eventually(lambda: all(map(has_expired, names)) and time.time() > too_late_s)
+        eventually(lambda: all(map(has_expired, names)) and time.time() > long_after_s)
         cluster.restart("restarted")
         cluster.restart(master)
 
@@ -185,15 +185,18 @@ def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_pat
         earlier = certificates.issue(cluster.certificates, Principal(EXECUTOR, "running"), ["h"], days=-1)
         request = IssueCertificate("", "h", public_key_of(tmp_path / "key.pem"))
         for files, reason in (
-            (paths("removed"), "away for longer"),
+            (paths("stopped"), "only for the same key"),
             (paths("revoked"), "was revoked"),
-            (map(Path, earlier[1:]), "away for longer"),
-            ((paths("running")[0], paths("removed")[1]), "not signed with the key"),
+            (map(Path, earlier[1:]), "another executor has had that name"),
+            ((paths("running")[0], paths("stopped")[1]), "not signed with the key"),
         ):
             with pytest.raises(tiflow.errors.Unauthenticated, match=reason):
                 call(certificates.prove_renewal(*files), request)
         with pytest.raises(tiflow.errors.Unauthenticated):
             call(certificates.prove_renewal(*paths("running")), GetCaller())
+
+        cluster.restart("stopped")
+        eventually(lambda: {one.name for one in admin.admin.executors() if one.state == "alive"} == set(names[:3]))
 
 
 def try_to_join(cluster: Cluster, token_file: Path, *options: str) -> str:

@@ -13,11 +13,16 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.apps import write_app
 from tests.support.calls import failures, start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.rpc.api.arguments import JsonArguments
+from tiflow.rpc.api.blobs import RenewPins
 from tiflow.rpc.api.jobs import CloneJob
 from tiflow.rpc.api.starts import StartCall
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.security.task_tokens_and_tickets import task_token
+from tiflow.security.tls import Tls
 
 PASSWORD = "hunter2-" + "9f3a"
 ONCE = {"project": "payroll", "retries": 0, "secrets": {"DB": "payroll/db"}}
@@ -181,6 +186,31 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     refused = eventually(lambda: cluster.audit(principal="eve", outcome="PERMISSION_DENIED"))
     assert len(refused) <= 6
     eventually(lambda: cluster.audit(principal="e1", project="payroll", object="payroll/db for payroll:audited"))
+
+
+def test_the_audit_log_does_not_grow_with_the_number_of_jobs(cluster: Cluster, tmp_path: Path):
+    code = "@tiflow.task(secrets={'DB': 'default/db'})\ndef step(number):\n    tiflow.publish('number', number)\n"
+    admin, leader = cluster.client(), cluster.wait_leader()
+    admin.secrets.put("default/db", "password")
+    admin.apps.deploy(write_app(tmp_path / "app", code, app="busy"))
+    step = cluster.client(token=admin.tokens.create("web", "submitter")).function("busy/step")
+    before = len(cluster.audit())
+
+    for number in range(150):
+        step.start(number).result()
+    with (
+        MasterChannel(
+            [cluster.addresses[leader]], tls=Tls(cluster.tls.ca_path), token=task_token(b"k", 1, 0, 1)
+        ) as late,
+        pytest.raises(tiflow.errors.Unauthenticated),
+    ):
+        late.call(RenewPins())
+    admin.secrets.delete("default/db")
+
+    eventually(lambda: cluster.audit(method="DeleteSecret", object="default/db"))
+    assert len(cluster.audit()) - before < 100
+    assert cluster.audit(principal="web", method="StartCall", object="busy/step")
+    assert not cluster.audit(method="RenewPins")
 
 
 def test_tasks_wait_for_a_secret_that_is_gone(cluster: Cluster):

@@ -11,9 +11,9 @@ import pytest
 from tiflow.base.clock import SystemClock
 from tiflow.daemon.log import background, queued
 from tiflow.master.auth import audit as module
-from tiflow.master.auth.audit import LOST, UNKNOWN, AuditLog
+from tiflow.master.auth.audit import ANY, LOST, UNKNOWN, AuditLog
 from tiflow.sched.machine import Machine
-from tiflow.security.principal import STRANGER, USER, Principal
+from tiflow.security.principal import STRANGER, TASK, USER, Principal
 
 OPS = Principal(USER, "ops")
 
@@ -85,6 +85,40 @@ async def test_a_flood_of_refusals_is_counted(log: Log):
     assert len(lines) < 2_400
     own = {(line["method"], line["object"]) for line in lines if line["principal"] == "ops"}
     assert {("PauseJob", "*"), ("DeleteJob", "job")} <= own
+
+
+async def test_routine_calls_are_counted_and_hide_no_other_call(log: Log):
+    async with recording() as record:
+        for number in range(500):
+            job = f"job-{number}"
+            task = Principal(TASK, f"job/{job}", projects=("shop",), proof=TASK, proof_id=str(number))
+            record(OPS, "::1", "StartCall", "OK", "shop/mail", counted_as="shop/mail")
+            record(OPS, "::1", "StartCall", "ALREADY_EXISTS", f"{job} from shop/mail", counted_as="shop/mail")
+            record(OPS, "::1", "WatchJob", "OK", job, counted_as=ANY)
+            record(task, f"10.0.0.{number}", "Publish", "OK", job, counted_as=ANY)
+        record(OPS, "::1", "WatchJob", "PERMISSION_DENIED", "payroll:job", counted_as=ANY)
+        record(OPS, "::1", "StartCall", "OK", "shop/refund", counted_as="shop/refund")
+        record(OPS, "::1", "DeleteJob", "OK", "job-1")
+
+    lines = log.records()
+
+    assert sum(line["count"] for line in lines) == 2_003
+    assert len(lines) < 50
+    found = {(line["method"], line["object"]) for line in lines}
+    assert {("WatchJob", "payroll:job"), ("StartCall", "shop/refund"), ("DeleteJob", "job-1")} <= found
+
+
+async def test_many_callers_cannot_flood_the_log_either(log: Log, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "ROUTINE_MAX", 5)
+    monkeypatch.setattr(module, "FAILURES_PER_CALLER_MAX", 5)
+    async with recording() as record:
+        for number in range(100):
+            record(Principal(USER, str(number)), "::1", "WatchJob", "OK", "job", counted_as=ANY)
+            record(Principal(TASK, str(number), projects=("shop",)), "::1", "PauseJob", "NOT_FOUND", "job")
+
+    lines = log.records()
+
+    assert (len(lines), sum(line["count"] for line in lines)) == (14, 200)
 
 
 async def test_records_wait_for_a_blocked_log_and_a_loss_is_recorded(log: Log, monkeypatch: pytest.MonkeyPatch):

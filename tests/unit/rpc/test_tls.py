@@ -16,10 +16,9 @@ from tests.support.clocks import VirtualTime
 from tests.support.principals import issue_without_role, named
 from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
-from tiflow.master.auth.identity import DAYS
 from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.security import certificates, guest
-from tiflow.security.principal import from_uri
+from tiflow.security.principal import AUTHORITY_DAYS, from_uri
 from tiflow.security.tls import Tls, covers, open_channel
 
 
@@ -144,8 +143,8 @@ def test_what_a_master_signs_with_a_wrong_clock_is_valid_later(
     tmp_path: Path, serve: Callable[[Tls], str], monkeypatch: pytest.MonkeyPatch, offset: timedelta
 ):
     monkeypatch.setattr(certificates, "datetime", SimpleNamespace(now=lambda _: datetime.now(UTC) + offset))
-    certificates.create_authority(tmp_path, DAYS)
-    tls = Tls(*certificates.issue(tmp_path, named("m0"), ["127.0.0.1"], DAYS))
+    certificates.create_authority(tmp_path, AUTHORITY_DAYS)
+    tls = Tls(*certificates.issue(tmp_path, named("m0"), ["127.0.0.1"], AUTHORITY_DAYS))
 
     tls.check()
     with open_channel(serve(tls), tls, []) as channel, pytest.raises(grpc.RpcError) as caught:

@@ -11,6 +11,7 @@ from tiflow.cli.common.options import timeout_option
 from tiflow.cli.common.output import print_data, print_fields, print_outcome
 from tiflow.cli.common.paths import OutputPath, hide_from_tasks
 from tiflow.errors import InvalidArgument
+from tiflow.security.principal import AUTHORITY_DAYS, USER, Principal, check_role
 
 
 @click.group(cls=Group)
@@ -32,7 +33,11 @@ def cert() -> None:
 @cert.command(local=True)
 @click.argument("directory", type=OutputPath(path_type=Path))
 @click.option(
-    "--days", default=3_650, type=click.IntRange(1, 36_500), metavar="N", help="Validity in days. Default: 3650."
+    "--days",
+    default=AUTHORITY_DAYS,
+    type=click.IntRange(1, AUTHORITY_DAYS),
+    metavar="N",
+    help=f"Validity in days. Default: {AUTHORITY_DAYS}.",
 )
 def ca(directory: Path, days: int) -> None:
     """Create a certificate authority.
@@ -98,7 +103,6 @@ def issue(
       tiflow cert issue certs ops --role operator
     """
     from tiflow.security import certificates
-    from tiflow.security.principal import USER, Principal, check_role
 
     if kind == USER and (hosts or not role):
         raise InvalidArgument(

@@ -16,6 +16,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.rpc.api.access import GetAuthority, ListTokens, RotateSecretKey
 from tiflow.rpc.api.cluster import InspectExecutors, InspectMaster, RaftStatus
 from tiflow.rpc.to_masters import MasterChannel
+from tiflow.security.principal import AUTHORITY_DAYS
 from tiflow.security.tls import fingerprints
 from tiflow.views.hosts import HostInfo
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:  # tiflow-client lacks `cryptography`, but must be able to rot
 
 POLL_S = 1.0
 SHOWN_MAX = 20
-DAYS = 3_650
 
 
 class Rotation:
@@ -41,7 +41,7 @@ class Rotation:
 
         old = Authority.in_directory(old_directory)
         if not (directory / "ca.pem").exists():
-            create_authority(directory, DAYS)
+            create_authority(directory, AUTHORITY_DAYS)
         new = Authority.in_directory(directory)
         hide_from_tasks(old_directory / "ca-key.pem", directory / "ca-key.pem")
         used = self._masters.call(GetAuthority())

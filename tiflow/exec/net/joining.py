@@ -27,7 +27,7 @@ from tiflow.security.tls import Tls, covers, trust_on_first_use
 CALL_S = 3.0
 CHECK_S = 2.0  #: how often to check whether a new certificate is needed
 RETRY_S_MAX = 60.0
-RENEWALS = 24  #: renewals per validity period, so that an executor can be down for nearly the whole period
+RENEWALS = 24  #: renewals per validity period, so that a certificate outlasts a long outage of the masters
 
 log = structlog.get_logger()
 

@@ -12,6 +12,7 @@ from tiflow.errors import InvalidArgument, NoSpace, NotLeader, OutcomeUnknown, R
 from tiflow.master.api.authorization import with_allowed_waiter
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.starts import start_jobs
+from tiflow.master.auth.audit import ANY
 from tiflow.master.context import Context
 from tiflow.master.leader.clients import actions
 from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
@@ -143,8 +144,8 @@ class StartStream(CallStream):
         self._awaited, self._end = 0, StartNews(value=value)
         self.wakeup.set()
         if value is not None:
-            request = job.request
-            context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", request.id, request.project)
+            subject = job.request.id, job.request.project
+            context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", *subject, counted_as=ANY)
 
     def next_message(self) -> StartNews | None:
         message, self._reply = self._reply, None
@@ -320,7 +321,7 @@ class SubmitStream(CallStream):
             job = submitter.job(self._machine.state, uid)
             if job is not None:
                 job_id, project = job.request.id, job.request.project
-                audit.record(caller.principal, caller.peer, "SubmitCalls", "OK", job_id, project, repeats=True)
+                audit.record(caller.principal, caller.peer, "SubmitCalls", "OK", job_id, project, counted_as=ANY)
 
     def _delete_results(self, read: ReadParts) -> None:
         """An executor that misses this message keeps the results until their job is deleted."""

@@ -19,6 +19,7 @@ from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
 from tiflow.master.api.watch import KEEPALIVE_S, Watch
 from tiflow.master.archive.archive import has_expired
+from tiflow.master.auth.audit import ANY
 from tiflow.master.auth.redaction import check_may_search, shown_job, shown_spec, shown_update
 from tiflow.master.context import Context, check_job_id, job_not_found
 from tiflow.master.monitoring.wait_reasons import WaitReason, WaitReasons, explanations
@@ -295,7 +296,7 @@ class JobService:
             if value is not None:
                 results[uid] = value
                 subject = job.request.id, job.request.project
-                self._context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", *subject, repeats=True)
+                self._context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", *subject, counted_as=ANY)
         return results
 
     # ---- changing an unfinished job

@@ -16,6 +16,7 @@ from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.job_list import job_counts, list_jobs
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.retrying_jobs import RetryingJobs
+from tiflow.master.auth.token_expiry import is_near_end
 from tiflow.master.blobs.census import RISKS, Risk
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
@@ -49,7 +50,6 @@ from tiflow.sched.state.cluster import Ending, Subject
 from tiflow.sched.state.schedules import Schedule
 from tiflow.sched.state.state import State
 from tiflow.security.principal import ADMIN, JOIN, OPERATOR, Caller, Principal
-from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS, NOTIFICATION
 from tiflow.views.job_filter import JobFilter
@@ -264,14 +264,13 @@ class OverviewService:
 
 def expiring_tokens(tokens: Iterable[AccessToken], principal: Principal, now_ms: int) -> tuple[ExpiringToken, ...]:
     """Return the tokens that expire soon: the caller's own token and, for an administrator, every token that has no
-    successor yet. A short-lived token is reported only after three quarters of its lifetime."""
+    successor yet."""
     valid = [token for token in tokens if not token.revoked_at_ms and token.role != JOIN]
     valid.sort(key=attrgetter("created_at_ms"))
     newest = {(token.name, token.role, token.projects): token for token in valid}  # the oldest token comes first
     found = []
     for token in valid:
-        warning_ms = min(EXPIRY_WARNING_MS, (token.expires_at_ms - token.created_at_ms) // 4)
-        if not now_ms < token.expires_at_ms < now_ms + warning_ms:
+        if token.expires_at_ms <= now_ms or not is_near_end(token, now_ms):
             continue
         has_successor = newest[token.name, token.role, token.projects] is not token
         if token.id == principal.proof_id or (principal.has_role(ADMIN) and not has_successor):

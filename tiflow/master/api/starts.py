@@ -16,7 +16,7 @@ from tiflow.daemon.pacing import next_slice
 from tiflow.errors import NotFound, OutcomeUnknown, PermissionDenied, Rejected, TiflowError, Unavailable
 from tiflow.master.api.authorization import authorized
 from tiflow.master.api.calls import admit_by_name
-from tiflow.master.auth.audit import UNKNOWN
+from tiflow.master.auth.audit import ANY, UNKNOWN
 from tiflow.master.context import Context
 from tiflow.master.leader.quota_reserve import is_running_task
 from tiflow.master.replica.proposer import log_time_of, request_bytes
@@ -141,7 +141,7 @@ class _Batch:
         return outcomes
 
     def audit(self) -> None:
-        caller = self._caller
+        audit, caller = self._context.audit, self._caller
         for start in self._starts:
             request, outcome, code = start.request, start.outcome, UNKNOWN
             if isinstance(outcome, Receipt):
@@ -150,14 +150,14 @@ class _Batch:
                 code = outcome.code
 
             if isinstance(request, SubmitJob):
-                subject, project = request.spec.id, request.spec.project
+                subject, project, counted_as = request.spec.id, request.spec.project, ANY
             else:
-                subject, project = request.function, names.project_in(request.function)
-                if isinstance(outcome, Receipt):
-                    subject = f"{outcome.job_id} from {subject}"
-                elif code != PermissionDenied.code:
+                subject = counted_as = request.function
+                project = names.project_in(subject)
+                if code not in ("OK", PermissionDenied.code):  # a job that has started names its caller itself
                     subject = f"{request.new_id} from {subject}"
-            self._context.audit.record(caller.principal, caller.peer, type(request).__name__, code, subject, project)
+            method = type(request).__name__
+            audit.record(caller.principal, caller.peer, method, code, subject, project, counted_as=counted_as)
 
 
 def _explain_colon(error: Rejected, given: Start) -> None:

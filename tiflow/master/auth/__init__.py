@@ -8,13 +8,14 @@ A call then goes through these steps:
 
 1. A gate receives it before its body is read: `gate` on the gRPC port, and `web_gate` on the HTTP ports.
 2. `authentication` turns the token or the certificate into a principal, and checks that this proof has neither
-   expired nor been revoked. It also ends open streams when their proof becomes invalid.
+   expired nor been revoked. It also ends open streams when their proof becomes invalid. `token_expiry` notes
+   which tokens are in use, so that their end can be announced.
 3. The role of the principal is checked against the right of the method (`tiflow.security.rights`), and
       `rate_limits` makes the call wait if its caller has too many calls in progress.
 4. A follower passes the call to the leader, with the principal in its metadata (`forwarding`).
 5. After the request is decoded, `tiflow.master.api.authorization` checks that the job belongs to one of the
    caller's projects. `redaction` removes the parts of a job that the caller may not see.
-6. `audit` adds a record to the master's log for each write and each refusal.
+6. `audit` adds a record to the master's log for each write and each refusal, but only counts most routine calls.
 
 `secret_store` encrypts the secrets of jobs, with keys that `secret_keys` keeps outside the Raft log. It also
 encrypts all secrets again when the key is rotated.

@@ -1,6 +1,7 @@
 """The audit log: a record in the master's own log for each write, each refusal, and each read of sensitive data.
 
-Only bulk actions slow down for it. Records are queued, and wait in the queue while the master's log is busy.
+Routine calls, which come with every job, are mostly counted instead of listed, so the size of the log does not follow
+the rate of jobs. Only bulk actions slow down for the log. Records are queued, and wait while the log is busy.
 """
 
 import asyncio
@@ -15,9 +16,9 @@ from msgspec.structs import replace
 
 from tiflow.base.clock import TimeSource
 from tiflow.daemon.log import offer_records
-from tiflow.errors import escape
+from tiflow.errors import PermissionDenied, Unauthenticated, escape
 from tiflow.sched.machine import Machine
-from tiflow.security.principal import MASTER, STRANGER, Principal
+from tiflow.security.principal import MASTER, STRANGER, TASK, Principal
 
 UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for example because the caller disconnected
 LOST = "AuditLost"  #: method of the record whose `count` is the number of calls that did not fit into the queue
@@ -26,11 +27,16 @@ BATCH_MAX = 500  #: records that are written without yielding to the event loop
 OFFERED_MAX = 100  #: records that the log takes at once; even the longest ones leave it room for other lines
 STOP_S_MAX = 5.0
 WINDOW_S = 60.0  #: identical records within this time are counted instead of repeated
-KINDS_MAX = 10_000  #: different records that are counted in a window
+#: Distinct routine records per window, for all callers together, and for one caller with one method in one project.
+#: Further calls are only counted.
+ROUTINE_MAX, ROUTINE_PER_CALLER_MAX = 1_000, 10
 #: Distinct failures per window, for all strangers together and for one caller. Further failures lose their details.
 FAILURES_MAX, FAILURES_PER_CALLER_MAX = 2_000, 200
 QUEUE_MAX = 20_000
 TEXT_CHARS_MAX = 256
+ANY = "*"  #: in a record that counts calls, a field in which the calls may differ
+_REFUSALS = PermissionDenied.code, Unauthenticated.code
+_ANY_TASK = Principal(TASK, ANY)  #: each attempt is a principal of its own, so all tasks count as one caller
 
 
 class QueuedLine(Struct, frozen=True, gc=False):
@@ -59,6 +65,8 @@ class AuditLog:
         self._lost = 0
         self._repeats: dict[QueuedLine, int] = {}
         self._failures: Counter[tuple[str, str]] = Counter()
+        self._routine: dict[tuple[str, str, str, str], int] = {}  #: listed records by caller, method and project
+        self._routine_total = 0
         self._loop: asyncio.AbstractEventLoop | None = None  #: while `run` is active
         self._timer: asyncio.TimerHandle | None = None  #: for the next batch
 
@@ -71,19 +79,28 @@ class AuditLog:
         subject: str = "",
         project: str = "",
         *,
-        repeats: bool = False,
+        counted_as: str = "",
     ) -> None:
-        """Add a line. `outcome` is the name of a gRPC status. A failure, or a call with `repeats`, is written only
-        once per window; a later line gives the number of repetitions."""
+        """Add a line. `outcome` is the name of a gRPC status.
+
+        A failure or a routine call is written only once per window, and a later line gives the number of repetitions.
+
+        Args:
+            counted_as: Marks a routine call. It replaces `subject` if the caller has too many records in a window.
+        """
         entry = QueuedLine(principal, peer, method[:256], outcome, subject[:256], project[:256])
-        has_failed = outcome not in ("OK", UNKNOWN)
-        if has_failed and entry not in self._repeats:
-            entry = self._bounded(entry)
+        if entry not in self._repeats:
+            if counted_as and outcome not in _REFUSALS:
+                entry = self._bounded_routine(entry, counted_as[:256])
+            elif outcome not in ("OK", UNKNOWN):
+                entry = self._bounded_failure(entry)
+            else:
+                self._add(entry)
+                return
         if entry in self._repeats:
             self._repeats[entry] += 1
             return
-        if has_failed or (repeats and len(self._repeats) < KINDS_MAX):
-            self._repeats[entry] = 0
+        self._repeats[entry] = 0
         self._add(entry)
 
     async def let_catch_up(self) -> None:
@@ -113,17 +130,36 @@ class AuditLog:
         if self._queue and self._timer is None and self._loop is not None:
             self._timer = self._loop.call_later(GATHER_S, self._keep_writing)
 
-    def _bounded(self, entry: QueuedLine) -> QueuedLine:
+    def _bounded_routine(self, entry: QueuedLine, counted_as: str) -> QueuedLine:
+        """Return the record of a routine call, or the summary in which the call is counted."""
+        who, peer = entry.principal, entry.peer
+        if who.kind == TASK:
+            who, peer = _ANY_TASK, ANY
+        source = who.kind, who.name, entry.method, entry.project
+        listed = self._routine.get(source, 0)
+        if listed >= ROUTINE_PER_CALLER_MAX:
+            entry = QueuedLine(who, peer, entry.method, entry.outcome, counted_as, entry.project)
+            if entry in self._repeats:
+                return entry
+        if self._routine_total >= ROUTINE_MAX:
+            return QueuedLine(Principal(who.kind, ANY), ANY, entry.method, entry.outcome, ANY)
+        self._routine[source] = listed + 1
+        self._routine_total += 1
+        return entry
+
+    def _bounded_failure(self, entry: QueuedLine) -> QueuedLine:
         """Return the failure, or a summary if there are too many, so that a flood cannot rotate the log away."""
         who, is_stranger = entry.principal, entry.principal is STRANGER
         source = who.name, entry.peer if is_stranger else ""
-        if is_stranger and self._failures["", "*"] >= FAILURES_MAX:
-            return QueuedLine(STRANGER, "*", "*", entry.outcome)
+        if who.kind == TASK:
+            who, source = _ANY_TASK, (ANY, who.account)
+        if is_stranger and self._failures["", ANY] >= FAILURES_MAX:
+            return QueuedLine(STRANGER, ANY, ANY, entry.outcome)
         if self._failures[source] >= FAILURES_PER_CALLER_MAX:
-            return QueuedLine(who, entry.peer, "*" if is_stranger else entry.method, entry.outcome, "*")
+            return QueuedLine(who, entry.peer, ANY if is_stranger else entry.method, entry.outcome, ANY)
         self._failures[source] += 1
         if is_stranger:
-            self._failures["", "*"] += 1
+            self._failures["", ANY] += 1
         return entry
 
     def _add(self, entry: QueuedLine) -> None:
@@ -136,6 +172,7 @@ class AuditLog:
 
     def _end_window(self) -> None:
         repeats, self._repeats, self._failures = self._repeats, {}, Counter()
+        self._routine, self._routine_total = {}, 0
         for entry, count in repeats.items():
             if count:
                 self._add(replace(entry, count=count))

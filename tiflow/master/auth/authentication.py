@@ -69,6 +69,8 @@ class Authenticator:
         self._known: dict[str, Principal] = {}  #: by the header of a token that was accepted
         self._streams: dict[Principal, set[asyncio.Timeout]] = {}
         self._questions = 0
+        #: By id, when a token that can expire was last sent to this master, or had an open stream.
+        self.used_at_ms: dict[str, int] = {}
 
     @property
     def is_insecure(self) -> bool:
@@ -82,6 +84,7 @@ class Authenticator:
         if self._indexed[0] is not state.access or self._indexed[1] is not admin:
             self._indexed, self._known = (state.access, admin), {}
             self._tokens = {token.id: token for token in (admin, *self._identity.configured)} | state.tokens
+            self.used_at_ms = {id: at_ms for id, at_ms in self.used_at_ms.items() if id in self._tokens}
         return self._tokens
 
     @property
@@ -96,8 +99,10 @@ class Authenticator:
         principal = self._known.get(header)
         if principal is None or self._indexed[0] is not self._machine.state.access:
             return None
-        if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms():
-            return None
+        if principal.expires_at_ms:
+            now_ms = self.used_at_ms[principal.proof_id] = self._wall_ms()
+            if principal.expires_at_ms <= now_ms:
+                return None
         return principal
 
     def remember(self, header: str, principal: Principal) -> None:
@@ -214,8 +219,12 @@ class Authenticator:
             return ""
         if principal.kind == TASK:
             return "" if self._task_runs(principal.proof_id) else _TASK_ENDED
-        if proof != RENEWAL and 0 < principal.expires_at_ms <= self._wall_ms():
-            return _has_ended(principal, "has expired")
+        if principal.expires_at_ms and proof != RENEWAL:
+            now_ms = self._wall_ms()
+            if proof == "token":
+                self.used_at_ms[principal.proof_id] = now_ms
+            if principal.expires_at_ms <= now_ms:
+                return _has_ended(principal, "has expired")
         if proof == "token" and (token := self.tokens.get(principal.proof_id)):
             if token.is_deleted or not set(principal.projects) <= set(token.projects):
                 return _has_ended(principal, "was for a project that has been deleted")

@@ -20,11 +20,11 @@ from msgspec import Struct
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
-from tiflow.master.auth.identity import DAYS
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc.api.access import Admission, AdmitMaster
 from tiflow.sched.actions.admin.open_join_window import OPEN_MS_MAX
 from tiflow.security.files import write_file
+from tiflow.security.principal import AUTHORITY_DAYS
 from tiflow.security.tls import shown_authorities, trust_on_first_use
 
 FILE_NAME = "open-join.json"
@@ -135,7 +135,7 @@ def _wait_for_authority(config: MasterConfig, secret: bytes) -> None:
                 raise FailedPrecondition(f"data-dir = {config.data_dir}: has {OWN_TLS}/ca.pem, but not its key")
             if founder == config.advertise_addr:
                 _check_no_peer_runs(config)
-                _install(config, secret, Admission(*new_authority(DAYS), _in_an_hour_ms()))
+                _install(config, secret, Admission(*new_authority(AUTHORITY_DAYS), _in_an_hour_ms()))
             else:
                 _install(config, secret, _ask_founder(config, founder, secret))
                 log.warning("master_joined", founder=founder, how="without a token")

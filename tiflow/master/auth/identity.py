@@ -15,16 +15,13 @@ from tiflow.sched.state.access import AccessToken
 from tiflow.security import tokens
 from tiflow.security.files import write_file
 from tiflow.security.local_key import LocalKey
-from tiflow.security.principal import ADMIN, MASTER, Principal
+from tiflow.security.principal import ADMIN, AUTHORITY_DAYS, MASTER, Principal
 from tiflow.security.tls import Credentials, Tls
 
 if TYPE_CHECKING:
     from tiflow.security.certificates import Authority, Paths
 
 ADMIN_TOKEN = "admin-token"  #: name of a file in the data directory
-#: The validity of the certificate that a master signs for itself. It is long enough for a clock that starts at 1970.
-#: A shorter validity would not be safer, because the master holds the CA's key.
-DAYS = 36_500
 
 log = structlog.get_logger()
 
@@ -151,7 +148,7 @@ class MasterIdentity:
             return tls
         if not (security.ca_path or (own / "ca.pem").exists()):
             (own / "ca-key.pem").unlink(missing_ok=True)  # left over from an interrupted start
-            create_authority(own, DAYS)
+            create_authority(own, AUTHORITY_DAYS)
         self.authority = Authority(
             Path(security.ca_path or own / "ca.pem"), Path(security.ca_key_path or own / "ca-key.pem")
         )
@@ -162,7 +159,9 @@ class MasterIdentity:
         config = self._config
         hosts = [self._host, "localhost", "127.0.0.1", *config.http.allowed_hosts, *self._listening_hosts()]
         hosts = [host.rstrip(".") for host in hosts if not is_wildcard(host)]
-        return authority.issue(self._directory / OWN_TLS, MASTER, Principal(MASTER, config.name), hosts, DAYS)
+        return authority.issue(
+            self._directory / OWN_TLS, MASTER, Principal(MASTER, config.name), hosts, AUTHORITY_DAYS
+        )
 
     def _listening_hosts(self) -> list[str]:
         return [parse_address(one, "addr")[0] for one in (self._config.addr, self._config.http_addr) if one]

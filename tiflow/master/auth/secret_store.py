@@ -69,7 +69,8 @@ class SecretStore:
                 values[variable] = self._open(find_secret(self._replica.state, project, source))
         for source in sources.values():
             subject = f"{source} for {user}"
-            self._audit.record(executor.principal, executor.peer, "ReadSecret", "OK", subject, project, repeats=True)
+            who, peer = executor.principal, executor.peer
+            self._audit.record(who, peer, "ReadSecret", "OK", subject, project, counted_as=source)
         return values
 
     async def fetch_keys(self) -> None:

@@ -19,6 +19,7 @@ from tiflow.errors import NotLeader, TiflowError
 from tiflow.master.api.cluster.masters import CLOCKS_SHOWN_MAX
 from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.job_list import job_counts
+from tiflow.master.auth import token_expiry
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring import gauges, refusals
@@ -172,6 +173,8 @@ class MasterMonitoring:
         self.http.write(page)
         self._process.write(page)
         certificate_expiry.write_metrics(page, self._tls)
+        authenticator, wall_ms = self._context.authenticator, self._context.clocks.now_ms()
+        token_expiry.write_metrics(page, authenticator.tokens, authenticator.used_at_ms, wall_ms)
         if leader is not None:
             gauges.write_task_usage(page, await usage.by_project(state, leader.sessions))
         # Followers report this too, so that an autoscaler can ask any master. A stale state would make the autoscaler

@@ -25,7 +25,7 @@ from tiflow.errors import (
 )
 from tiflow.master.api.authorization import authorized, subject_of
 from tiflow.master.api.handlers import Handler
-from tiflow.master.auth.audit import UNKNOWN
+from tiflow.master.auth.audit import ANY, UNKNOWN
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import Allowance, RateLimits
@@ -39,7 +39,7 @@ from tiflow.rpc.api.request import Request
 from tiflow.rpc.api.starts import Start
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security import rights
-from tiflow.security.principal import MASTER, UNVERIFIED, Caller, Principal
+from tiflow.security.principal import ADMIN, MASTER, UNVERIFIED, Caller, Principal
 from tiflow.spec import names
 
 FORWARD_TIMEOUT_S = 15.0
@@ -139,16 +139,18 @@ class RequestRouter:
                 restore_name(error, given, request, caller.current_project)
             raise
         finally:
-            is_routine = principal.kind == MASTER and not right.role
-            if (about and not is_routine) or outcome == PermissionDenied.code:
+            is_internal = principal.kind == MASTER and not right.role
+            if (about and not is_internal) or outcome == PermissionDenied.code:
                 subject, project = about or subject_of(self._context.state, right, request)
                 project = getattr(reply, "project", project)  # this also works for an archived job
                 if isinstance(request, CloneJob) and outcome != PermissionDenied.code:
                     subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
                 if getattr(request, "dry_run", False):
                     subject += " (dry run)"
-                repeats = kind.reads or right.repeats
-                self._audit.record(principal, caller.peer, kind.__name__, outcome, subject, project, repeats=repeats)
+                is_routine = right.is_routine or (kind.reads and right.role != ADMIN)
+                counted_as = ANY if is_routine else ""
+                method = kind.__name__
+                self._audit.record(principal, caller.peer, method, outcome, subject, project, counted_as=counted_as)
 
     async def answers(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> AsyncGenerator[bytes, None]:
         """Yield the encoded answers of a streaming method. See `answer`."""

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
-from tiflow.sched.actions.executor_exclusion import UNSTARTED_FUNCTIONS
+from tiflow.sched.actions.executor_exclusion import FREE_CRASHES, UNSTARTED_FUNCTIONS
 from tiflow.sched.state.cluster import Executor, Faults
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Principal
@@ -100,7 +100,19 @@ def trouble_of(state: State, executor: Executor, session: Session | None, now_ms
     if left_ms:
         fault = _fault_text(state.faults[executor.name])
         return f"gets only the tasks that no other executor can run, for {left_ms // 1_000} s: {fault}"
-    return session.unhealthy or session.stuck
+    return session.unhealthy or session.stuck or _repeated_losses(state, executor, now_ms)
+
+
+def _repeated_losses(state: State, executor: Executor, now_ms: Millis) -> str:
+    """Describe an executor that keeps losing its lease. One successful task ends its exclusion, but not this."""
+    faults = state.faults.get(executor.name)
+    if faults is None or faults.ending is None or faults.count <= FREE_CRASHES:
+        return ""
+    left_s = max(0, faults.check_at_ms - now_ms) // 1_000
+    return (
+        f"keeps losing its lease ({faults.count} times; last time, {ENDINGS[faults.ending]}); check its log, and "
+        f"the load, memory and network of its machine; without another loss, this warning ends in {left_s} s"
+    )
 
 
 def count_unhealthy(state: State, sessions: Mapping[str, Session]) -> int:

@@ -23,7 +23,7 @@ ClientName: TypeAlias = Annotated[str, Meta(pattern="^[0-9a-f]{32}$", max_length
 class OpenCalls(Request[JobInfo], frozen=True):
     """Start a job for the calls that a client submits. The job fails if the client is silent for `ttl_ms`."""
 
-    right = Right(SUBMITTER, submits=True, spec="spec")
+    right = Right(SUBMITTER, submits=True, spec="spec", is_routine=True)
     if_unanswered = "the calls of this job have not been sent, so it is safe to submit them again"
 
     spec: JobSpec  #: its task spec has a count of 0, and describes the first calls

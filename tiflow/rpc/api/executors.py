@@ -44,7 +44,7 @@ class JoinGang(Request[tuple[str, int] | None], frozen=True):
     """Tell the leader that an executor is ready to start its members of a gang, and wait up to WAIT_MS_MAX for the
     other executors. Return the host and the port of rank 0; None if the members must not start yet."""
 
-    right = Right(also=(EXECUTOR,))
+    right = Right(also=(EXECUTOR,), is_routine=True)
     if_unanswered = SAFE
     fence: Count
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0  #: a free port, if the lease has rank 0

@@ -56,7 +56,7 @@ class ListJobs(Request[JobPage], frozen=True):
 
 
 class CancelJob(Request[JobInfo], frozen=True):
-    right = Right(SUBMITTER, also=(TASK,), job="id", uid="uid")
+    right = Right(SUBMITTER, also=(TASK,), job="id", uid="uid", is_routine=True)
     if_unanswered = SAFE
     id: Text
     reason: Text = ""  #: for the history of the job
@@ -148,7 +148,7 @@ class RerunLost(Request[bool], frozen=True):
     Return whether a newer result row will follow. If not, the result can be fetched again, or the job has ended.
     """
 
-    right = Right(SUBMITTER, job="id", uid="uid")
+    right = Right(SUBMITTER, job="id", uid="uid", is_routine=True)
     if_unanswered = SAFE
     id: Text
     uid: Count

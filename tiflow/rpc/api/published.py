@@ -13,7 +13,7 @@ from tiflow.spec.published import NEWEST, Author, ValueBatch, ValuePage
 class Publish(Request[None], frozen=True):
     """Store the checkpoint and the values of a running attempt. A task that is being stopped may still do that."""
 
-    right = Right(SUBMITTER, also=(TASK,), repeats=True, job="batch.author.job_id")
+    right = Right(SUBMITTER, also=(TASK,), is_routine=True, job="batch.author.job_id")
     if_unanswered = SAFE
     batch: ValueBatch
 

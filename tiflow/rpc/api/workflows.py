@@ -22,7 +22,7 @@ class GetSignalTypes(Request[SignalTypes], frozen=True):
 
 
 class SendSignal(Request[None], frozen=True):
-    right = Right(SUBMITTER, job="id", uid="uid")
+    right = Right(SUBMITTER, job="id", uid="uid", is_routine=True)
     if_unanswered = "a repeat can deliver the signal twice, unless it has the same idempotency key"
     id: Text
     name: Text

@@ -33,6 +33,13 @@ def count_crash(state: State, executor: Executor, ending: Ending) -> None:
     _store(state, faults, excluded_ms)
 
 
+def count_lapse(state: State, uid: str) -> None:
+    """Count that an executor has returned after its lease had run out, because long leases have kept it alive."""
+    executor = state.executors.get(uid)
+    if executor is not None and executor.is_alive:
+        count_crash(state, executor, Ending.LEASE_EXPIRED)
+
+
 def count_attempt(state: State, call: Call, executor_uid: str, outcome: Outcome) -> None:
     """Count an attempt that could not start, or end the exclusion of an executor on which an attempt has succeeded.
 

@@ -14,7 +14,9 @@ from tiflow.sched.state.parts import Chore, Work
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DAY_MS, Millis
 
-DEAD_KEPT_MS = 30 * DAY_MS  #: as long as failed jobs are kept, whose logs are found through this row
+#: As long as failed jobs are kept, whose logs are found through this row. While the row exists, its executor can also
+#: renew an expired certificate.
+DEAD_KEPT_MS = 30 * DAY_MS
 
 
 def register(state: State, executor: Executor) -> Executor:

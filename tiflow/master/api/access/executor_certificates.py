@@ -8,14 +8,16 @@ from datetime import timedelta
 from fnmatch import fnmatchcase
 
 from tiflow.base.values import is_loopback, parse_address
-from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from tiflow.master.context import Context
 from tiflow.rpc.api.access import GetAuthority, IssueCertificate
 from tiflow.sched.actions.admin import open_join_window, tokens
+from tiflow.sched.actions.executors import DEAD_KEPT_MS, find_executor
 from tiflow.sched.state.access import JoinedExecutor
 from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, JOIN, RENEWAL, STRANGER, Caller, Principal
 from tiflow.security.tls import covers
+from tiflow.spec.model import DAY_MS
 from tiflow.spec.rules import check_id
 
 RESOLVE_S = 1.0
@@ -47,8 +49,9 @@ class JoinService:
             raise PermissionDenied(f"name = {name}: is the host of a master; use another name")
         revoked_names = (await self._context.read()).revoked_names
         self._authenticator.check(principal)  # it may have been revoked in the meantime
-        if principal.proof == RENEWAL:
-            self._check_renewable(principal)
+        key_digest = hashlib.sha256(request.public_key).digest()
+        if principal.proof == RENEWAL and principal.expires_at_ms <= self._proposer.wall_ms():
+            check_may_return(self._context.state, principal, key_digest)
         if f"{name}/{principal.proof_id}" in revoked_names:
             raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new token")
         key = load_public_key(request.public_key)
@@ -61,7 +64,6 @@ class JoinService:
         if principal.kind == EXECUTOR:
             left_s = principal.expires_at_ms / 1_000 - time.time()
         certificate = authority.sign(key, executor, [host], max(self._ttl, timedelta(seconds=left_s)))
-        key_digest = hashlib.sha256(request.public_key).digest()
         if principal == STRANGER:
             self._check_not_reserved(name)
             await self._proposer.propose(
@@ -74,25 +76,6 @@ class JoinService:
             await self._proposer.propose(tokens.revoke_certificates, name)
             return await self.issue_certificate(request, caller)
         return authority.trusted(), certificate
-
-    def _check_renewable(self, principal: Principal) -> None:
-        """Reject an expired certificate, unless an executor with this key was alive within the last
-        `executor-cert-ttl`.
-
-        Only a leader can declare an executor gone. So an outage of the masters never counts against an executor,
-        whereas the key on a machine that was removed still becomes useless."""
-        now_ms = self._proposer.wall_ms()
-        if now_ms < principal.expires_at_ms:
-            return
-        since_ms = now_ms - self._ttl.total_seconds() * 1_000
-        for executor in self._context.state.executors.values():
-            is_same = executor.name == principal.name and executor.key_id == principal.key_id
-            if is_same and (executor.is_alive or executor.ended_at_ms > since_ms):
-                return
-        raise Unauthenticated(
-            f"the certificate of {principal.name} has expired, and that executor was away for longer than "
-            "executor-cert-ttl, or the cluster was rebuilt without it; it needs a new token"
-        )
 
     def _check_not_reserved(self, name: str) -> None:
         if any(one.role == JOIN and fnmatchcase(name, one.name) for one in self._authenticator.tokens.values()):
@@ -109,6 +92,27 @@ class JoinService:
         if is_loopback(peer) or not any(covers(one, host.strip("[]")) for one in self._hosts):
             return host
         return host if await calls_from(host, peer) else peer
+
+
+def check_may_return(state: State, principal: Principal, key_digest: bytes) -> None:
+    """Raise Unauthenticated unless an expired certificate may be renewed for the key with this digest.
+
+    The executor must still have its row, and must be the last executor that had its name. So the key on a discarded
+    disk becomes useless when another machine takes the name over, and otherwise when the row is deleted. The key must
+    stay the same, so that a copy of an old proof is worth nothing without the key. Revocations are checked earlier.
+    """
+    expired = f"the certificate of {principal.name} has expired"
+    try:
+        executor = find_executor(state, principal.name)
+    except NotFound:
+        raise Unauthenticated(
+            f"{expired}, and the cluster no longer knows that executor, for example because it was away for more "
+            f"than {DEAD_KEPT_MS // DAY_MS} days; it needs a new token"
+        ) from None
+    if executor.key_id != principal.key_id:
+        raise Unauthenticated(f"{expired}, and another executor has had that name since; it needs a new token")
+    if not key_digest.hex().startswith(principal.key_id):
+        raise Unauthenticated(f"{expired}, so it can be renewed only for the same key; another key needs a new token")
 
 
 def _belongs_to_stranger(state: State, name: str, key_digest: bytes) -> bool:

@@ -19,6 +19,7 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
+from tiflow.sched.actions.executor_exclusion import count_lapse
 from tiflow.sched.actions.recovery.long_leases import end_expired, set_cluster_lease
 from tiflow.sched.state.cluster import Ending
 
@@ -64,6 +65,14 @@ class ExecutorLeases:
     def renew(self, uid: str, incarnation: int) -> bool:
         """Renew a lease. Return False if it has already expired."""
         return self.table.grant(uid, incarnation, self._now_s(), self.stretch_ms)
+
+    def resume(self, uid: str, incarnation: int) -> bool:
+        """Like `renew`, for a new session of a known incarnation. A silence beyond the lease counts as a fault."""
+        was_silent = uid in self.table.postponed
+        is_renewed = self.renew(uid, incarnation)
+        if was_silent and is_renewed and not self.is_excused(incarnation):
+            self._proposer.enqueue(partial(count_lapse, uid=uid))
+        return is_renewed
 
     def is_excused(self, incarnation: int) -> bool:
         """See `Absence.excuses`."""

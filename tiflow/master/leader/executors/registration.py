@@ -71,7 +71,7 @@ class Registration:
                 session = Session(hello.uid, hello.incarnation)
                 session.close(pb.LeaderMessage(expired=pb.Expired()))
                 return session
-            if not self._leases.renew(hello.uid, hello.incarnation):
+            if not self._leases.resume(hello.uid, hello.incarnation):
                 raise Unavailable("the leader is ending the expired leases of this executor")
             assert executor is not None
         else:
