@@ -87,9 +87,10 @@ def test_status_warns_before_the_certificate_of_an_executor_expires(new_cluster:
     eventually(lambda: "the certificate of executor e1" in cluster.cli("status", check=False).stdout)
 
 
+@pytest.mark.tier(3)
 def test_an_executor_that_keeps_falling_silent_needs_attention(new_cluster: Callable[..., Cluster], tmp_path: Path):
-    """With one master, the command has a long lease, so the executor's incarnation never ends."""
-    cluster = new_cluster(masters=1, executors=1)
+    """The command has a long lease, so the executor's incarnation never ends."""
+    cluster = new_cluster(masters=1, executors=1, master_config={"keepalive-ttl": "2m"})
     with cluster.client() as client:
         job = start_command(tmp_path / "pids")
 

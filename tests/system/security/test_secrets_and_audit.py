@@ -20,9 +20,7 @@ from tiflow.rpc.api.arguments import JsonArguments
 from tiflow.rpc.api.blobs import RenewPins
 from tiflow.rpc.api.jobs import CloneJob
 from tiflow.rpc.api.starts import StartCall
-from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.task_tokens_and_tickets import task_token
-from tiflow.security.tls import Tls
 
 PASSWORD = "hunter2-" + "9f3a"
 ONCE = {"project": "payroll", "retries": 0, "secrets": {"DB": "payroll/db"}}
@@ -190,7 +188,7 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
 
 def test_the_audit_log_does_not_grow_with_the_number_of_jobs(cluster: Cluster, tmp_path: Path):
     code = "@tiflow.task(secrets={'DB': 'default/db'})\ndef step(number):\n    tiflow.publish('number', number)\n"
-    admin, leader = cluster.client(), cluster.wait_leader()
+    admin = cluster.client()
     admin.secrets.put("default/db", "password")
     admin.apps.deploy(write_app(tmp_path / "app", code, app="busy"))
     step = cluster.client(token=admin.tokens.create("web", "submitter")).function("busy/step")
@@ -198,13 +196,8 @@ def test_the_audit_log_does_not_grow_with_the_number_of_jobs(cluster: Cluster, t
 
     for number in range(150):
         step.start(number).result()
-    with (
-        MasterChannel(
-            [cluster.addresses[leader]], tls=Tls(cluster.tls.ca_path), token=task_token(b"k", 1, 0, 1)
-        ) as late,
-        pytest.raises(tiflow.errors.Unauthenticated),
-    ):
-        late.call(RenewPins())
+    with pytest.raises(tiflow.errors.Unauthenticated):
+        cluster.client(token=task_token(b"key", 1, 0, 1))._masters.call(RenewPins())
     admin.secrets.delete("default/db")
 
     eventually(lambda: cluster.audit(method="DeleteSecret", object="default/db"))

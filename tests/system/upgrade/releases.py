@@ -18,6 +18,7 @@ from tests.support.calls import start_command
 from tests.support.cluster import EARLY, REPOSITORY, Cluster, eventually
 
 RELEASES = released_commits(REPOSITORY)
+PREVIOUS = list(RELEASES)[-1]
 
 
 def lead(cluster: Cluster, name: str) -> None:
@@ -109,3 +110,22 @@ def _load(client: tiflow.Client, stop: Event) -> list[str]:
 
 def _applied_by_all(cluster: Cluster) -> int:
     return min(master.applied_index for master in cluster.client().admin.raft_status())
+
+
+def roll_executors(cluster: Cluster, release: str) -> None:
+    """Restart the executors with a release, one at a time."""
+    admin = cluster.client().admin
+
+    def incarnations() -> set[int]:
+        return {executor.incarnation for executor in admin.executors() if executor.connected}
+
+    for name in cluster.executors:
+        before = incarnations()
+        restart(cluster, name, release)
+        eventually(lambda before=before: incarnations() - before, within_s=60)
+
+
+def versions(cluster: Cluster) -> tuple[set[str], set[str]]:
+    """Return the versions that the masters report, and the versions that the executors report."""
+    admin = cluster.client().admin
+    return {master.version for master in admin.raft_status()}, {executor.version for executor in admin.executors()}

@@ -1,11 +1,5 @@
-"""The data of 0.1.0. These tests stay with that release when newer releases appear.
+"""Release 0.1.0 leaves work behind. This release must finish that work after the cluster has passed through 0.2.0."""
 
-That release leaves work behind, and this release must finish it: from the data directories, from a backup, and from
-the database. Processes of the two releases must refuse each other.
-"""
-
-import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -17,10 +11,8 @@ import pytest
 import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
-from tests.system.storage.test_disaster import restore
 from tests.system.upgrade.releases import cli, extract, patch, restart
-from tiflow.errors import AlreadyExists, FailedPrecondition
-from tiflow.sched.state.cluster import FORMAT_MIN
+from tiflow.errors import AlreadyExists
 
 OLD, NEW = "0.1.0", tiflow.__version__
 SHOP = """
@@ -105,11 +97,15 @@ class OldCluster:
     def cli(self, *args: str) -> subprocess.CompletedProcess[str]:
         return cli(self.tree, "--master-addrs", self.cluster.master_addrs, *args)
 
-    def stop_and_upgrade(self) -> None:
-        for name in ("e1", *self.cluster.masters):
-            if self.cluster.running(name):
-                self.cluster.kill(name, SIGTERM)
-            self.cluster.patch(name, "")
+    def upgrade(self) -> None:
+        """Let a master of 0.2.0 convert its data, and then start a master of this release. The executor stays down."""
+        cluster = self.cluster
+        cluster.kill("e1", SIGTERM)
+        cluster.patch("e1", "")
+        for release in (patch(extract("0.2.0", self.tree.with_name("0.2.0"))), ""):
+            restart(cluster, "m1", release)
+            cluster.wait_leader()
+            eventually(lambda: leader_overview(cluster.client()).format == 2)
 
 
 @pytest.fixture
@@ -117,9 +113,9 @@ def old_cluster(old: Path, tmp_path: Path) -> Iterator[Callable[..., OldCluster]
     """`new_cluster` would wait for the masters with requests of this release, which they refuse."""
     clusters = []
 
-    def start(masters: int, code: str = SHOP, script: str = LEAVE_WORK) -> OldCluster:
+    def start(code: str = SHOP, script: str = LEAVE_WORK) -> OldCluster:
         config = {"metadata": {"retention": "1s", "url": f"sqlite:///{tmp_path}/db"}, "keepalive-stretch-max": "0s"}
-        cluster = Cluster(masters, executors=1, data_dir=tmp_path / "cluster", master_config=config)
+        cluster = Cluster(masters=1, executors=1, data_dir=tmp_path / "cluster", master_config=config)
         clusters.append(cluster)
         Cluster.living.add(cluster)
         site = OldCluster(cluster, old, tmp_path, code)
@@ -163,11 +159,9 @@ for id, seconds in ("same", 3_600), ("changed", 0.04):
 
 
 def test_an_async_workflow_continues_unless_the_new_clock_changes_its_steps(old_cluster):
-    site = old_cluster(1, BIDS, LEAVE_BIDS)
-    site.stop_and_upgrade()
-    for name in ("m1", "e1"):
-        site.cluster.restart(name)
-    site.cluster.wait_leader()
+    site = old_cluster(BIDS, LEAVE_BIDS)
+    site.upgrade()
+    site.cluster.restart("e1")
     same, changed = map(site.cluster.client().job, ("same", "changed"))
     same.signal("sold")
     changed.signal("sold")
@@ -219,11 +213,9 @@ eventually(lambda: steps_of(job).steps[-1].name == "end", within_s=60)
 
 
 def test_an_async_workflow_continues_unless_the_new_cancellation_changes_its_steps(old_cluster):
-    site = old_cluster(1, TRIPS, LEAVE_TRIPS)
-    site.stop_and_upgrade()
-    for name in ("m1", "e1"):
-        site.cluster.restart(name)
-    site.cluster.wait_leader()
+    site = old_cluster(TRIPS, LEAVE_TRIPS)
+    site.upgrade()
+    site.cluster.restart("e1")
     jobs = list(map(site.cluster.client().job, ("same", "overlapped", "canceled", "canceling")))
     same, overlapped, canceled, canceling = jobs
     same.signal("go")
@@ -249,7 +241,6 @@ def finish_jobs(client: tiflow.Client) -> None:
 
 def assert_nothing_is_lost(site: OldCluster) -> None:
     client = site.cluster.client()
-    assert leader_overview(client).format == FORMAT_MIN
     site.cluster.restart("e1")
     site.cluster.cli("executor", "drain", "e1", "--undo", check=True)
 
@@ -264,85 +255,11 @@ def assert_nothing_is_lost(site: OldCluster) -> None:
     assert lines == [f"archived {OLD}", f"charged {OLD}", f"mailed {NEW}", f"queued {NEW}", f"soon {NEW}"]
 
 
-def test_an_upgraded_cluster_finishes_the_work_in_its_data_directories(old_cluster: Callable[[int], OldCluster]):
-    site = old_cluster(1)
-    site.stop_and_upgrade()
-    site.cluster.restart("m1")
-    site.cluster.wait_leader()
+def test_an_upgraded_cluster_finishes_the_work_in_its_data_directories(old_cluster: Callable[..., OldCluster]):
+    site = old_cluster()
+    site.upgrade()
 
     assert_nothing_is_lost(site)
 
     eventually(lambda: leader_overview(site.cluster.client()).metadata.behind == 0)
     assert f"this master runs release {NEW}" in site.cli("job", "list").stderr
-
-
-def test_a_backup_of_0_1_is_restored(old_cluster: Callable[[int], OldCluster], tmp_path: Path):
-    site = old_cluster(1)
-    cluster, backup = site.cluster, str(tmp_path / "backup")
-    site.cli("cluster", "backup", backup).check_returncode()
-    site.stop_and_upgrade()
-    keys = cluster.data_dir("m1").rename(tmp_path / "keys")
-    (tmp_path / "db").unlink()
-
-    place = "--data-dir", str(cluster.data_dir("m1")), "--advertise-addr", cluster.master_addrs
-    cluster.cli(
-        "cluster", "restore", backup, "--keys", str(keys), *place, "--peers", cluster.master_addrs, check=True
-    )
-    cluster.restart("m1")
-    cluster.wait_leader()
-
-    assert_nothing_is_lost(site)
-
-
-def test_a_cluster_is_rebuilt_from_the_database_of_0_1(old_cluster: Callable[[int], OldCluster]):
-    site = old_cluster(1)
-    site.stop_and_upgrade()
-    shutil.rmtree(site.cluster.data_dir("m1"))
-
-    restore(site.cluster)
-    site.cluster.restart("e1")
-    site.cluster.wait_executors(1, within_s=60)
-    client = site.cluster.client()
-    client.secrets.put("default/bank", "north")
-    client.apps.deploy(site.app)
-    client.job("script").cancel()  # only the lost master had its code
-    assert client.admin.resume().paused_workflows == ("order",)
-    client.job("order").resume()
-
-    finish_jobs(client)
-
-
-def test_processes_of_the_two_releases_refuse_each_other_without_harm(old_cluster: Callable[[int], OldCluster]):
-    site = old_cluster(3)
-    cluster = site.cluster
-
-    def last_words(name: str) -> str:
-        assert cluster.wait_exit(name) == 5
-        return cluster.log(name).splitlines()[-1]
-
-    with pytest.raises(FailedPrecondition, match=rf":\d+: .*this master runs release {OLD}"):
-        cluster.client().job("order").cancel()
-    with pytest.raises(FailedPrecondition, match=f"this master runs release {OLD}"):
-        cluster.client().function("shop/report").start()
-    assert f"this master runs release {OLD}" in cluster.cli("status").stderr
-    restart(cluster, "e1", "")
-    assert "upgrade the masters" in last_words("e1")
-    restart(cluster, "m1", "")
-    eventually(lambda: all("supports protocol" in cluster.log(name) for name in cluster.masters))
-
-    site.stop_and_upgrade()
-    for name in cluster.masters:
-        cluster.restart(name)
-    cluster.wait_leader()
-    for command in (["status"], ["job", "cancel", "order"], ["job", "run", "shop/report"]):
-        assert f"this master runs release {NEW}" in site.cli(*command).stderr
-    cluster.patch("e1", patch(site.tree))
-    cluster.restart("e1")
-    assert "upgrade the executor" in last_words("e1")
-
-    cluster.patch("e1", "")
-    assert_nothing_is_lost(site)
-    cluster.client().admin.raft_snapshot()
-    leader = cluster.wait_leader()
-    restart(cluster, leader, patch(site.tree))
-    assert re.search("upgrade it|needs a newer tiflow", last_words(leader))

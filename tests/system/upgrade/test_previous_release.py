@@ -10,10 +10,7 @@ import pytest
 import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, Cluster
-from tests.support.tiers import NOT_APPLICABLE
-from tests.system.upgrade.releases import RELEASES, extract, patch, restart, roll_masters
-
-PREVIOUS = list(RELEASES)[-1]
+from tests.system.upgrade.releases import PREVIOUS, extract, patch, roll_executors, roll_masters, versions
 
 
 @pytest.fixture(scope="module")
@@ -42,14 +39,21 @@ def test_the_public_names_of_the_previous_release_still_exist(old: Path):
 
 
 @pytest.mark.tier(3)
-@pytest.mark.skipif(PREVIOUS == "0.1.0", reason=f"{NOT_APPLICABLE} the upgrade from 0.1.0 stops the cluster")
 def test_a_rolling_upgrade_from_the_previous_release_and_back(new_cluster: Callable[..., Cluster], old: Path):
     patches = dict.fromkeys(("m1", "m2", "m3", "e1", "e2"), patch(old))
-    cluster = new_cluster(masters=3, executors=2, patches=patches)
+    cluster = new_cluster(masters=3, executors=2, patches=patches, tls=True)
+    client, new = cluster.client(), tiflow.__version__
+    earlier = start_command(client, ["echo", "earlier"])
+    earlier.wait(timeout=120)
 
-    roll_masters(cluster, "")
-    for release in ("", patch(old)):
-        for name in cluster.executors:
-            restart(cluster, name, release)
-        assert start_command(cluster.client(), ["true"], count=20).wait(timeout=120).state == "succeeded"
-    roll_masters(cluster, patch(old))
+    for roll, release, expected in (
+        (roll_masters, "", ({new}, {PREVIOUS})),
+        (roll_executors, "", ({new}, {new})),
+        (roll_executors, patch(old), ({new}, {PREVIOUS})),
+        (roll_masters, patch(old), ({PREVIOUS}, {PREVIOUS})),
+    ):
+        roll(cluster, release)
+
+        assert versions(cluster) == expected
+        assert start_command(client, ["true"], count=20).wait(timeout=120).state == "succeeded"
+        assert "earlier" in cluster.cli("job", "logs", earlier.id).stdout

@@ -159,9 +159,8 @@ class MasterIdentity:
         config = self._config
         hosts = [self._host, "localhost", "127.0.0.1", *config.http.allowed_hosts, *self._listening_hosts()]
         hosts = [host.rstrip(".") for host in hosts if not is_wildcard(host)]
-        return authority.issue(
-            self._directory / OWN_TLS, MASTER, Principal(MASTER, config.name), hosts, AUTHORITY_DAYS
-        )
+        own = Principal(MASTER, config.name)
+        return authority.issue(self._directory / OWN_TLS, MASTER, own, hosts, AUTHORITY_DAYS)
 
     def _listening_hosts(self) -> list[str]:
         return [parse_address(one, "addr")[0] for one in (self._config.addr, self._config.http_addr) if one]

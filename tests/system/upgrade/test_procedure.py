@@ -1,6 +1,6 @@
-"""An operator follows "Upgrade from 0.1" in docs/operate/upgrades.md, with three masters, two executors and MariaDB.
+"""An operator follows docs/operate/upgrades.md, with three masters, two executors and MariaDB.
 
-`work_of_0_1` contains the app and the script of the cluster's user. The script checks the results of the jobs, and
+`work` contains the app and the script of the cluster's user. The script checks the results of the jobs, and
 the tests check that each effect has happened exactly once.
 """
 
@@ -14,9 +14,10 @@ from signal import SIGTERM
 
 import pytest
 
+import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.mysql import Server
-from tests.system.upgrade.releases import extract, patch
+from tests.system.upgrade.releases import PREVIOUS, extract, patch, roll_executors, roll_masters, versions
 
 EFFECTS_BEFORE = """
     paid/valid declined/expired inbox/0 inbox/1 trial/opened
@@ -35,13 +36,13 @@ EFFECTS_AFTER = """
 
 
 class Site:
-    """A cluster and a client machine, on which one release is installed at a time."""
+    """A cluster and a client machine. The client and `start` use the release in `installed`."""
 
     def __init__(self, directory: Path, database_url: str) -> None:
         self.directory = directory
-        self.old_release = extract("0.1.0", directory / "0.1.0")
-        self.installed = self.old_release
-        self.work = shutil.copytree(Path(__file__).with_name("work_of_0_1"), directory / "work")
+        self.previous = extract(PREVIOUS, directory / PREVIOUS)
+        self.installed = self.previous
+        self.work = shutil.copytree(Path(__file__).with_name("work"), directory / "work")
         self.book = directory / "book"
         self.cluster = Cluster(
             masters=3,
@@ -87,6 +88,25 @@ class Site:
             assert self.cluster.kill(name, SIGTERM) == 0
             assert "Traceback" not in self.cluster.log(name)
 
+    def begin_work(self) -> None:
+        self.tiflow("secret", "put", "default/bank", input="north")
+        self.tiflow("deploy", "shop")
+        self.python("user.py", "begin")
+
+    def drain_and_queue_work(self) -> None:
+        self.tiflow("executor", "drain", "e1", "e2", "--deadline", "1s", "--wait")
+        self.python("user.py", "queue")
+        assert self.take_effects() == sorted(EFFECTS_BEFORE.split())
+
+    def end_drain(self) -> None:
+        self.python("user.py", "join")
+        self.tiflow("executor", "drain", "e1", "e2", "--undo")
+
+    def finish_work(self) -> None:
+        self.python("user.py", "finish")
+        self.stop()
+        assert self.take_effects() == sorted(EFFECTS_AFTER.split())
+
     def take_effects(self) -> list[str]:
         effects = sorted(self.book.read_text().split())
         self.book.write_text("")
@@ -102,42 +122,53 @@ def site(tmp_path: Path, mysql: Server) -> Iterator[Site]:
 
 
 @pytest.mark.mysql
-def test_all_work_finishes_after_the_upgrade_and_after_the_way_back(site: Site, mysql: Server):
+def test_a_client_of_the_previous_release_finishes_its_work_across_a_rolling_upgrade(site: Site):
     site.start()
-    site.tiflow("secret", "put", "default/bank", input="north")
-    site.tiflow("deploy", "shop")
-    site.python("user.py", "begin")
+    site.begin_work()
 
-    site.tiflow("executor", "drain", "e1", "e2", "--deadline", "1s", "--wait")
-    site.python("user.py", "queue")
-    site.tiflow("cluster", "backup", site.directory / "backup")
-    shutil.copytree(site.cluster.data_dir("m1") / "secret-keys", site.directory / "saved-keys/secret-keys")
+    roll_masters(site.cluster, "")
+    site.drain_and_queue_work()
+    roll_executors(site.cluster, "")
+    site.end_drain()
+
+    assert versions(site.cluster) == ({tiflow.__version__}, {tiflow.__version__})
+    site.finish_work()
+
+
+@pytest.mark.tier(3)
+@pytest.mark.mysql
+def test_work_that_began_after_the_upgrade_finishes_after_the_way_back(site: Site):
+    site.start()
+    roll_masters(site.cluster, "")
+    roll_executors(site.cluster, "")
+    site.installed = REPOSITORY
+    site.begin_work()
+    site.drain_and_queue_work()
+
+    site.installed = site.previous
+    roll_executors(site.cluster, patch(site.previous))
+    site.end_drain()
+    roll_masters(site.cluster, patch(site.previous))
+
+    assert versions(site.cluster) == ({PREVIOUS}, {PREVIOUS})
+    site.finish_work()
+
+
+@pytest.mark.tier(3)
+@pytest.mark.mysql
+def test_work_that_began_on_0_1_finishes_after_both_upgrades(site: Site):
+    site.installed = extract("0.1.0", site.directory / "0.1.0")
+    site.start()
+    site.begin_work()
+    site.drain_and_queue_work()
     site.stop()
-    assert site.take_effects() == sorted(EFFECTS_BEFORE.split())
+    site.installed = site.previous
+    site.start()
+    site.stop()
 
     site.installed = REPOSITORY
     site.start()
-    site.python("user.py", "join")
-    site.tiflow("executor", "drain", "e1", "e2", "--undo")
+    site.end_drain()
     site.tiflow("deploy", "shop")
-    site.python("user.py", "finish")
-    site.stop()
-    assert site.take_effects() == sorted(EFFECTS_AFTER.split())
 
-    site.installed = site.old_release
-    restore_backup(site, mysql)
-    site.start()
-    site.tiflow("executor", "drain", "e1", "e2", "--undo")
-    site.python("user.py", "finish")
-    assert site.take_effects() == sorted(EFFECTS_AFTER.split())
-
-
-def restore_backup(site: Site, mysql: Server) -> None:
-    """Give the masters an empty database and new data directories. The executors keep their directories."""
-    cluster = site.cluster
-    mysql.execute("DROP DATABASE upgraded")
-    mysql.create_database("upgraded")
-    for name, address in cluster.addresses.items():
-        shutil.rmtree(cluster.data_dir(name))
-        place = "--data-dir", cluster.data_dir(name), "--advertise-addr", address, "--peers", cluster.master_addrs
-        site.tiflow("cluster", "restore", site.directory / "backup", "--keys", site.directory / "saved-keys", *place)
+    site.finish_work()

@@ -1,6 +1,6 @@
-"""A user's script, which uses only the API of 0.1.0: `python user.py FUNCTION`.
+"""A user's script, which uses only the API of 0.1.0 and so runs with every release: `python user.py FUNCTION`.
 
-`begin` and `queue` leave work in a cluster. `join` and `finish` continue that work with either release.
+`begin` and `queue` leave work in a cluster. `join` and `finish` continue that work with any release.
 """
 
 import enum
