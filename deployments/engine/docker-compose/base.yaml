@@ -53,6 +53,8 @@ services:
     tmpfs: ["/tmp:mode=1777", "/data:uid=10001,gid=10001"]
     restart: unless-stopped
     stop_grace_period: 20s
+    # By default, Docker keeps the log of a container forever. These are the defaults of [log] file.
+    logging: {driver: json-file, options: {max-size: 100m, max-file: "5"}}
 
   master:
     extends: process

@@ -35,6 +35,7 @@ def test_a_cluster_has_the_masters_and_executors_in_its_name(name: str):
         if service in executors or len(masters) > 1:
             assert peers == command[command.index("--peers" if service in masters else "--join") + 1]
         assert services[service]["read_only"]
+        assert services[service]["logging"]["options"]["max-size"]
         assert "--ca-path=/keys/ca.pem" in services[service]["entrypoint"]
         assert mounts(services[service])["/keys"] == ("keys-masters" if service in masters else f"keys-{service}")
         published += [port["published"] for port in services[service].get("ports", [])]

@@ -98,7 +98,7 @@ class OldCluster:
         return cli(self.tree, "--master-addrs", self.cluster.master_addrs, *args)
 
     def upgrade(self) -> None:
-        """Let a master of 0.2.0 convert its data, and then start a master of this release. The executor stays down."""
+        """Restart the master with 0.2.0, and then with this release. The executor stays down."""
         cluster = self.cluster
         cluster.kill("e1", SIGTERM)
         cluster.patch("e1", "")

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from signal import SIGTERM
+from uuid import uuid4
 
 import pytest
 
@@ -115,7 +116,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path, mysql: Server) -> Iterator[Site]:
-    site = Site(tmp_path, mysql.create_database("upgraded"))
+    site = Site(tmp_path, mysql.create_database(f"upgraded_{uuid4().hex}"))
     Cluster.living.add(site.cluster)
     yield site
     site.cluster.stop()

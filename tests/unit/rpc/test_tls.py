@@ -15,6 +15,7 @@ import pytest
 from tests.support.clocks import VirtualTime
 from tests.support.principals import issue_without_role, named
 from tiflow import Client
+from tiflow.cli.main import main
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
 from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.security import certificates, guest
@@ -150,6 +151,13 @@ def test_what_a_master_signs_with_a_wrong_clock_is_valid_later(
     with open_channel(serve(tls), tls, []) as channel, pytest.raises(grpc.RpcError) as caught:
         channel.unary_unary("/any/method")(b"", timeout=30)
     assert caught.value.code().name == "UNIMPLEMENTED"
+
+
+def test_the_ca_of_the_command_lasts_as_long_as_the_own_ca_of_a_master(tmp_path: Path):
+    assert main(["cert", "ca", str(tmp_path)]) == 0
+
+    left = certificates.Authority.in_directory(tmp_path).certificate.not_valid_after_utc - datetime.now(UTC)
+    assert round(left / timedelta(days=1)) == AUTHORITY_DAYS
 
 
 def test_other_failures_are_not_explained_by_certificates(tls: Tls, serve: Callable[[Tls], str]):
