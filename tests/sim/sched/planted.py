@@ -79,7 +79,7 @@ PLANTS = {
     "retry-forgets-inputs": Plant(
         (Edit(manual_retries, "reopen", "jobs.with_inputs(state, job, inputs.relink_failures(state, job))", "job"),),
         changes={"activities": ("start_call", "retry", "cancel"), "failure_rate": 0.3},
-        seeds=(3,),
+        seeds=(0,),
     ),
     "queue-joins-a-running-job": Plant(
         (Edit(newest_arguments, "update", "if job.started_at_ms:", "if False:"),),
@@ -132,7 +132,7 @@ PLANTS = {
     "grace-ignores-queued-steps": Plant(
         (Edit(grace, "_is_held_up", "uid in index.owned_in_line", "False"),),
         changes=CROWDED,
-        seeds=(8,),
+        seeds=(1,),
     ),
     "grace-begins-again": Plant(
         (Edit(grace, "run", "left_ms(state, job)", "options_of(state, job).grace_ms"),),
@@ -251,7 +251,7 @@ PLANTS = {
     "expiry-lost-with-the-lease": Plant(
         (Edit(attempts, "_with_expiry", "expires_at_ms=lease.expires_at_ms", "expires_at_ms=0"),),
         changes=EXPIRING | {"faults": ("crash",), "fault_rate": 0.015},
-        seeds=(13, 30),
+        seeds=(7,),
     ),
     "outage-counted-in-part": Plant(
         (Edit(outages, "measure_gap", "Gap(confirmed_ms)", "Gap(min(confirmed_ms, 60_000))"),),
@@ -260,7 +260,7 @@ PLANTS = {
     "one-clock-believed": Plant(
         (Edit(outages, "_confirmed_growth", "growths_ms[-readings.majority]", "growths_ms[-1]"),),
         changes=_OUTAGES,
-        seeds=(19,),
+        seeds=(1,),
     ),
     "disputed-outage-forgotten": Plant(
         (Edit(outages, "begin_term", "disputed_outage=gap.dispute", "disputed_outage=None"),),

@@ -108,17 +108,20 @@ async def test_routine_calls_are_counted_and_hide_no_other_call(log: Log):
     assert {("WatchJob", "payroll:job"), ("StartCall", "shop/refund"), ("DeleteJob", "job-1")} <= found
 
 
-async def test_many_callers_cannot_flood_the_log_either(log: Log, monkeypatch: pytest.MonkeyPatch):
+async def test_many_functions_or_tasks_neither_flood_the_log_nor_hide_their_caller(
+    log: Log, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(module, "ROUTINE_MAX", 5)
     monkeypatch.setattr(module, "FAILURES_PER_CALLER_MAX", 5)
     async with recording() as record:
         for number in range(100):
-            record(Principal(USER, str(number)), "::1", "WatchJob", "OK", "job", counted_as=ANY)
+            record(OPS, "::1", "StartCall", "OK", f"shop/f{number}", counted_as=f"shop/f{number}")
             record(Principal(TASK, str(number), projects=("shop",)), "::1", "PauseJob", "NOT_FOUND", "job")
 
     lines = log.records()
 
     assert (len(lines), sum(line["count"] for line in lines)) == (14, 200)
+    assert {line["principal"] for line in lines if line["method"] == "StartCall"} == {"ops"}
 
 
 async def test_records_wait_for_a_blocked_log_and_a_loss_is_recorded(log: Log, monkeypatch: pytest.MonkeyPatch):

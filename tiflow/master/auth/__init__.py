@@ -8,8 +8,8 @@ A call then goes through these steps:
 
 1. A gate receives it before its body is read: `gate` on the gRPC port, and `web_gate` on the HTTP ports.
 2. `authentication` turns the token or the certificate into a principal, and checks that this proof has neither
-   expired nor been revoked. It also ends open streams when their proof becomes invalid. `token_expiry` notes
-   which tokens are in use, so that their end can be announced.
+   expired nor been revoked. It also ends open streams when their proof becomes invalid. `token_expiry` reports
+   the tokens that are in use and expire soon.
 3. The role of the principal is checked against the right of the method (`tiflow.security.rights`), and
       `rate_limits` makes the call wait if its caller has too many calls in progress.
 4. A follower passes the call to the leader, with the principal in its metadata (`forwarding`).

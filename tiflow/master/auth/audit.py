@@ -141,8 +141,8 @@ class AuditLog:
             entry = QueuedLine(who, peer, entry.method, entry.outcome, counted_as, entry.project)
             if entry in self._repeats:
                 return entry
-        if self._routine_total >= ROUTINE_MAX:
-            return QueuedLine(Principal(who.kind, ANY), ANY, entry.method, entry.outcome, ANY)
+        if self._routine_total >= ROUTINE_MAX:  # the caller stays, or it could hide behind a flood of its own
+            return QueuedLine(who, ANY, entry.method, entry.outcome, ANY)
         self._routine[source] = listed + 1
         self._routine_total += 1
         return entry
