@@ -108,9 +108,7 @@ async def test_routine_calls_are_counted_and_hide_no_other_call(log: Log):
     assert {("WatchJob", "payroll:job"), ("StartCall", "shop/refund"), ("DeleteJob", "job-1")} <= found
 
 
-async def test_many_functions_or_tasks_neither_flood_the_log_nor_hide_their_caller(
-    log: Log, monkeypatch: pytest.MonkeyPatch
-):
+async def test_a_flood_of_functions_or_tasks_does_not_hide_its_caller(log: Log, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "ROUTINE_MAX", 5)
     monkeypatch.setattr(module, "FAILURES_PER_CALLER_MAX", 5)
     async with recording() as record:
