@@ -245,7 +245,7 @@ PLANTS = {
     "shared-process-has-several-leases": Plant(
         (Edit(long_leases, "durations_ms", "uid: by_allocation[allocation]", "uid: state.calls[uid].lease.ttl_ms"),),
         changes=LONG_LEASES | {"functions": ("async",)},
-        seeds=(206,),
+        seeds=(240,),
     ),
     # time
     "expiry-lost-with-the-lease": Plant(

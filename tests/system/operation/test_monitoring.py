@@ -14,7 +14,10 @@ from tests.system.deploy.tools import ENGINE, run, tool
 from tiflow.rpc.api.access import CreateToken
 from tiflow.security.tokens import new_token, parse
 
-PATCH = "from tiflow.master.monitoring import refusals; refusals.INTERVAL_S = 0.05"
+PATCH = """
+from tiflow.master.monitoring import refusals; refusals.INTERVAL_S = 0.05
+from tiflow.master.auth import token_expiry; token_expiry.LIFETIME_MS_MIN = 0
+"""
 TOKEN = new_token()
 SUCCEEDED = 'tasks_ended_total{outcome="succeeded",project="default"}'
 
@@ -95,6 +98,9 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     assert metrics(http[old])[SUCCEEDED] == 0
     assert total(cluster, "raft_leader_changes_total") >= 2
     client.admin.raft_snapshot()
+    ending = client.tokens.create("web", "metrics", ttl=1)
+    eventually(lambda: get(http[cluster.wait_leader()], "/metrics", ending)[0] == 401)
+    assert total(cluster, f'token_expiry_timestamp_seconds{{token="{parse(ending)[0]}"}}')
     eventually(lambda: check_names(scrape(http[cluster.wait_leader()]), scrape(executor)) or 1)
 
     # the last follower never sees another term
