@@ -38,7 +38,11 @@ BENCHMARKS = {
         "200,000 waiting calls: memory, idle CPU, deploys, draining, restarts, and a starved leader",
         "--calls 500 --seconds 1 queued",
     ),
-    "scale": Benchmark("masters with up to a million jobs and 1,000 executors", "--seconds 2 --niceness 0 20000x3"),
+    "aged": Benchmark(
+        "a cluster with a full archive, a million logs and a long backlog, compared with a new cluster",
+        "--scale 0.002 --seconds 2 --rounds 1 --settle 2 --json .tools/peers/aged-brief.json",
+    ),
+    "scale": Benchmark("masters with up to 1,000 executors", "--seconds 2 --niceness 0 3"),
     "sustained": Benchmark(
         "ten minutes at the full rate of `start`, with TLS and archiving",
         "--seconds 3 --short-runs 1",

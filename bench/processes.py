@@ -69,5 +69,14 @@ def memory_mib(pids: Iterable[int]) -> float:
 
 
 def rss_mb(pid: int) -> float:
+    return _status_mib(pid, "VmRSS:")
+
+
+def peak_mib(pid: int) -> float:
+    """Return the highest resident memory of a process since its start."""
+    return _status_mib(pid, "VmHWM:")
+
+
+def _status_mib(pid: int, field: str) -> float:
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return sum(int(line.split()[1]) for line in lines if line.startswith("VmRSS:")) / 1_024
+    return sum(int(line.split()[1]) for line in lines if line.startswith(field)) / 1_024

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from bench import MISSED_GOAL
 from bench.backlog.shop import POOL, Backlog, Shop, open_shop
-from bench.scale.__main__ import restart_s
+from bench.restarts import restart_leader_s
 from tests.support.memory import CALL_BYTES_MAX, WORKFLOW_BYTES_MAX
 
 BACKLOGS = {
@@ -84,7 +84,7 @@ def measure(state: str, calls: int, duration_s: float) -> Iterator[Figure]:
         for name, time_ms in shop.request_times_ms().items():
             yield Figure(f"{name} (ms)", time_ms, most=2 * usual_ms[name])
         elections = shop.term() - term
-        yield Figure("restart of the killed leader (s)", restart_s(shop.cluster, shop.leader()), most=10)
+        yield Figure("restart of the killed leader (s)", restart_leader_s(shop.cluster), most=10)
 
         term, own_bytes = shop.term(), shop.own_bytes() / calls
         most = WORKFLOW_BYTES_MAX if state == "workflows" else CALL_BYTES_MAX

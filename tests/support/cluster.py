@@ -213,6 +213,7 @@ class Cluster:
         before: Callable[[str], Sequence[str]] = lambda name: (),
         patches: Mapping[str, str] | None = None,
         shared: bool = False,
+        ports: Sequence[int] | None = None,
     ) -> None:
         """Prepare the cluster; `start` runs it.
 
@@ -225,6 +226,7 @@ class Cluster:
             before: returns the words in front of the command of a process, by its name.
             patches: code for `patch`, by the name of the process.
             shared: this is the cluster of tests/api, the only cluster that may start outside tests/system.
+            ports: the `ports` of an earlier cluster whose data is in `data_dir`; None: free ports.
         """
         self._shared = shared
         self.failed = False  #: whether the test has failed; then the directory is kept
@@ -248,7 +250,7 @@ class Cluster:
         self.tls = self._authority() if tls else None
         self._network = network
         self._insecure = insecure or (network is not None and not tls)
-        ports = free_ports(2 * masters)
+        self.ports = ports = ports or free_ports(2 * masters)
         names = [f"m{number + 1}" for number in range(masters)]
         self.addresses = {name: f"{self._host(name)}:{port}" for name, port in zip(names, ports, strict=False)}
         self.http_addresses = {
