@@ -17,6 +17,7 @@ Samples = dict[str, dict[str, list[float]]]  #: by the row of the report, and th
 
 WARM_UP_S_MAX = 5.0  #: of a load, until its first jobs are archived and make others expire
 PAGE_ROUNDS = 5  #: for each round
+PAGE_PAUSE_SHARE = 1 / 60  #: of `Options.seconds`
 QUIET_S_MAX = 5.0
 QUIET_SHARE = 0.2  #: of a core. A cluster that uses more without any jobs is still busy with its start
 
@@ -100,6 +101,8 @@ class Comparison:
     def pages(self) -> None:
         self._report("pages")
         for name, shop in self._turns(PAGE_ROUNDS * self._options.rounds):
+            shop.call()  # A change and a pause keep the masters from repeating a cached answer.
+            time.sleep(PAGE_PAUSE_SHARE * self._options.seconds)
             pages = {
                 "dashboard_ms": partial(shop.open_dashboard, shop.leader()),
                 "list_ms": shop.list_jobs,

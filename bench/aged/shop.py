@@ -45,6 +45,7 @@ class Shop:
         token = admin.tokens.create(f"web-{time.time_ns()}", "submitter")
         self._web = tiflow.Client(cluster.master_addrs, token=token)
         self._viewer_token = admin.tokens.create(f"viewer-{time.time_ns()}", "viewer")
+        self._tls = ssl.create_default_context(cafile=cluster.tls.ca_path)
         self._first_term = self._term()
 
     def close(self) -> None:
@@ -123,8 +124,7 @@ class Shop:
     # ---- pages
 
     def open_dashboard(self, master: str) -> None:
-        tls = ssl.create_default_context(cafile=self.cluster.tls.ca_path)
-        http = Http(self.cluster.http_addresses[master], tls, self._viewer_token)
+        http = Http(self.cluster.http_addresses[master], self._tls, self._viewer_token)
         for path in DASHBOARD:
             http("GET", f"{path}?consistency=available")
 

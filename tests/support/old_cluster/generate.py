@@ -84,12 +84,10 @@ def grow_old(cluster: Cluster, amounts: Amounts, report: Callable[[str], None] =
 
 def start(cluster: Cluster) -> None:
     """Start all processes, like `Cluster.start`, but allow them the time to load their data."""
-    for name in cluster.masters:
+    for name in *cluster.masters, *cluster.executors:
         cluster.restart(name)
     cluster.wait_leader(START_S)
     eventually(lambda: len(cluster.status()) == len(cluster.masters), START_S)
-    for name in cluster.executors:
-        cluster.restart(name)
     cluster.wait_executors(len(cluster.executors), START_S)
 
 

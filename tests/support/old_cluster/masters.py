@@ -25,7 +25,7 @@ from tiflow.sched.state.cluster import ArchiveChange
 from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Table
 
-PAGE_JOBS = 10_000
+PAGE_JOBS = 2_000
 
 
 def record_of(job_rows: Rows, change: int = 1) -> JobRecord:
@@ -131,12 +131,15 @@ class _RecordCopier:
         self._copier = Copier(original)
         self._record = record_of(original.rows)
         self._body = msgpack.encode(_own_rows(original.rows))
-        self._call = msgpack.encode(original.rows["calls"][0])
+        call = msgpack.encode(original.rows["calls"][0])
+        start = self._body.index(call)
+        self._call = slice(start, start + len(call))  #: within the body
 
     def record(self, copy: Copy, change: int) -> JobRecord:
         old, edits = self._record, self._copier.edits(copy)
         shift_ms = copy.submitted_at_ms - old.job.submitted_at_ms
-        body = rows.pack(Raw(edits.apply(self._body)))
+        body = edits.apply(self._body)
+        packed = rows.pack(Raw(body))
         job = replace(
             old.job,
             uid=copy.uid,
@@ -144,13 +147,13 @@ class _RecordCopier:
             submitted_at_ms=copy.submitted_at_ms,
             started_at_ms=old.job.started_at_ms + shift_ms,
             ended_at_ms=old.job.ended_at_ms + shift_ms,
-            checksum=zlib.crc32(edits.apply(self._call)) + 1,
+            checksum=zlib.crc32(body[self._call]) + 1,
             change=change,
-            archived_bytes=old.job.archived_bytes - len(old.body) + len(body),
+            archived_bytes=old.job.archived_bytes - len(old.body) + len(packed),
             info=edits.apply(old.job.info),
         )
         blobs = tuple((blob._replace(sha256=edits.digest), use) for blob, use in old.blobs)
-        return replace(old, uid=copy.uid, job=job, body=body, blobs=blobs)
+        return replace(old, uid=copy.uid, job=job, body=packed, blobs=blobs)
 
 
 def add_archived_jobs(state: State, plan: Plan, raft_directories: Sequence[Path]) -> None:

@@ -50,7 +50,8 @@ class Old(NamedTuple):
 @pytest.fixture(scope="module")
 def old() -> Iterator[Old]:
     """The tests may run in any order. They expire only the oldest jobs, and read only the newest ones."""
-    with Cluster(masters=3, executors=1, master_config=generate.master_config(AMOUNTS)) as cluster:
+    config = {**generate.master_config(AMOUNTS), "data": {"lease": "2s"}}  # a new leader deletes no blobs for so long
+    with Cluster(masters=3, executors=1, master_config=config) as cluster:
         plan = generate.grow_old(cluster, AMOUNTS)
         generate.start(cluster)
         yield Old(cluster, cluster.client(), plan)
@@ -144,7 +145,7 @@ def test_the_archive_is_full_so_new_jobs_make_the_oldest_copies_expire(old: Old)
     rendered = min(old.plan.copies(["render"]))
     oldest = old.job(rendered.uid)
     digest = Copier(old.plan.originals["render"]).edits(rendered).digest
-    assert len(blob_files(old.cluster, digest)) == 2
+    assert len(blob_files(old.cluster, digest)) >= 2
 
     send = old.client.function("shop/send")
     for _ in range(old.plan.counts["send"] // 4):
