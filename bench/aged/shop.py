@@ -22,7 +22,6 @@ from tests.support.old_cluster import generate, originals
 from tests.support.old_cluster.generate import Amounts
 from tests.support.old_cluster.originals import APP, TEXT
 from tests.support.rest import Http
-from tiflow.errors import TiflowError
 
 EXECUTOR, SLOTS = "e1", 4
 JOBS_PER_S, THREADS = 100, 20
@@ -60,7 +59,7 @@ class Shop:
             arguments.append(TEXT)
         try:
             self._web.function(f"{APP}/{function}").start(*arguments).result(timeout=RESULT_S)
-        except (TiflowError, TimeoutError) as error:
+        except Exception as error:  # noqa: BLE001  reported in the table
             self.failed_calls.append(f"{function}: {error!r}")
 
     def fail_refunds(self, jobs: int) -> None:

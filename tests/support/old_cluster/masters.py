@@ -98,7 +98,9 @@ def add_waiting_jobs(state: State, plan: Plan) -> None:
 
 def _add_release(state: State, plan: Plan, deploy: int) -> None:
     version = _real_version(plan)
-    release = replace(state.releases[APP, version], at_ms=plan.deployed_at_ms(deploy))
+    # The leader checks each hour whether an old release is still needed, and these checks are spread over the hour.
+    check_at_ms = state.clock.now_ms + state.bounds.unused_kept_ms * (deploy + 1) // plan.deploys
+    release = replace(state.releases[APP, version], at_ms=plan.deployed_at_ms(deploy), check_at_ms=check_at_ms)
     templates = [state.templates[name, version] for name in release.functions]
     for name, some in _with_version(state, {"templates": templates, "releases": [release]}, version, deploy).items():
         for row in some:

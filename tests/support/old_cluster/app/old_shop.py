@@ -43,7 +43,7 @@ def follow_up(order: str) -> str:
     return send(order)
 
 
-@tiflow.task
+@tiflow.task(lease="5s")  # By default, the task would soon get a long lease, which hides a silence.
 def watch() -> None:
     """Keep an executor busy. Only an executor with a running task gives up its lease when it is not renewed."""
     time.sleep(24 * 3_600)
