@@ -110,7 +110,8 @@ class Comparison:
             }
             for row, read in pages.items():
                 began_s = time.perf_counter()
-                read()
+                with shop.counting_failure(row):
+                    read()
                 self._add(row, name, 1_000 * (time.perf_counter() - began_s))
 
     def before_faults(self) -> None:

@@ -52,15 +52,21 @@ class Shop:
 
     # ---- acting
 
+    @contextmanager
+    def counting_failure(self, what: str) -> Iterator[None]:
+        """Count an error as a failed call, so that the run continues."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  reported in the table
+            self.failed_calls.append(f"{what}: {error!r}")
+
     def call(self, function: str = "send") -> None:
         """Start a job, and read its result."""
         arguments = [f"order-{next(self._orders)}"]
         if function == "send":
             arguments.append(TEXT)
-        try:
+        with self.counting_failure(function):
             self._web.function(f"{APP}/{function}").start(*arguments).result(timeout=RESULT_S)
-        except Exception as error:  # noqa: BLE001  reported in the table
-            self.failed_calls.append(f"{function}: {error!r}")
 
     def fail_refunds(self, jobs: int) -> None:
         for number in range(jobs):
@@ -70,8 +76,9 @@ class Shop:
     def long_task(self) -> Iterator[None]:
         job = self._web.function(f"{APP}/watch").options(unique="watch").start()
         yield
-        job.cancel(force=True)
-        job.wait()
+        with self.counting_failure("watch"):
+            job.cancel(force=True)
+            job.wait()
 
     @contextmanager
     def load(self) -> Iterator[Callable[[], int]]:
@@ -97,7 +104,8 @@ class Shop:
 
     def write_snapshots(self) -> None:
         """Make one master after another write a snapshot."""
-        self.cluster.client(timeout=generate.START_S).admin.raft_snapshot()
+        with self.counting_failure("snapshot"):
+            self.cluster.client(timeout=generate.START_S).admin.raft_snapshot()
 
     def restart_executor(self) -> float:
         """Kill the executor. Return the seconds from its new start until it has run a job."""
