@@ -12,7 +12,7 @@ copied with other ids, arguments, versions and times. So the generated data has 
     originals.py    deploys the app, runs the originals, and reads what they have left
     copies.py       decides which copies there are, and turns the data of an original into the data of a copy
     masters.py      writes the replicated state and the archive
-    executor.py     writes the large results and the records of attempts
-    logs.py         writes the logs
+    executor.py     writes the large results, the logs and the records of attempts
+    index.py        changes the index of the executor
     generate.py     runs these steps; import it to use this package
 """

@@ -3,15 +3,16 @@
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from hashlib import sha256
 from itertools import cycle, islice
 from pathlib import Path
 
 from tests.support.old_cluster.copies import Copy, Plan, blob_of
-from tests.support.old_cluster.logs import OldLog, write_logs
+from tests.support.old_cluster.index import apply_changes, history_in
 from tests.support.old_cluster.originals import ENDED_KINDS
-from tiflow.exec.data import layout
+from tiflow.exec.data import layout, logs
+from tiflow.exec.data.index.changes import Change, LogKey, Stored, Written
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.store.files import BlobFiles
 
@@ -50,9 +51,19 @@ def add_results(plan: Plan, data_dir: Path, master_dirs: Sequence[Path]) -> None
 
 
 def add_logs(plan: Plan, data_dir: Path, count: int) -> None:
-    """Give the newest jobs their logs."""
-    copies = _newest(plan, count)
-    write_logs(data_dir, (OldLog(one.uid, one.submitted_at_ms, plan.originals[one.kind].logs) for one in copies))
+    """Give the newest jobs their logs, and tell the index about the files of `add_results`."""
+    apply_changes(data_dir, _changes_of_index(plan, data_dir, history_in(data_dir), count))
+
+
+def _changes_of_index(plan: Plan, data_dir: Path, history: int, log_count: int) -> Iterator[Change]:
+    for copy in plan.copies(["render"]):
+        with suppress(FileNotFoundError):
+            status = os.stat(layout.result_path(str(data_dir), copy.uid, 0, 1))
+            yield Stored(copy.uid, DEFAULT_PROJECT, status.st_blocks * 512)
+    for copy in _newest(plan, log_count):
+        for stream, data in plan.originals[copy.kind].logs.items():
+            key, at_ms = LogKey(copy.uid, history, 0, 1, stream), copy.submitted_at_ms
+            yield Written(key, at_ms, logs.chunk(data, at_ms))
 
 
 def add_attempts(plan: Plan, data_dir: Path, count: int) -> None:

@@ -22,7 +22,7 @@ START_S = 300.0  #: time limit for the start of old masters and executors
 
 
 class Amounts(NamedTuple):
-    """What an old cluster has. The defaults fill the archive, the logs and `attempts.db` to their default limits."""
+    """What an old cluster has. The defaults fill the archive and `attempts.db` to their default limits."""
 
     archive_bytes: int = ArchiveConfig().size_max.bytes  #: calls of `send` fill what the other jobs leave free
     large_results: int = 200_000

@@ -14,6 +14,7 @@ from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.old_cluster import generate, masters, originals
 from tests.support.old_cluster.copies import Copier, Copy, Plan, version_of
 from tests.support.old_cluster.originals import ENDED_KINDS, ORDER, TEXT
+from tests.support.task_logs import logs_in
 from tiflow.master.archive import rows
 from tiflow.meta.archive_file import ArchiveFile
 
@@ -24,7 +25,7 @@ AMOUNTS = generate.Amounts(
     delayed_jobs=5,
     sleeping_workflows=4,
     deploys=3,
-    logs=50,
+    logs=1_000,
     attempts=50,
     rare_failures=2,
 )
@@ -146,12 +147,15 @@ def test_the_archive_is_full_so_new_jobs_make_the_oldest_copies_expire(old: Old)
     oldest = old.job(rendered.uid)
     digest = Copier(old.plan.originals["render"]).edits(rendered).digest
     assert len(blob_files(old.cluster, digest)) >= 2
+    assert logs_in(old.cluster.data_dir("e1"), rendered.uid)
 
     send = old.client.function("shop/send")
     for _ in range(old.plan.counts["send"] // 4):
         send.start(ORDER, TEXT).result()
 
     eventually(lambda: not blob_files(old.cluster, digest))
+    eventually(lambda: not logs_in(old.cluster.data_dir("e1"), rendered.uid))
+    eventually(lambda: not (old.cluster.data_dir("e1") / f"results/{rendered.uid}").exists())
     with pytest.raises(tiflow.NotFound):
         oldest.info()
     eventually(lambda: sum(leader_overview(old.client).jobs.values()) == len(old.client.jobs(limit=1_000)))

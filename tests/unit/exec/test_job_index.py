@@ -197,8 +197,8 @@ async def test_short_logs_can_be_removed_from_a_disk_without_a_free_byte(opened:
         index = await opened(disk)
         for uid in range(1, 6_000):
             run_task(index, uid, bytes(2_100))
-            if uid % 1_000 == 0:
-                await complete(index)
+            if uid % 500 == 0:
+                await index.scan_slice()
         await index.close()
         assert 0.9 < (disk / "index/jobs.db").stat().st_size / index.usage.log_bytes < 1.1
         Ballast(disk).leave(0)
