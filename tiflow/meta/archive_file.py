@@ -21,13 +21,14 @@ from msgspec.structs import astuple, replace
 
 from tiflow.errors import Unavailable
 from tiflow.meta import archive_schema
+from tiflow.meta.archive_blobs import BlobFeed, BlobFeeds
 from tiflow.meta.archive_expiry import Expiry, Keep
 from tiflow.meta.archive_schema import ArchiveConnection
-from tiflow.meta.job_records import PAGE_JOBS, Written, decode_blobs, read_records, write_records
+from tiflow.meta.job_records import PAGE_JOBS, Written, read_records, write_records
 from tiflow.meta.queries import MirrorReader
 from tiflow.meta.records import ArchivedJob, JobRecord
 from tiflow.meta.sql import SqlConnection, delete_in, names, reason, scalar, select_in, write_rows
-from tiflow.spec.data.blobs import Key, Use
+from tiflow.spec.data.blobs import Use
 from tiflow.spec.model import Blob, Millis
 
 FILE_NAME: Final = "archive.db"
@@ -93,6 +94,7 @@ class ArchiveFile:
         self._idle: list[ArchiveConnection] = []  #: open connections that no thread is using
         self._has_tables = False
         self._sweep: _Sweep | None = None  #: a restart leaves the rest to the next move of the horizon
+        self._feeds = BlobFeeds()
         self.history = MirrorReader(self._reading)
 
     def extent(self) -> Extent:
@@ -107,11 +109,12 @@ class ArchiveFile:
         self._create_tables()
         records = [record for _, record in page.changes]
         changes = [(number, record.uid, record.is_deleted) for number, record in page.changes]
-        with self._transaction("BEGIN IMMEDIATE") as connection:
+        with self._feeds.transaction(), self._transaction("BEGIN IMMEDIATE") as connection:
             old = _extent(connection)
             written = write_records(connection, records)
-            _write_blobs(connection, records, written)
-            _write_code_uses(connection, records, written)
+            with self._feeds.noting(connection, records, written):
+                _write_blobs(connection, records, written)
+                _write_code_uses(connection, records, written)
             write_rows(connection, "changes", ("number", "uid", "is_deleted"), changes)
             horizon = max(old.horizon, page.horizon, (page.to // HORIZON_STEP - 1) * HORIZON_STEP)
             if horizon > old.horizon:
@@ -150,24 +153,11 @@ class ArchiveFile:
             lowest, highest = connection.execute(query, numbers).fetchone()
         return lowest or 0, highest or 0
 
-    def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
-        """Return the blobs of all archived jobs, except the spare blobs of jobs that ended by `ended_after_ms`.
-
-        Each blob is listed once per use, with the end time of the last job that uses it in this way.
-        """
-        is_listed, parameters = "use > ? OR ended_at_ms > ?", [int(Use.SPARE), ended_after_ms]
-        columns = "project, sha256, size_bytes, use"
-        of_jobs = f"SELECT {columns}, max(ended_at_ms) FROM job_blobs WHERE {is_listed} GROUP BY {columns}"
-        of_code = f"SELECT project, blobs, use, ended_at_ms FROM code_uses NATURAL JOIN job_code WHERE {is_listed}"
-        ends_ms: dict[tuple[Key, Use], Millis] = {}
-        with self._transaction() as connection:
-            for project, sha256, size_bytes, use, ended_at_ms in connection.execute(of_jobs, parameters):
-                ends_ms[Key(project, Blob(sha256, size_bytes)), Use(use)] = ended_at_ms
-            for project, encoded_blobs, use, ended_at_ms in connection.execute(of_code, parameters):
-                for blob in decode_blobs(encoded_blobs):
-                    key = Key(project, blob), Use(use)
-                    ends_ms[key] = max(ends_ms.get(key, 0), ended_at_ms)
-        return [(key, use, ended_at_ms) for (key, use), ended_at_ms in ends_ms.items()]
+    def read_blobs(self, feed: BlobFeed) -> None:
+        """Add the next page to a feed, unless the feed is complete. From now on, writes add their changes, too."""
+        if not feed.is_complete:
+            with self._feeds.transaction(feed), self._transaction() as connection:
+                feed.read_page(connection)
 
     def expirable(
         self, now_ms: Millis, keep: Keep, size_bytes_max: int, kept: Container[int], limit: int
@@ -186,6 +176,7 @@ class ArchiveFile:
 
     def set_aside(self) -> None:
         """Rename the file, and begin an empty archive."""
+        self._feeds.close()
         self.close()
         for suffix in ("-shm", "-wal", ""):
             path = Path(f"{self.path}{suffix}")

@@ -2,6 +2,7 @@
 
     <root>/<project>.<secret>.<history>/<sha256>     a complete blob
     <root>/<project>.<secret>.<history>/….tmp        a blob that is still arriving
+    <root>/heir                                      the history that has last inherited blobs, until another one opens
 
 Each directory belongs to one history of one cluster (`sched.state.cluster.History`), and only that history uses and
 removes its files. A restored cluster gets hard links to the blobs of the histories from which it descends. A restore
@@ -27,6 +28,7 @@ SYNC_BYTES = 16 << 20  #: sync after this many bytes; a longer write queue would
 SPARE_BYTES_MAX = 1 << 30  #: a twentieth of the disk, up to this limit, is left free for results and logs
 
 _is_digest = re.compile("[0-9a-f]{64}").fullmatch
+_DRAFT_SUFFIX = f".{os.urandom(4).hex()}.tmp"  #: tells the incomplete files of this process from older ones
 
 
 class Damaged(Exception):
@@ -40,7 +42,7 @@ class Incoming:
         self.offset = 0
         self.is_complete = False
         self._blob, self._path = blob, path
-        self._draft = f"{path}.{os.urandom(4).hex()}.tmp"
+        self._draft = f"{path}.{os.urandom(4).hex()}{_DRAFT_SUFFIX}"
         self._hash = hashlib.sha256()
 
     def append(self, data: bytes | memoryview) -> None:
@@ -70,10 +72,16 @@ def histories_in(root: str) -> set[str]:
     """Return the ids of the histories that have blobs below `root`."""
     found = set()
     for _, history, path in _directories(root):
-        with suppress(OSError), os.scandir(path) as files:  # an operator may be removing it
-            if history and any(files):
+        with suppress(OSError):
+            if history and _has_files(path):
                 found.add(history)
     return found
+
+
+def _has_files(directory: Path | str) -> bool:
+    with suppress(FileNotFoundError), os.scandir(directory) as files:  # an operator may be removing it
+        return any(files)
+    return False
 
 
 def _directories(root: str) -> list[tuple[str, str, Path]]:
@@ -95,33 +103,51 @@ class BlobFiles:
         self._directories: dict[str, str] = {}  #: by project
         self._making = threading.RLock()
 
-    def open(self, lineage: Sequence[str]) -> set[Key]:
-        """Open the directories of the last history in `lineage`, and return its blobs.
+    def open(self, lineage: Sequence[str]) -> None:
+        """Open the directories of the last history in `lineage`, which inherits the blobs of the earlier histories.
 
-        That history inherits the blobs of the earlier histories, and its incomplete files are removed. After an error
-        or a crash, this method can be called again.
+        After an error or a crash, this method can be called again.
         """
         with self._making:  # a canceled call may still be running in another thread
-            return self._open(lineage)
+            self._open(lineage)
 
-    def _open(self, lineage: Sequence[str]) -> set[Key]:
-        directories = _directories(self.root)
+    def _open(self, lineage: Sequence[str]) -> None:
+        directories, heir = _directories(self.root), Path(self.root, "heir")
         self._history = lineage[-1]
         self._directories = {project: str(path) for project, owner, path in directories if owner == self._history}
+        has_inherited = heir.exists() and heir.read_bytes() == self._history.encode()
+        if not has_inherited:
+            heir.unlink(missing_ok=True)
         for project, owner, path in directories:
-            if not owner or owner in lineage[:-1]:
+            if not owner or (owner in lineage[:-1] and not has_inherited):
                 self._inherit(project, path)
             if not owner:
                 shutil.rmtree(path)
-        found = set()
-        for project, directory in self._directories.items():
-            for path in Path(directory).iterdir():
-                if _is_digest(path.name):
-                    found.add(Key(project, Blob(path.name, path.stat().st_size)))
-                else:
-                    path.unlink()
+        if not has_inherited and any(owner in lineage[:-1] for _, owner, _ in directories):
+            with suppress(OSError):  # without this file, the next start only takes longer
+                heir.write_text(self._history)
+        for directory in self._directories.values():
             sync_directory(directory)  # the last process may have died just after it had renamed a blob
-        return found
+
+    def is_empty(self) -> bool:
+        """Whether the open history has no files, not even incomplete ones."""
+        return not any(map(_has_files, list(self._directories.values())))
+
+    def scan(self) -> Iterator[Key]:
+        """Yield the blobs of the open history, and remove the incomplete files that earlier processes have left.
+
+        A blob that is added or removed during the scan may or may not be listed.
+        """
+        for project, directory in list(self._directories.items()):
+            with suppress(FileNotFoundError), os.scandir(directory) as files:
+                for file in files:
+                    try:
+                        if _is_digest(file.name):
+                            yield Key(project, Blob(file.name, file.stat().st_size))
+                        elif not file.name.endswith(_DRAFT_SUFFIX):
+                            os.unlink(file.path)
+                    except FileNotFoundError:
+                        continue
 
     def _inherit(self, project: str, source: Path) -> None:
         self.make_directory(project)
@@ -131,7 +157,7 @@ class BlobFiles:
         sync_directory(self._directories[project])
 
     def intact_files(self, lineage: Sequence[str]) -> Iterator[tuple[Key, Path]]:
-        """Yield the undamaged blobs that `open` would find, without changing anything. A blob may appear twice."""
+        """Yield the undamaged blobs that `scan` would find after `open` and change nothing. A blob may appear twice."""
         for project, owner, directory in _directories(self.root):
             if owner and owner not in lineage:
                 continue
@@ -175,6 +201,15 @@ class BlobFiles:
             raise Damaged
         return data
 
+    def has(self, key: Key) -> bool:
+        """Whether a file has the name and the size of a blob."""
+        if key.project not in self._directories:
+            return False
+        try:
+            return os.stat(self.path(key)).st_size == key.blob.size_bytes
+        except FileNotFoundError:
+            return False
+
     def is_intact(self, key: Key) -> bool:
         try:
             with open(self.path(key), "rb") as file:
@@ -189,11 +224,17 @@ class BlobFiles:
         except OSError:
             return 0
 
-    def remove(self, key: Key) -> None:
+    def remove(self, key: Key) -> int:
+        """Remove a blob if it is here, and return the number of bytes that were freed."""
+        if key.project not in self._directories:
+            return 0
         with suppress(FileNotFoundError):
+            size_bytes = os.stat(self.path(key)).st_size
             # a truncated file is listed with its wrong size, and a good copy may have replaced it since
-            if os.stat(self.path(key)).st_size == key.blob.size_bytes or not self._has_digest(key):
+            if size_bytes == key.blob.size_bytes or not self._has_digest(key):
                 os.unlink(self.path(key))
+                return size_bytes
+        return 0
 
     def _has_digest(self, key: Key) -> bool:
         return self.is_intact(Key(key.project, Blob(key.blob.sha256, os.stat(self.path(key)).st_size)))

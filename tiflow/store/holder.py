@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cache
 from hashlib import sha256
-from itertools import islice
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
@@ -26,6 +25,9 @@ from tiflow.store.local import DamagedBlob, Store
 READ_S_MAX = 60.0  #: time limit for reading one part; the source may first have to verify a large file
 REPORTED_S_MAX = 0.5  #: how long a reply waits for its changes to be reported to the leader
 RETRY_S = 0.2
+#: After each part of its listing, a holder pauses for this multiple of the time that the part took. So the listing
+#: leaves most of the time of this process and of the leader to their real work.
+LISTING_PAUSE = 2.0
 IDLE_S = 3_600.0
 ELECTION_S_MAX = 10.0  #: how long a hand-over in progress waits for a new leader
 
@@ -124,7 +126,7 @@ class Holder:
         try:
             return await self.store.expect(project, blobs)
         except NoSpace:
-            if not self.store.blobs:
+            if self.store.is_empty:
                 raise
         with suppress(TiflowError):
             await self._report([Key(project, blob) for blob in blobs])
@@ -134,7 +136,8 @@ class Holder:
         """Fetch expected blobs of one project. After an error, another source can continue."""
         routes = [source, *through_masters(address for address in self._relays() if address != source.address)]
         project = keys[0].project
-        while blobs := tuple(key.blob for key in keys if key not in self.store.blobs):
+        while keys := [key for key in keys if not self.store.has(key)]:
+            blobs = tuple(key.blob for key in keys)
             offset = self.store.offset(Key(project, blobs[0]))
             parts = await self._read(routes, ReadBlobs(source.holder, project, blobs, offset))
             if not parts or (parts[0].blob, parts[0].offset) != (blobs[0], offset):
@@ -165,7 +168,7 @@ class Holder:
         open."""
         try:
             with self._open_result(result, key.blob.sha256) as file:
-                while key not in self.store.blobs:
+                while not self.store.has(key):
                     offset = self.store.offset(key)
                     data = await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)
                     if not data:
@@ -180,10 +183,11 @@ class Holder:
         """Report changes immediately, and report periodically while the store has blobs. Runs until canceled."""
         store, orders = self.store, Orders()
         while True:
+            began_s = time.monotonic()
             try:
                 await self.open()
                 await store.discard_idle()
-                if store.blobs or store.changed or self.awaited_copies:
+                if not store.is_empty or store.has_news or store.listing or self.awaited_copies:
                     orders = await self._report()
             except TiflowError as error:
                 if store.lineage and not store.is_open:
@@ -194,14 +198,16 @@ class Holder:
             if orders.remove:
                 await asyncio.sleep(RETRY_S)  # the leader will order the removal of blobs that are still in use again
                 orders = replace(orders, remove=())
-            if not store.changed:
-                is_busy = store.blobs or store.is_receiving or self.awaited_copies
+            if store.listing:
+                await asyncio.sleep(min(LISTING_PAUSE * (time.monotonic() - began_s), orders.interval_ms / 1e3))
+            elif not store.has_news:
+                is_busy = not store.is_empty or store.is_receiving or self.awaited_copies
                 wait_s = orders.interval_ms / 1e3 if is_busy else IDLE_S
                 await store.on_change.wait(wait_s)
 
     async def hand_over(self, has_leader: Callable[[], bool]) -> None:
         """Return when the blobs here are safe without this holder, or when there is no leader."""
-        self._is_leaving, self.awaited_copies = True, len(self.store.blobs)
+        self._is_leaving, self.awaited_copies = True, int(not self.store.is_empty)
         until_s = 0.0
         try:
             while self.awaited_copies and (has_leader() or time.monotonic() < until_s):
@@ -219,7 +225,7 @@ class Holder:
 
     async def _reported(self) -> None:
         """Report changes before replying, so that the leader already knows them when the caller asks the leader."""
-        if self.store.changed or self._reporting.locked():
+        if self.store.has_news or self._reporting.locked():
             reporting = self._reports.spawn(self._report_changes())
             await asyncio.wait([reporting], timeout=REPORTED_S_MAX)
 
@@ -228,14 +234,17 @@ class Holder:
             await self._report(only_changes=True)
 
     async def _report(self, wanted: Sequence[Key] = (), *, only_changes: bool = False) -> Orders:
-        """Report until the leader knows all changes, and follow its orders. `wanted`: blobs that need room."""
+        """Report until the leader knows all changes, and follow its orders. `wanted`: blobs that need room.
+
+        Changes go before the listing of the whole store, which only fills the rest of each report.
+        """
         async with self._reporting:
-            if only_changes and not self.store.changed:
+            if only_changes and not self.store.has_news:
                 return Orders()
             try:
                 while True:
                     orders = await self._report_once(await self.store.lacks_bytes(wanted))
-                    if orders.is_known and (orders.remove or not self.store.changed):
+                    if orders.is_known and (orders.remove or not self.store.has_news):
                         return orders
             except BaseException:
                 self._series = ""
@@ -244,24 +253,24 @@ class Holder:
     async def _report_once(self, lacks_bytes: int) -> Orders:
         store, is_first = self.store, not self._series
         if is_first:
-            self._series, store.changed = os.urandom(8).hex(), dict.fromkeys(store.blobs)
-        keys = list(islice(store.changed, BLOBS_PER_REQUEST))
-        for key in keys:
-            del store.changed[key]
+            self._series = os.urandom(8).hex()
+            store.begin_listing()
+        changes = store.take_changes(BLOBS_PER_REQUEST)
+        listed = await store.list_next(BLOBS_PER_REQUEST - len(changes))
         report = ReportBlobs(
             holder=self.id,
             history=store.history,
             series=self._series,
             is_first=is_first,
             machine=self._machine,
-            added=tuple(key for key in keys if key in store.blobs),
-            removed=tuple(key for key in keys if key not in store.blobs),
+            added=(*listed, *(key for key, is_here in changes.items() if is_here)),
+            removed=tuple(key for key, is_here in changes.items() if not is_here),
             lacks_bytes=lacks_bytes,
             is_leaving=self._is_leaving,
             awaits_copies=bool(self.awaited_copies),
         )
         orders = await self._send(report)
-        if orders.is_known and report.awaits_copies and not store.changed:
+        if orders.is_known and report.awaits_copies and not (store.has_news or store.listing):
             self.awaited_copies = orders.awaited_copies
         if not orders.is_known:
             self._series = ""

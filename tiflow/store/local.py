@@ -1,10 +1,13 @@
-"""A holder's store, as seen from the event loop: which blobs are complete, and which are still arriving."""
+"""A holder's store, as seen from the event loop: which blobs are complete, and which are still arriving.
+
+A store may have a million blobs, so only the disk knows them all. The memory holds the blobs that were used recently.
+"""
 
 import asyncio
 import errno
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from itertools import filterfalse, islice
@@ -26,6 +29,9 @@ ABANDONED_S = 60.0  #: an incomplete blob is removed after this time without a w
 IDLE_S = 3.0  #: replaces ABANDONED_S when the disk space is needed
 EXPECTED_MAX, ARRIVALS_MAX = 10_000, 64  #: limits per project; the oldest entries are dropped first
 DISTRUST_S = 10.0  #: minimum time between two checks that readers can request for one project
+#: How many verified files are remembered at least. Files of LARGE_BYTES or more are always remembered, because
+#: verifying them again takes long, and because a disk has room for only a few of them.
+CHECKED_MIN, LARGE_BYTES = 5_000, 16 << 20
 
 log = structlog.get_logger()
 
@@ -43,6 +49,15 @@ class _Arrival:
         return time.monotonic() - self.active_s > seconds
 
 
+class Listing:
+    """One pass over all blobs of a store, for a leader that does not know them yet."""
+
+    def __init__(self, keys: Iterator[Key]) -> None:
+        self.keys = keys
+        self.written: set[Key] = set()  #: the blobs that have arrived during the pass, which may or may not list them
+        self.size_bytes = 0  #: the size of the store, as far as it is known
+
+
 class Store:
     """The blobs of one holder, which error messages call `name`.
 
@@ -51,16 +66,25 @@ class Store:
 
     def __init__(self, name: str, files: BlobFiles) -> None:
         self.name = name
-        self.blobs: set[Key] = set()
-        self.history = ""  #: the history that `blobs` belong to; "": the store is not open
+        self.history = ""  #: the history that the blobs belong to; "": the store is not open
         self.lineage: Sequence[str] = ()  #: see `join`
-        self.changed: dict[Key, None] = {}  #: added or removed blobs that must be reported to the leader
+        self.is_empty = True  #: if true, the store has no blobs
+        self.size_bytes = 0  #: the approximate size of the complete blobs; too low until the first listing has ended
+        self.changed: dict[Key, bool] = {}  #: the blobs that must be reported to the leader, and whether each is here
+        self.has_news = False  #: whether `changed` must be reported now, and not just with the next regular report
+        self.listing: Listing | None = None
         self.on_change = Wakeup()
         self._files = files
         self._expected: dict[str, dict[Key, None]] = {}  #: by project, oldest first. These blobs take no space yet
         self._arrivals: dict[Key, _Arrival] = {}  #: blobs that are partly received
         self._distrusted_s: dict[str, float] = {}  #: by project
         self._checked: dict[Key, int] = {}  #: the stamps of files whose content has been verified
+        self._checked_max = 2 * CHECKED_MIN
+        #: A check and a removal of one file exclude each other, so that a blob that a check has found is really here.
+        #: These are the keys of the checks and the removals in progress.
+        self._checking: list[set[Key]] = []
+        self._removing: set[Key] = set()
+        self._writes = 0  #: the number of blobs that have arrived
         self._hashing = [threading.Lock() for _ in range(16)]
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="tiflow-blobs")
         #: One lock per project. It serializes changes to files, and is held until the thread that makes a change is
@@ -86,11 +110,13 @@ class Store:
         async with AsyncExitStack() as stack:
             for lock in list(self._locks.values()):
                 await stack.enter_async_context(lock)
-            self.history, self.blobs, self._expected, self._checked = "", set(), {}, {}
+            self.history, self.is_empty, self._expected, self._checked = "", True, {}, {}
+            self.changed, self.has_news, self.listing, self.size_bytes = {}, False, None, 0
             await self._discard(list(self._arrivals))
-            blobs = await self._run(lambda: self._files.open(lineage))
+            await self._run(lambda: self._files.open(lineage))
             histories = await self._run(lambda: histories_in(self._files.root)) - {lineage[-1]}
-            self.blobs, self.history = blobs, lineage[-1]
+            self.is_empty = await self._run(self._files.is_empty)
+            self.history = lineage[-1]
         if histories:
             log.warning("blobs_set_aside", histories=",".join(sorted(histories)), remedy="see the runbooks")
 
@@ -107,16 +133,37 @@ class Store:
         """See `BlobFiles.directory`."""
         return self._files.directory(project)
 
+    def has(self, key: Key) -> bool:
+        """Whether a blob is known to be here, because it has just arrived or `missing` has just found it."""
+        return key in self._checked
+
     def offset(self, key: Key) -> int:
-        """Return how many bytes of a blob are here."""
+        """Return how many bytes of a blob are known to be here; see `has`."""
         arrival = self._arrivals.get(key)
-        if key in self.blobs:
+        if key in self._checked:
             return key.blob.size_bytes
         return arrival.file.offset if arrival else 0
 
-    def size_bytes(self) -> int:
-        """Return the size of the complete blobs."""
-        return sum(key.blob.size_bytes for key in self.blobs)
+    def begin_listing(self) -> None:
+        self.listing = Listing(self._files.scan())
+
+    async def list_next(self, count: int) -> list[Key]:
+        """Return the next `count` blobs of the listing. If there are fewer, the listing has ended."""
+        listing = self.listing
+        if listing is None:
+            return []
+        keys = await self._run(lambda: list(islice(listing.keys, count)))
+        listing.size_bytes += sum(key.blob.size_bytes for key in keys if key not in listing.written)
+        if len(keys) < count:
+            self.listing, self.size_bytes = None, max(0, listing.size_bytes)
+            await self._check_if_empty()
+        return keys
+
+    def take_changes(self, count: int) -> dict[Key, bool]:
+        """Remove up to `count` items from `changed`, and return them."""
+        taken = {key: self.changed.pop(key) for key in list(islice(self.changed, count))}
+        self.has_news = bool(self.changed)
+        return taken
 
     async def lacks_bytes(self, keys: Iterable[Key] = ()) -> int:
         """Return how much disk space must be freed for the blobs that are arriving and for `keys`."""
@@ -132,12 +179,26 @@ class Store:
         A file is verified in full when it is first used after a start, and whenever it has changed.
         """
         keys = list(dict.fromkeys(keys))
-        if present := [key for key in keys if key in self.blobs]:
-            for key in await self._run(lambda: list(filterfalse(self._check, present))):
-                if key in self.blobs:
-                    log.warning("blob_damaged", throttle="blob_damaged", path=self._files.path(key))
-                    await self.remove([key], self._checked.__contains__)  # it may have been replaced meanwhile
-        return [key for key in keys if key not in self.blobs]
+        if self.is_empty or not keys:
+            return keys
+        known, checking = set(filter(self.has, keys)), set(keys).difference(self._removing, self._arrivals)
+        self._checking.append(checking)
+        try:
+            failed = await self._run(
+                lambda: {key: self._files.has(key) for key in filterfalse(self._check, checking)}
+            )
+        finally:
+            self._checking.remove(checking)
+        missing = [key for key in keys if key not in checking or (key in failed and not self.has(key))]
+        self._forget_old_checks()
+
+        damaged = [key for key in missing if failed.get(key) or (key in failed and key in known)]
+        # The leader may believe that an absent blob is here. Usually the blob is just new, so there is no hurry.
+        self.changed |= {key: False for key in missing if key in failed}
+        for key in damaged:
+            log.warning("blob_damaged", throttle="blob_damaged", path=self._files.path(key))
+        await self.remove(damaged, self.has)  # a good copy may replace a file meanwhile
+        return missing
 
     def is_unchanged(self, key: Key) -> bool:
         """Whether a blob is here, and its file has not changed since its last check. Blocks for one `stat`."""
@@ -146,6 +207,9 @@ class Store:
     def _check(self, key: Key) -> bool:
         if self.is_unchanged(key):
             return True
+        if not self._files.has(key):
+            self._checked.pop(key, None)
+            return False
         with self._hashing[int(key.blob.sha256[0], 16)]:  # many tasks may need the same file
             if (stamp := self._files.stamp(key)) != self._checked.get(key):
                 self._checked.pop(key, None)
@@ -154,9 +218,17 @@ class Store:
                 self._checked[key] = stamp
         return True
 
+    def _forget_old_checks(self) -> None:
+        if len(self._checked) <= self._checked_max:
+            return
+        for key in list(self._checked)[:-CHECKED_MIN]:
+            if key.blob.size_bytes < LARGE_BYTES:
+                self._checked.pop(key, None)
+        self._checked_max = len(self._checked) + CHECKED_MIN
+
     def distrust(self, key: Key) -> None:
         """Check a file again at its next use."""
-        if time.monotonic() - self._distrusted_s.get(key.project, -DISTRUST_S) >= DISTRUST_S and key in self.blobs:
+        if time.monotonic() - self._distrusted_s.get(key.project, -DISTRUST_S) >= DISTRUST_S and self.has(key):
             self._distrusted_s[key.project] = time.monotonic()
             self._checked.pop(key, None)
 
@@ -166,14 +238,15 @@ class Store:
         The blobs that are already here are reported again, which also protects them from a removal order in flight.
         """
         keys = [Key(project, blob) for blob in blobs]
-        self._note(key for key in keys if key in self.blobs)
         missing = await self.missing(keys)
+        self._note(dict.fromkeys(filter(self.has, keys), True))
         if not missing:
             return []
         await self._run(lambda: self._files.make_directory(project))
-        if await self.lacks_bytes(missing):
-            await self.discard_idle(IDLE_S, missing)
         lacks_bytes = await self.lacks_bytes(missing)
+        if lacks_bytes:
+            await self.discard_idle(IDLE_S, missing)
+            lacks_bytes = await self.lacks_bytes(missing)
         if lacks_bytes:
             size = terminal.size(sum(key.blob.size_bytes for key in missing))
             message = f"{self.name} has no room for {size}: its disk lacks {terminal.size(lacks_bytes)}"
@@ -181,7 +254,7 @@ class Store:
                 message += ", and has data that is set aside (see the runbooks)"
             raise NoSpace(message)
         expected = self._expected.setdefault(project, {})
-        expected |= {key: None for key in missing if key not in self.blobs}
+        expected |= {key: None for key in missing if not self.has(key)}
         for key in list(islice(expected, max(0, len(expected) - EXPECTED_MAX))):
             del expected[key]
         return missing
@@ -199,7 +272,7 @@ class Store:
             raise NotFound(f"{self.name} does not expect this data")
         async with self._lock(project):
             todo = {Key(project, part.blob): part for part in parts}
-            todo = {key: part for key, part in todo.items() if key not in self.blobs}
+            todo = {key: part for key, part in todo.items() if not self.has(key)}
             expected = self._expected.get(project, {})
             if not all(key in expected or key in self._arrivals for key in todo):
                 raise NotFound(f"{self.name} does not expect this data")
@@ -220,11 +293,29 @@ class Store:
                 if key in stamps:
                     del self._arrivals[key]
                     expected.pop(key, None)
-                    self.blobs.add(key)
-                    self._checked[key] = stamps[key]
-            self._note(stamps)
+                    self._add(key, stamps[key])
+            self._note(dict.fromkeys(stamps, True))
             if any(part.offset == 0 for part in todo.values()):
                 self.on_change.set()  # the holder must begin to look for abandoned blobs
+
+    def _add(self, key: Key, stamp: int) -> None:
+        self._checked[key] = stamp
+        self._forget_old_checks()
+        self._writes += 1
+        self.is_empty = False
+        self._grow(key.blob.size_bytes)
+        if self.listing is not None:
+            self.listing.written.add(key)
+
+    def _grow(self, size_bytes: int) -> None:
+        self.size_bytes = max(0, self.size_bytes + size_bytes)
+        if self.listing is not None:
+            self.listing.size_bytes += size_bytes
+
+    async def _check_if_empty(self) -> None:
+        writes = self._writes
+        if await self._run(self._files.is_empty) and writes == self._writes:
+            self.is_empty = True
 
     def _append(self, parts: dict[Key, BlobPart], arrivals: dict[Key, _Arrival]) -> dict[Key, int]:
         """Write the parts, and return the stamps of the blobs that are now complete."""
@@ -255,8 +346,8 @@ class Store:
             if not left:
                 break
             offset = 0
-        await self.missing(key for key, _, _ in wanted)
-        del wanted[next((at for at, (key, _, _) in enumerate(wanted) if key not in self.blobs), len(wanted)) :]
+        missing = set(await self.missing(key for key, _, _ in wanted))
+        del wanted[next((at for at, (key, _, _) in enumerate(wanted) if key in missing), len(wanted)) :]
         with suppress(Damaged):  # the next check of the file removes it
             if wanted:
                 return await self._run(
@@ -276,12 +367,17 @@ class Store:
 
     async def _remove(self, project: str, keys: list[Key], is_needed: Callable[[Key], bool]) -> None:
         async with self._lock(project):
-            gone = [key for key in keys if key in self.blobs and not is_needed(key)]
-            for key in gone:
-                self.blobs.remove(key)
+            unused = {key for key in keys if not is_needed(key)}.difference(*self._checking)
+            for key in unused:
                 self._checked.pop(key, None)
-            self._note(keys)
-            await self._run(lambda: list(map(self._files.remove, gone)))
+            self._removing |= unused
+            try:
+                self._grow(-await self._run(lambda: sum(map(self._files.remove, unused))))
+            finally:
+                self._removing -= unused
+            kept = await self._run(lambda: set(filter(self._files.has, set(keys) - unused)))
+            self._note({key: key in kept for key in keys})
+            await self._check_if_empty()
 
     @property
     def is_receiving(self) -> bool:
@@ -300,9 +396,10 @@ class Store:
         files = [self._arrivals.pop(key).file for key in keys if key in self._arrivals]
         await self._run(lambda: [file.discard() for file in files])  # type: ignore[func-returns-value]
 
-    def _note(self, keys: Iterable[Key]) -> None:
-        self.changed.update(dict.fromkeys(keys))
-        if self.changed:
+    def _note(self, changes: dict[Key, bool]) -> None:
+        if changes:
+            self.changed |= changes
+            self.has_news = True
             self.on_change.set()
 
     def _lock(self, project: str) -> asyncio.Lock:

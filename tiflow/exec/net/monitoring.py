@@ -84,7 +84,7 @@ class ExecutorMonitoring:
         if self._disk.logs_bytes is not None:
             page.gauge("tiflow_executor_logs_bytes", "Size of the logs of tasks", self._disk.logs_bytes)
         page.gauge(
-            "tiflow_executor_data_bytes", "Data of jobs and clients in its store", self._holder.store.size_bytes()
+            "tiflow_executor_data_bytes", "Data of jobs and clients in its store", self._holder.store.size_bytes
         )
         fetched_bytes = self._holder.fetched_bytes
         page.counter("tiflow_executor_data_fetched_bytes_total", "Data from executors and masters", fetched_bytes)

@@ -147,7 +147,7 @@ class ExecutorBlobs:
                 raise
             except TiflowError as error:
                 is_busy, reason = False, str(error)
-            keys = [key for key in keys if key not in self.store.blobs]
+            keys = [key for key in keys if not self.store.has(key)]
             if not keys:
                 return
             before, size_bytes = size_bytes, sum(key.blob.size_bytes - self.store.offset(key) for key in keys)
@@ -175,7 +175,7 @@ class ExecutorBlobs:
         for choice in range(max(map(len, sources.holders), default=0)):
             by_source: dict[int, list[Key]] = {}
             for key, holders in zip(keys, sources.holders, strict=True):
-                if choice < len(holders) and key not in self.store.blobs:
+                if choice < len(holders) and not self.store.has(key):
                     by_source.setdefault(holders[choice], []).append(key)
             for source, wanted in by_source.items():
                 missing = await self.holder.expect(project, [key.blob for key in wanted])

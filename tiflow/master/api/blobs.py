@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from tiflow.daemon.pacing import next_slice
 from tiflow.daemon.tasks import first
 from tiflow.errors import (
     FailedPrecondition,
@@ -41,7 +42,7 @@ from tiflow.sched.actions.calls import stop_by_owner
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
-from tiflow.spec.data.blobs import BlobPart, BlobPinStatus, Key, Orders, Route, Sources
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, BlobPart, BlobPinStatus, Key, Orders, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.store.holder import READ_S_MAX, Holder
 
@@ -81,7 +82,7 @@ class BlobService:
             self._adopt(replicator, keys[0], request)
         while not request.only_pin and request.pin in replicator.catalog.pins:
             places, entries = replicator.places(), replicator.catalog.entries
-            unsafe = [key for key in keys if not places.is_safe(entries[key])]
+            unsafe = [key for key in keys if not places.is_safe(entries[key].group)]
             missing = [key for key in unsafe if entries[key].holders.isdisjoint(places.live)]
             if not unsafe:
                 return kept(is_safe=True)
@@ -136,7 +137,7 @@ class BlobService:
         """Return the holder that now expects the blobs, or "" if it refused. Raises like `BlobReplicator.choose`."""
         replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_pin`
         size_bytes = sum(key.blob.size_bytes for key in keys)
-        holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]], size_bytes, avoid)
+        holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]].group, size_bytes, avoid)
         request = ExpectBlobs(holder, keys[0].project, tuple(key.blob for key in keys))
         try:
             await self._channels.ask_holder(replicator.route(holder), request, EXPECT_S_MAX)
@@ -156,7 +157,7 @@ class BlobService:
         kept, until_s = BlobPinStatus(key.project, 0), monotonic() + WAIT_S_MAX
         while pin in replicator.catalog.pins and monotonic() < until_s:
             places, entry = replicator.places(), replicator.catalog.entries[key]
-            if places.is_safe(entry):
+            if places.is_safe(entry.group):
                 return replace(kept, is_safe=True)
             if entry.holders.isdisjoint(places.live):
                 return replace(kept, missing=(0,))
@@ -201,10 +202,7 @@ class BlobService:
         rank = {holder: (holder in self._masters, random.random()) for holder in live}
         found = []
         for key in (Key(request.project, blob) for blob in request.blobs):
-            entry = replicator.catalog.entries.get(key)
-            holders: list[str] = []
-            if entry:
-                holders = sorted(filter(live.__contains__, entry.holders - {request.holder}), key=rank.__getitem__)
+            holders = sorted(set(replicator.sources(key, live)) - {request.holder}, key=rank.__getitem__)
             if (
                 holders
                 and request.holder
@@ -230,6 +228,8 @@ class BlobService:
         return is_admitted
 
     async def report_blobs(self, request: ReportBlobs, caller: Caller) -> Orders:
+        if len(request.added) == BLOBS_PER_REQUEST:  # all holders list their blobs for a new leader at the same time
+            await next_slice()
         replicator, principal = self._replicator, caller.principal
         session = self._context.leader.sessions.get(request.holder)
         if principal.kind == EXECUTOR:
@@ -246,11 +246,8 @@ class BlobService:
     async def read_part(self, key: Key, offset: int = 0) -> bytes:
         """Return a part of a blob from any holder. Raises NotFound if no running holder has it, or Unavailable."""
         replicator = self._replicator
-        entry, live = replicator.catalog.entries.get(key), replicator.places().live
         failure: TiflowError = NotFound("no executor or master has the data")
-        if entry is None:
-            raise failure
-        for holder in filter(live.__contains__, list(entry.holders)):
+        for holder in replicator.sources(key, replicator.places().live):
             try:
                 request = ReadBlobs(holder, key.project, (key.blob,), offset)
                 for part in await first(self._relay(request), replicator.fail_when_down(holder)):

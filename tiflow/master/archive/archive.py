@@ -17,6 +17,7 @@ from tiflow.master.archive.id_filter import IdFilter
 from tiflow.master.replica.disk_reserve import ends_work
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
+from tiflow.meta.archive_blobs import BlobFeed
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.queries import MirrorReader
@@ -28,7 +29,6 @@ from tiflow.sched.leader import Action
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.sched.state.state import State
-from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Millis
 from tiflow.spec.names import shown
 
@@ -116,8 +116,7 @@ class Archive:
         self._cached: dict[int, _Cached] = {}  #: by uid, the oldest first
         self._expiring = asyncio.Lock()  #: held while an expiry is on its way to the log
         self._backups = 0  #: the number of backups that are being read
-        self._blobs: list[tuple[Key, Use, Millis]] = []  #: the last answer of `blobs`
-        self._blobs_of = 0, 0  #: the position of the archive and the time for which that answer was read
+        self._blobs_position = 0  #: the position up to which `read_blobs` has waited for the changes
 
     async def run(self) -> None:
         """Expire and mirror jobs until canceled."""
@@ -263,14 +262,14 @@ class Archive:
             gone = [uid for uid in gone if uid not in known]
         return gone
 
-    async def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
-        """See `ArchiveFile.blobs`; the answer may also list jobs that ended earlier. Raises Unavailable."""
+    async def read_blobs(self, feed: BlobFeed) -> bool:
+        """Add the changes up to the current state to the leader's feed, and the next page if the feed lacks one.
+        Return whether it has all pages. Raises Unavailable."""
         position = self._position
-        known_position, known_after_ms = self._blobs_of
-        if position and (position != known_position or ended_after_ms < known_after_ms):
-            self._blobs = await self._copy.read(lambda file: file.blobs(ended_after_ms))
-            self._blobs_of = position, ended_after_ms
-        return self._blobs
+        if position and (position != self._blobs_position or not feed.is_complete):
+            await self._copy.read(lambda file: file.read_blobs(feed))
+            self._blobs_position = position
+        return feed.is_complete or not position
 
     # ---- deleting
 

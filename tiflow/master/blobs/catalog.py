@@ -1,56 +1,96 @@
 """What the leader knows about blobs: where they are, and who needs them. No I/O; times are arguments.
 
-Each sweep sets the `Use` of every blob from the pins, the state and the archive. A blob is *needed* while a pin,
+A sweep sets the `Use` of the *dirty* blobs from the pins, the state and the archive. A blob is *needed* while a pin,
 a schedule or an unfinished job refers to it, or while it is a recent result of a job. Needed blobs count for the
 quota of their project. The other blobs of ended jobs are evicted to make room for needed blobs of the same project.
 Spare blobs are also evicted when a disk is full.
+
+There may be a million blobs, but only a few combinations of holders and uses. The blobs with one combination form a
+`BlobGroup`, so questions about copies are answered once for each group.
 """
 
-from collections import Counter
-from collections.abc import Collection, Container, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from sys import intern
+from typing import NamedTuple
 
 from msgspec import Struct, field
 
 from tiflow.base.terminal import size
 from tiflow.errors import ResourceExhausted
+from tiflow.master.blobs.uses import UseCounts
 from tiflow.sched.actions.quotas import QuotaExceeded, data_quota
+from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import Key, Use
-from tiflow.spec.model import Blob
+from tiflow.spec.model import Blob, Millis
 
 PINNED_MAX = 200_000  #: blobs in all pins of a project, which need memory here
 
 
-class CatalogEntry(Struct, gc=False):
-    touched_s: float  #: when it was last pinned, released or used
-    holders: set[str] = field(default_factory=set)
-    pins: int = 0
-    #: This may overestimate the use, but never underestimates it. A blob that no sweep has seen yet is not removed.
-    use: Use = Use.RETRY
-    is_scheduled: bool = False  #: whether a schedule needs it
-    was_stored: bool = False  #: whether a holder has ever reported it
-    was_evicted: bool = False  #: whether a spare copy was evicted from a full disk; it must not be copied again
+class Inventory(Struct, eq=False):
+    """A holder, according to one series of its reports."""
 
-    @property
-    def is_needed(self) -> bool:
-        return self.use >= Use.RESULT
-
-    @property
-    def wants_copies(self) -> bool:
-        return self.use > Use.SPARE or (self.use == Use.SPARE and not self.was_evicted)
-
-
-class Inventory(Struct):
-    """A holder, according to its reports."""
-
+    holder: str
     series: str
     machine: str
     began_s: float  #: time of the first report
     seen_s: float
-    keys: set[Key] = field(default_factory=set)
+    #: Since when the holder has been listing its blobs, including earlier series that it has not finished; None once
+    #: the leader knows all its blobs.
+    listing_since_s: float | None
+    blobs: int = 0
     size_bytes: int = 0
     is_leaving: bool = False
+    is_forgotten: bool = False
     to_remove: set[Key] = field(default_factory=set)
+
+
+class _Traits(NamedTuple):
+    inventories: frozenset[Inventory] = frozenset()
+    use: Use = Use.NONE
+    is_scheduled: bool = False
+    was_evicted: bool = False
+
+    def at(self, inventories: frozenset[Inventory]) -> "_Traits":
+        return _Traits(inventories, self.use, self.is_scheduled, self.was_evicted)
+
+
+class BlobGroup:
+    """The blobs that have the same holders and the same use. `keys` is in the order in which they joined."""
+
+    def __init__(self, traits: _Traits) -> None:
+        self.traits = traits
+        self.keys: dict[Key, None] = {}
+        self.holders = {inventory.holder for inventory in traits.inventories if not inventory.is_forgotten}
+        #: This may overestimate the use, but never underestimates it. A blob that no sweep has seen yet is not removed.
+        self.use = traits.use
+        self.is_scheduled = traits.is_scheduled  #: whether a schedule needs the blobs
+        self.is_needed = self.use >= Use.RESULT
+        #: a spare blob that was evicted from a full disk must not be copied again
+        self.wants_copies = self.use > Use.SPARE or (self.use == Use.SPARE and not traits.was_evicted)
+
+
+class CatalogEntry(Struct, gc=False):
+    key: Key  #: all indexes share this object, which saves memory
+    group: BlobGroup
+    touched_s: float = 0.0  #: when it was last pinned, released or used, or when its first copy was reported
+    pins: int = 0
+    was_stored: bool = False  #: whether a holder has ever reported it
+    archived: UseCounts = ()  #: its uses by archived jobs
+    rank: tuple[Use, Millis, Key] | None = None  #: its value in `Catalog.evictable`, if it is there
+
+    @property
+    def holders(self) -> set[str]:
+        return self.group.holders
+
+    @property
+    def use(self) -> Use:
+        return self.group.use
+
+    @property
+    def is_needed(self) -> bool:
+        return self.group.is_needed
 
 
 class BlobPin(Struct):
@@ -68,13 +108,53 @@ class BlobPin(Struct):
 class Catalog:
     def __init__(self) -> None:
         self.entries: dict[Key, CatalogEntry] = {}
+        self.groups: dict[_Traits, BlobGroup] = {}  #: no group is empty
+        self.new_groups: set[BlobGroup] = set()  #: the groups that were added or lost a holder since the last sweep
+        self.dirty: set[Key] = set()  #: the blobs whose use the next sweep must find out
         self.inventories: dict[str, Inventory] = {}  #: by holder
         self.pins: dict[str, BlobPin] = {}
         self.needed_bytes: Counter[str] = Counter()  #: by project
+        #: by project, the blobs that are kept but not needed, in the order in which its quota evicts them
+        self.evictable: defaultdict[str, SortedSet[tuple[Use, Millis, Key]]] = defaultdict(SortedSet)
+        self.evictable_bytes: Counter[str] = Counter()  #: by project
         self._pinned: Counter[str] = Counter()  #: by project
+        self._outdated: set[BlobGroup] = set()  #: the groups with forgotten inventories
 
-    def entry(self, key: Key, now_s: float) -> CatalogEntry:
-        return self.entries.get(key) or self.entries.setdefault(key, CatalogEntry(now_s))
+    def entry(self, key: Key) -> CatalogEntry:
+        """Return the entry of a blob, which is added if necessary."""
+        entry = self.entries.get(key)
+        if entry is None:
+            if key.project is not intern(key.project):
+                key = Key(intern(key.project), key.blob)
+            entry = self.entries[key] = CatalogEntry(key, self._group(_Traits()))
+            entry.group.keys[key] = None
+        return entry
+
+    def _group(self, traits: _Traits) -> BlobGroup:
+        group = self.groups.get(traits)
+        if group is None:
+            group = self.groups[traits] = BlobGroup(traits)
+            self.new_groups.add(group)
+        return group
+
+    def _move(self, entry: CatalogEntry, traits: _Traits) -> None:
+        old, key = entry.group, entry.key
+        if len(old.holders) < len(old.traits.inventories):
+            traits = traits.at(frozenset(inventory for inventory in traits.inventories if not inventory.is_forgotten))
+        new = self._group(traits)
+        if new is not old:
+            self._leave_group(entry)
+            entry.group = new
+            new.keys[key] = None
+            if new.is_needed != old.is_needed:
+                self.needed_bytes[key.project] += (new.is_needed - old.is_needed) * key.blob.size_bytes
+
+    def _leave_group(self, entry: CatalogEntry) -> None:
+        group = entry.group
+        del group.keys[entry.key]
+        if not group.keys:
+            del self.groups[group.traits]
+            self.new_groups.discard(group)
 
     # ---- pins
 
@@ -91,10 +171,9 @@ class Catalog:
         self.pins[id] = BlobPin(project, keys, until_s)
         self._pinned[project] += max(1, len(keys))
         for key in keys:
-            entry = self.entry(key, now_s)
+            entry = self.entry(key)
             entry.pins += 1
-            entry.touched_s = now_s
-            self.set_use(key, entry, Use.ACTIVE)
+            self.keep(entry, Use.ACTIVE, now_s)
 
     def end_pin(self, id: str, now_s: float) -> None:
         pin = self.pins.pop(id, None)
@@ -103,10 +182,10 @@ class Catalog:
             for key in pin.keys:
                 entry = self.entries[key]
                 entry.pins, entry.touched_s = entry.pins - 1, now_s
+                self.dirty.add(entry.key)
                 # otherwise a client could fill the leader's memory with blobs that it never sends
                 if not (entry.pins or entry.was_stored):
-                    self.set_use(key, entry, Use.NONE)
-                    del self.entries[key]
+                    self.discard(entry)
 
     def check_quota(self, state: State, project: str, keys: Iterable[Key]) -> None:
         """Raise QuotaExceeded if these blobs would exceed the project's quota. A blob that is pinned but not yet
@@ -132,20 +211,45 @@ class Catalog:
 
     # ---- what is needed
 
-    def set_use(self, key: Key, entry: CatalogEntry, use: Use) -> None:
-        if entry.is_needed:
-            self.needed_bytes[key.project] -= key.blob.size_bytes
-        entry.use = use
-        if entry.is_needed:
-            self.needed_bytes[key.project] += key.blob.size_bytes
+    def keep(self, entry: CatalogEntry, use: Use, now_s: float) -> None:
+        """Give a blob at least this use, until a sweep that begins later has seen it."""
+        entry.touched_s = now_s
+        self.set_use(entry, max(use, entry.use), is_scheduled=entry.group.is_scheduled)
+        self.dirty.add(entry.key)
 
-    def discard(self, key: Key, entry: CatalogEntry) -> None:
+    def set_use(
+        self, entry: CatalogEntry, use: Use, ended_at_ms: Millis | None = None, *, is_scheduled: bool = False
+    ) -> None:
+        """`ended_at_ms`: the end of the last job with this use. If it is None, the quota does not evict the blob."""
+        traits = entry.group.traits
+        was_evicted = traits.was_evicted and Use.NONE < use < Use.ACTIVE
+        self._move(entry, _Traits(traits.inventories, use, is_scheduled, was_evicted))
+        self._count_evictable(entry, -1)
+        entry.rank = None
+        if Use.NONE < use < Use.RESULT and ended_at_ms is not None:
+            entry.rank = use, ended_at_ms, entry.key
+        self._count_evictable(entry, 1)
+
+    def _count_evictable(self, entry: CatalogEntry, sign: int) -> None:
+        if entry.rank is not None:
+            project = entry.key.project
+            self.evictable[project].update(entry.rank, sign)
+            self.evictable_bytes[project] += sign * entry.key.blob.size_bytes
+            if not self.evictable[project].size:
+                del self.evictable[project], self.evictable_bytes[project]
+
+    def note_eviction(self, entry: CatalogEntry) -> None:
+        """Note that a full disk gives up a copy of a spare blob."""
+        self._move(entry, entry.group.traits._replace(was_evicted=True))
+
+    def discard(self, entry: CatalogEntry) -> None:
         """Let all holders remove a blob."""
-        self.set_use(key, entry, Use.NONE)
+        self.set_use(entry, Use.NONE)
         for holder in entry.holders:
-            self.inventories[holder].to_remove.add(key)
-        if not entry.holders:
-            del self.entries[key]
+            self.inventories[holder].to_remove.add(entry.key)
+        if not (entry.holders or entry.archived):
+            self._leave_group(entry)
+            del self.entries[entry.key]
 
     # ---- holders
 
@@ -153,28 +257,56 @@ class Catalog:
         entry = self.entries.get(Key(project, blob))
         return entry.holders if entry else ()
 
+    def groups_of(self, holder: str) -> list[BlobGroup]:
+        return [group for group in self.groups.values() if holder in group.holders]
+
     def begin_inventory(self, holder: str, series: str, machine: str, now_s: float) -> Inventory:
+        old, listing_since_s = self.inventories.get(holder), now_s
+        if old is not None and old.listing_since_s is not None:
+            listing_since_s = old.listing_since_s
         self.forget_inventory(holder)
-        inventory = self.inventories[holder] = Inventory(series, machine, now_s, now_s)
+        inventory = self.inventories[holder] = Inventory(holder, series, machine, now_s, now_s, listing_since_s)
         return inventory
 
     def forget_inventory(self, holder: str) -> None:
+        """Stop counting the copies of a holder. This does not visit its blobs; `tidy` does that later."""
         inventory = self.inventories.pop(holder, None)
-        if inventory is not None:
-            for key in inventory.keys:
-                self.entries[key].holders.discard(holder)
+        if inventory is None:
+            return
+        inventory.is_forgotten = True
+        for group in self.groups_of(holder):
+            group.holders.remove(holder)
+            self._outdated.add(group)
+            self.new_groups.add(group)
+
+    def tidy(self) -> Iterator[None]:
+        """Move the blobs of forgotten inventories to other groups, one in each step."""
+        for group in list(self._outdated):
+            for key in list(group.keys):
+                if key in group.keys:
+                    self._set_inventories(self.entries[key], group.traits.inventories)
+                yield
+            self._outdated.remove(group)
 
     def add_copy(self, holder: str, key: Key, now_s: float) -> None:
-        entry, inventory = self.entry(key, now_s), self.inventories[holder]
-        if holder not in entry.holders:
-            entry.holders.add(holder)
-            entry.was_stored = True
-            inventory.keys.add(key)
-            inventory.size_bytes += key.blob.size_bytes
+        entry, inventory = self.entry(key), self.inventories[holder]
+        if holder in entry.holders:
+            return
+        if not entry.holders or entry.use is Use.NONE:
+            self.keep(entry, Use.RETRY, now_s)
+        entry.was_stored = True
+        self._set_inventories(entry, entry.group.traits.inventories | {inventory})
+        inventory.blobs += 1
+        inventory.size_bytes += key.blob.size_bytes
 
     def remove_copy(self, holder: str, key: Key) -> None:
-        inventory = self.inventories[holder]
-        if key in inventory.keys:
-            inventory.keys.remove(key)
+        entry, inventory = self.entries.get(key), self.inventories[holder]
+        if entry is not None and holder in entry.holders:
+            self._set_inventories(entry, entry.group.traits.inventories - {inventory})
+            inventory.blobs -= 1
             inventory.size_bytes -= key.blob.size_bytes
-            self.entries[key].holders.remove(holder)
+
+    def _set_inventories(self, entry: CatalogEntry, inventories: frozenset[Inventory]) -> None:
+        self._move(entry, entry.group.traits.at(inventories))
+        if not entry.holders:
+            self.dirty.add(entry.key)

@@ -1,14 +1,16 @@
 """Statistics about blobs: how much data each project has, and which needed blobs lack copies. No I/O."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from heapq import nsmallest
+from itertools import islice
 
 from msgspec import Struct
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.blobs.catalog import Catalog, CatalogEntry
+from tiflow.master.blobs.catalog import BlobGroup, Catalog
 from tiflow.sched.state.state import State
-from tiflow.spec.data.blobs import Key
+from tiflow.spec.data.blobs import Key, Use
 
 #: a blob is `degraded` if it has too few copies, and `lost` if no running holder has one
 RISKS = ("lost", "degraded")
@@ -34,16 +36,16 @@ class Census:
         self.knows_projects = False
         self.counts: Mapping[str, int] = dict.fromkeys(RISKS, 0)  #: blobs, by risk
         self.overdue: list[Risk] = []
-        self._spare = 0  #: blobs of ended jobs
-        self._found: dict[tuple[str, str], Risk] = {}  #: the next `overdue`, by project and state
         self._since_s: dict[Key, float] = {}  #: since when each blob has lacked copies
 
-    def note_reports(self, *, are_pins_known: bool) -> None:
-        """Note that the holders have had the time to report. A blob without a known use may still have a pin."""
+    def note_reports(self, *, are_uses_known: bool) -> None:
+        """Note that the holders have had the time to report."""
         self.knows_copies = True
-        if not self.knows_projects:
-            unneeded = sum(not entry.is_needed for entry in self._catalog.entries.values())
-            self.knows_projects = are_pins_known or unneeded <= self._spare
+        self.knows_projects |= are_uses_known
+
+    def clear(self) -> None:
+        """Note that there are no blobs."""
+        self._since_s, self.counts, self.overdue = {}, dict.fromkeys(RISKS, 0), []
 
     def project_bytes(self, project: str) -> int | None:
         """Return the size of the needed blobs of a project, without copies; None if unknown."""
@@ -58,38 +60,33 @@ class Census:
 
     async def count(
         self,
-        unsafe: Iterable[Key],
-        used: set[Key],
+        unsafe: Iterable[BlobGroup],
+        is_used: Callable[[Key], bool],
         live: Collection[str],
-        spare: int,
         now_s: float,
-    ) -> None:
-        """`unsafe`: needed blobs of the catalog that lack copies. `used`: the blobs of jobs and schedules, which may
-        not be in the catalog. `spare`: the number of blobs of ended jobs. Call `name_jobs` next."""
-        entries, absent = self._catalog.entries, CatalogEntry(now_s)
+    ) -> list[Risk]:
+        """Count the active blobs in the groups that lack copies, and return the overdue ones for `name_jobs`.
+        `is_used`: whether a job or a schedule needs a blob."""
         since_s: dict[Key, float] = {}
         counts, overdue = Counter(dict.fromkeys(RISKS, 0)), dict[tuple[str, str], set[Key]]()
-        async for key in in_slices({*unsafe, *used.difference(entries)}):
-            entry = entries.get(key, absent)
-            if entry.was_stored or key in used:  # otherwise a client is still sending it
+        keys = [key for group in unsafe if group.use is Use.ACTIVE for key in group.keys]
+        async for entry in in_slices(filter(None, map(self._catalog.entries.get, keys))):
+            key = entry.key
+            if entry.was_stored or is_used(key):  # otherwise a client is still sending it
                 state = "lost" if entry.holders.isdisjoint(live) else "degraded"
                 counts[state] += 1
                 since_s[key] = self._since_s.get(key, now_s)
                 if now_s - since_s[key] > OVERDUE_S:
                     overdue.setdefault((key.project, state), set()).add(key)
-        self._found = {which: Risk(*which, keys, []) for which, keys in sorted(overdue.items())}
-        self._spare = spare
         self._since_s, self.counts = since_s, counts
+        return [Risk(*which, keys, []) for which, keys in sorted(overdue.items())]
 
-    async def name_jobs(self, state: State, jobs: Mapping[int, Collection[Key]]) -> None:
-        """Publish the overdue blobs. `jobs`: the blobs of jobs, by uid."""
-        if not self._found:
-            self.overdue = []
-            return
-        async for uid, keys in in_slices(list(jobs.items())):
-            job = state.calls.get(uid)
-            if job is not None and job.outcome is None:
-                for risk in filter(None, (self._found.get((job.request.project, name)) for name in RISKS)):
-                    if len(risk.jobs) < JOBS_MAX and not risk.keys.isdisjoint(keys):
-                        risk.jobs.append(job.request.id)
-        self.overdue = list(self._found.values())
+    async def name_jobs(self, risks: list[Risk], state: State, jobs: Mapping[Key, Iterable[int]]) -> None:
+        """Publish the overdue blobs. `jobs`: the uids of the unfinished jobs that need each blob."""
+        for risk in risks:
+            uids: set[int] = set()
+            async for key in in_slices(risk.keys):
+                uids.update(islice(jobs.get(key, ()), JOBS_MAX))
+            found = filter(None, map(state.calls.get, nsmallest(JOBS_MAX, uids)))
+            risk.jobs = [job.request.id for job in found if job.outcome is None]
+        self.overdue = risks

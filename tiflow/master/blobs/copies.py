@@ -3,7 +3,8 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from tiflow.master.blobs.catalog import CatalogEntry
+from tiflow.daemon.pacing import in_slices
+from tiflow.master.blobs.catalog import BlobGroup, Catalog
 
 COPIES = 2
 
@@ -25,26 +26,54 @@ class Places:
         self._copies = min(COPIES, len(places))
         self._machines = min(COPIES, len({place.machine for place in places.values()}))
 
+    def layout(self) -> object:
+        """Return a value that changes whenever the answers of `is_safe` may change."""
+        return self._copies, self._machines, {(place.holder, place.machine) for place in self.of(self.all)}
+
     def of(self, holders: Iterable[str]) -> list[CopyTarget]:
         return [self.all[holder] for holder in holders if holder in self.all and holder in self.live]
 
-    def is_safe(self, entry: CatalogEntry, without: str = "") -> bool:
-        """Whether a blob would survive the loss of any one machine, provided that the cluster has several. A
-        schedule's blob must also survive the loss of all executors."""
-        copies = self.of(entry.holders - {without})
-        if entry.is_scheduled and not any(place.is_master for place in copies):
+    def is_safe(self, group: BlobGroup, without: str = "") -> bool:
+        """Whether the blobs would survive the loss of any one machine, provided that the cluster has several. A
+        schedule's blobs must also survive the loss of all executors."""
+        copies = self.of(group.holders - {without})
+        if group.is_scheduled and not any(place.is_master for place in copies):
             return False
         return len(copies) >= self._copies and len({place.machine for place in copies}) >= self._machines
 
-    def candidates(self, entry: CatalogEntry) -> list[CopyTarget]:
-        """Return the places where a copy would make a blob safer. Executors and emptier places come first."""
-        copies = self.of(entry.holders)
+    def candidates(self, group: BlobGroup) -> list[CopyTarget]:
+        """Return the places where a copy would make the blobs safer. Executors and emptier places come first."""
+        copies = self.of(group.holders)
         used = {place.machine for place in copies} if self._machines > 1 else set()
         found = [place for place in self.all.values() if place not in copies]
-        if entry.is_scheduled and not any(place.is_master for place in copies):
+        if group.is_scheduled and not any(place.is_master for place in copies):
             return sorted(
                 (one for one in found if one.is_master), key=lambda one: (one.machine in used, one.size_bytes)
             )
         return sorted(
             (one for one in found if one.machine not in used), key=lambda one: (one.is_master, one.size_bytes)
         )
+
+
+class UnsafeGroups:
+    """Finds the groups that lack copies. A group is checked when it is new, and again when the places change."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._groups: set[BlobGroup] = set()
+        self._layout: object = None
+
+    async def find(self, places: Places) -> list[BlobGroup]:
+        """Return the groups, the most important first."""
+        new_groups, layout = self._catalog.new_groups, places.layout()
+        if layout != self._layout:
+            new_groups.update(self._catalog.groups.values())
+            self._layout = layout
+        async for group in in_slices(list(new_groups)):
+            new_groups.discard(group)
+            if group.wants_copies and not places.is_safe(group):
+                self._groups.add(group)
+            else:
+                self._groups.discard(group)
+        self._groups = {group for group in self._groups if group.keys}
+        return sorted(self._groups, key=lambda group: -group.use)

@@ -5,79 +5,100 @@ and its project exceeds its quota (`discard_over_quota`), or the disk of its hol
 sweeps of `replicator` only mark blobs. A holder learns what to delete from the reply to its next report.
 """
 
-from collections import Counter
-from collections.abc import Callable, Container
-from functools import partial
+import heapq
+from collections.abc import Callable, Container, Iterator
+from itertools import groupby, islice
+from operator import attrgetter
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.blobs.catalog import Catalog
-from tiflow.master.blobs.references import References
+from tiflow.master.blobs.catalog import BlobGroup, Catalog, CatalogEntry
+from tiflow.master.blobs.uses import Need
 from tiflow.sched.actions.quotas import data_quota
 from tiflow.sched.state.state import State
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key, Use
 
+EVICTED_PER_SWEEP = 10_000  #: for each project
 LINGER_S = 1.0  #: how long a blob is kept after its last use, because a submission may still be on its way to the log
 
 
 def update_use(
-    catalog: Catalog, key: Key, found: References, unknown: Use, began_s: float, copying: Container[Key]
-) -> None:
-    """Set the use of a blob. Garbage is discarded only by the second sweep that finds no use for it, because a
-    sweep misses a job that was added while it ran. `unknown` is the use of a blob without references."""
-    entry = catalog.entries[key]
-    use, _ = found.uses.get(key, (unknown, 0))
-    if entry.pins or use == Use.ACTIVE:
-        use, entry.touched_s, entry.was_evicted = Use.ACTIVE, began_s, False
-    elif entry.touched_s >= began_s:  # a job that is newer than `found` may refer to it
-        return
-    elif not entry.holders:  # forget the blob, so that a returning holder does not find it marked as garbage
-        catalog.discard(key, entry)
-        return
-    was_garbage = entry.use == Use.NONE
-    entry.is_scheduled = key in found.scheduled
-    catalog.set_use(key, entry, use)
-    if use == Use.NONE and was_garbage and began_s > entry.touched_s + LINGER_S and key not in copying:
-        catalog.discard(key, entry)
+    catalog: Catalog, entry: CatalogEntry, need: Need, began_s: float, copying: Container[Key], *, is_scheduled: bool
+) -> bool:
+    """Set the use of a blob, and return whether the next sweep must look at it again.
+
+    Garbage is discarded only by the second sweep that finds no use for it, because a sweep misses a job that was added
+    while it ran.
+    """
+    use, ended_at_ms = need
+    if entry.pins or use is Use.ACTIVE:
+        catalog.set_use(entry, Use.ACTIVE, is_scheduled=is_scheduled)
+        return False
+    if entry.touched_s >= began_s:  # a job that is newer than the sweep may refer to it
+        return True
+    if not entry.holders:
+        catalog.discard(entry)
+        return False
+    was_garbage = entry.use is Use.NONE
+    if entry.use is Use.ACTIVE:
+        entry.touched_s = max(entry.touched_s, began_s - LINGER_S / 2)  # the use has ended since the last sweep
+    catalog.set_use(entry, use, ended_at_ms, is_scheduled=is_scheduled)
+    if use is not Use.NONE:
+        return False
+    if was_garbage and began_s > entry.touched_s + LINGER_S and entry.key not in copying:
+        catalog.discard(entry)
+        return False
+    return True
 
 
-async def discard_over_quota(catalog: Catalog, state: State, found: References, began_s: float) -> None:
+async def discard_over_quota(catalog: Catalog, state: State, began_s: float) -> None:
     """Discard blobs of ended jobs where they push a project over its quota. Spare blobs go first, and older blobs
     go before newer ones."""
-    entries, size_bytes = catalog.entries, Counter(catalog.needed_bytes)
-    kept = [key async for key, entry in in_slices(list(entries.items())) if Use.NONE < entry.use < Use.RESULT]
-    kept.sort(key=lambda key: found.uses.get(key, (Use.RETRY, 0)), reverse=True)
-    async for key in in_slices(kept):
-        entry = entries.get(key)
-        if entry is None or entry.is_needed or began_s < entry.touched_s + LINGER_S:
+    async for project in in_slices(list(catalog.evictable)):
+        excess_bytes = catalog.needed_bytes[project] + catalog.evictable_bytes[project] - data_quota(state, project)
+        if excess_bytes <= 0 or project not in catalog.evictable:
             continue
-        size_bytes[key.project] += key.blob.size_bytes
-        if size_bytes[key.project] > data_quota(state, key.project):
-            catalog.discard(key, entry)
+        async for rank in in_slices(list(islice(catalog.evictable[project], EVICTED_PER_SWEEP))):
+            entry = catalog.entries.get(rank[2])
+            if entry is not None and entry.rank is rank and began_s >= entry.touched_s + LINGER_S:
+                catalog.discard(entry)
+            excess_bytes -= rank[2].blob.size_bytes  # no better blob must go in place of one that only lingers
+            if excess_bytes <= 0:
+                break
 
 
-def take_removals(catalog: Catalog, holder: str, lacks_bytes: int, is_surplus: Callable[[Key], bool]) -> list[Key]:
+def take_removals(
+    catalog: Catalog, holder: str, lacks_bytes: int, is_surplus: Callable[[BlobGroup], bool]
+) -> list[Key]:
     """Return the blobs that a holder must remove, and stop counting them as copies. Garbage comes first. To free
     `lacks_bytes`, spare blobs follow (oldest first), and then surplus copies."""
     inventory, keys = catalog.inventories[holder], list[Key]()
     while inventory.to_remove and len(keys) < BLOBS_PER_REQUEST:
-        key = inventory.to_remove.pop()
-        if key in inventory.keys and catalog.entries[key].use == Use.NONE:
-            keys.append(key)
-            lacks_bytes -= key.blob.size_bytes
-            catalog.remove_copy(holder, key)
+        entry = catalog.entries.get(inventory.to_remove.pop())
+        if entry is not None and holder in entry.holders and entry.use is Use.NONE:
+            keys.append(entry.key)
+            lacks_bytes -= entry.key.blob.size_bytes
+            catalog.remove_copy(holder, entry.key)
     if lacks_bytes <= 0:
         return keys
-    for key in sorted(inventory.keys, key=partial(_worth, catalog)):
-        if lacks_bytes <= 0 or len(keys) == BLOBS_PER_REQUEST:
+
+    evicted = []
+    for entry in islice(_dispensable(catalog, holder, is_surplus), BLOBS_PER_REQUEST - len(keys)):
+        evicted.append(entry)
+        lacks_bytes -= entry.key.blob.size_bytes
+        if lacks_bytes <= 0:
             break
-        entry = catalog.entries[key]
-        if entry.use <= Use.SPARE or is_surplus(key):
-            entry.was_evicted = entry.use <= Use.SPARE
-            keys.append(key)
-            lacks_bytes -= key.blob.size_bytes
-            catalog.remove_copy(holder, key)
+    for entry in evicted:
+        keys.append(entry.key)
+        if entry.use is Use.SPARE:
+            catalog.note_eviction(entry)
+        catalog.remove_copy(holder, entry.key)
     return keys
 
 
-def _worth(catalog: Catalog, key: Key) -> tuple[Use, float]:
-    return catalog.entries[key].use, catalog.entries[key].touched_s
+def _dispensable(catalog: Catalog, holder: str, is_surplus: Callable[[BlobGroup], bool]) -> Iterator[CatalogEntry]:
+    """Yield the blobs that a holder may give up. The order within a group stands for their age."""
+    groups = [group for group in catalog.groups_of(holder) if group.use <= Use.SPARE or is_surplus(group)]
+    groups.sort(key=attrgetter("use"))
+    for _, alike in groupby(groups, attrgetter("use")):
+        entries = [map(catalog.entries.__getitem__, group.keys) for group in alike]
+        yield from heapq.merge(*entries, key=attrgetter("touched_s"))

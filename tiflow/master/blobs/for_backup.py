@@ -1,13 +1,10 @@
-"""Chooses the blobs for a backup of a running cluster, protects them from removal, and reads them from holders."""
+"""Reads the blobs for a backup of a running cluster from their holders."""
 
 import asyncio
-import math
-import os
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from time import monotonic
+from collections.abc import AsyncGenerator, Callable, Mapping
 
-from tiflow.errors import NotFound, ResourceExhausted, TiflowError
+from tiflow.daemon.pacing import in_slices
+from tiflow.errors import NotFound, TiflowError
 from tiflow.master.archive.backup_blobs import Download
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.replicator import BlobReplicator
@@ -29,21 +26,12 @@ def describe_missing(key: Key) -> str:
     return f"no running executor or master has the data {key.blob.sha256} of project {key.project}"
 
 
-@contextmanager
-def pinned(catalog: Catalog, keys: Iterable[Key]) -> Iterator[None]:
-    """Keep blobs during the block, even if their jobs are deleted meanwhile."""
-    by_project: dict[str, list[Key]] = {}
-    for key in keys:
-        by_project.setdefault(key.project, []).append(key)
-    prefix = f"backup-{os.urandom(16).hex()}"
-    for project, own in by_project.items():
-        with suppress(ResourceExhausted):  # a blob that disappears is then reported as missing
-            catalog.pin(f"{prefix}-{project}", project, own, math.inf, monotonic())
-    try:
-        yield
-    finally:
-        for project in by_project:
-            catalog.end_pin(f"{prefix}-{project}", monotonic())
+async def first_lost(replicator: BlobReplicator, uses: Mapping[Key, Use]) -> Key | None:
+    """Return a needed blob that no holder has. Return None if there is none, or if the leader does not know yet."""
+    async for key, use in in_slices(uses.items()):
+        if use >= Use.RESULT and not replicator.catalog.holders(*key):
+            return key if replicator.knows_holders else None
+    return None
 
 
 async def from_cluster(

@@ -1,27 +1,20 @@
-"""Collects the blobs that apps, schedules and jobs refer to, from the state and from the archive.
+"""Follows which blobs the apps, the schedules and the jobs in the state refer to.
 
 Most rows have no blobs, and there may be a million of them. So a new leader looks at every row once, in slices, and
-then follows the log to keep a list of the rows that matter. Each search reads only the rows in that list.
+then follows the log. The rows of jobs are counted when they change. Whether code is in use depends on many rows, so
+the few rows with code are searched again after each change of the state.
 """
 
-import asyncio
-from collections import Counter
 from collections.abc import Iterable
-from operator import itemgetter
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
-import structlog
 from msgspec import Struct
-from msgspec.structs import replace
 
-from tiflow.daemon.pacing import in_slices
-from tiflow.errors import Unavailable
-from tiflow.master.archive.archive import Archive
+from tiflow.daemon.pacing import in_slices, next_slice
+from tiflow.master.blobs.uses import UNUSED, Need, UseCounts, counted, highest
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.master.replica.replica import Replica
 from tiflow.master.work import blobs
 from tiflow.master.work.blobs import PART_TABLES
-from tiflow.sched.actions.quotas import data_quota
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import ENDED, Call, CallRequest, Kind, Phase
 from tiflow.sched.state.cluster import Release, Template
@@ -29,120 +22,250 @@ from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Change
 from tiflow.spec.data.blobs import Key, Use
-from tiflow.spec.model import Blob, Millis
+from tiflow.spec.model import Blob
 
-SCANNED_AT_ONCE = 500
-_TABLES = ("calls", *PART_TABLES, "schedules", "releases", "templates")  #: in the order of a search
+SCANNED_AT_ONCE, COUNTED_AT_ONCE = 500, 200
+_SEARCHED_TABLES = ("chores", "schedules", "releases", "templates")  #: in the order of a search
+_COUNTED_PARTS = tuple(table for table in PART_TABLES if table not in _SEARCHED_TABLES)
 _UNFINISHED = tuple(phase for phase in Phase if phase not in ENDED)
-#: a use, and the end of the last job that has this use; 0 if the job has not ended
-_Need: TypeAlias = tuple[Use, Millis]
-_UNUSED: _Need = Use.NONE, 0
-_ACTIVE: _Need = Use.ACTIVE, 0
+_ACTIVE: Need = Use.ACTIVE, 0
+_JUST_WRITTEN: Need = Use.RETRY, 1 << 50
 
-log = structlog.get_logger()
+T = TypeVar("T")
+_RowId: TypeAlias = tuple[str, Any]  #: a table and a key
 
 
-class References(Struct, eq=False):
-    uses: dict[Key, _Need] = {}  #: the highest use of each blob
-    active: set[Key] = set()  #: the blobs with `Use.ACTIVE`
+class _Counted(NamedTuple):
+    """What a row of a job has added to the counts."""
+
+    owners: tuple[int, ...]  #: the uids of the other calls on the way to its job, even if the last one is missing
+    job_uid: int = 0
+    need: Need = UNUSED  #: of the job
+    uses: tuple[tuple[Key, Use], ...] = ()
+    functions: tuple[str, ...] = ()
+
+
+class _Found(Struct, eq=False):
+    """The result of a search."""
+
+    uses: dict[Key, Need] = {}  #: the highest use of each blob
     scheduled: set[Key] = set()  #: the blobs of schedules and apps
-    #: The blobs of the rows that were written during the search. A blob may have moved to such a row from a row that
-    #: was deleted before the search reached it, as when a call ends and its result becomes the value of a step.
-    changed: set[Key] = set()
-    jobs: dict[int, list[Key]] = {}  #: the blobs in the rows of unfinished jobs, by uid
-    has_archive: bool = True  #: whether the archive could be read
-
-    def add(self, key: Key, use: Use, ended_at_ms: Millis) -> None:
-        self.uses[key] = max(self.uses.get(key, _UNUSED), (use, ended_at_ms))
-        if use == Use.ACTIVE:
-            self.active.add(key)
 
 
 class BlobRows:
     """The rows that have blobs, or that keep a template in use although they are not its calls.
 
-    `follow` must receive each log entry of the term.
+    `follow` must receive each log entry of the term. The answers describe the state at the end of the last `refresh`.
     """
 
     def __init__(self, machine: ReplicaMachine) -> None:
+        #: for each active blob of jobs, how often each of these jobs refers to it, by uid
+        self.jobs: dict[Key, dict[int, int]] = {}
         self._machine = machine
-        self._keys: dict[str, dict[Any, None]] = {table: {} for table in _TABLES}
-        self._searches: list[References] = []
-        self._scanning = asyncio.Lock()
         self._is_complete = False
-        self._last = -1, References()  #: the newest search, and the revision at which it began
+        self._changed: set[Key] = set()
+
+        self._dirty: set[_RowId] = set()  #: the rows of jobs that must be counted again
+        self._counted: dict[_RowId, _Counted] = {}
+        self._dependents: dict[int, set[_RowId]] = {}  #: by each uid in `_Counted.owners`
+        self._uses: dict[Key, UseCounts] = {}
+        self._functions: dict[str, UseCounts] = {}  #: by the name of a template
+
+        self._searched: dict[str, dict[Any, None]] = {table: {} for table in _SEARCHED_TABLES}
+        self._found = _Found()
+        self._found_revision = -1  #: the revision at which the last search began
+        #: The blobs of the searched rows that were written since the last search began. A blob may have moved to such
+        #: a row from a row that was deleted before the search reached it.
+        self._written: set[Key] = set()
+
+    def need(self, key: Key) -> Need:
+        need = self._found.uses.get(key, UNUSED)
+        if key in self._uses:
+            need = max(need, highest(self._uses[key]))
+        if key in self._written:
+            need = max(need, _JUST_WRITTEN)
+        return need
+
+    def is_active(self, key: Key) -> bool:
+        return self.need(key)[0] is Use.ACTIVE
+
+    def is_scheduled(self, key: Key) -> bool:
+        return key in self._found.scheduled
+
+    @property
+    def has_blobs(self) -> bool:
+        return bool(self._uses or self._found.uses)
+
+    def blobs(self) -> list[Key]:
+        """Return the blobs that have a use. A blob may appear more than once."""
+        return [*self._uses, *self._found.uses, *self._written]
+
+    def take_changed(self) -> set[Key]:
+        """Return the blobs whose use may have changed since the last call."""
+        changed, self._changed = self._changed, set()
+        return changed
+
+    # ---- following the log
 
     def follow(self, applied: Applied) -> None:
         """This runs for every entry, so it calls no function for a plain call."""
         for table, changes in applied.changes.items():
-            if table != "calls" and table in self._keys:
-                self._follow_others(table, changes)
+            if table in _COUNTED_PARTS:
+                self._follow_parts(table, changes)
+            elif table in self._searched:
+                self._follow_searched(table, changes)
 
-        uids = self._keys["calls"]
-        for uid, _, call in applied.changes.get("calls", ()):
-            if call is None:
-                uids.pop(uid, None)
-                continue
-            request, outcome = call.request, call.outcome or call.stop
-            matters = request.blobs or request.client or call.gang_outcome or (outcome is not None and outcome.blobs)
-            if request.overrides is not None and not matters:
-                options = request.overrides.values
-                matters = request.overrides.blobs or options.on_failure or options.on_success
-            if not matters:
-                continue
-            uids[uid] = None
-            for found in self._searches:
-                found.changed.update(Key(request.project, blob) for blob, _ in blobs.uses_of_call(call, Use.ACTIVE))
+        for uid, old, call in applied.changes.get("calls", ()):
+            if uid in self._dependents and not _is_same_owner(old, call):
+                self._dirty |= self._dependents[uid]
+            matters = ("calls", uid) in self._counted
+            if call is not None and not matters:
+                request, outcome = call.request, call.outcome or call.stop
+                matters = request.blobs or request.client or call.gang_outcome or (outcome and outcome.blobs)
+                if request.overrides is not None and not matters:
+                    options = request.overrides.values
+                    matters = request.overrides.blobs or options.on_failure or options.on_success
+            if matters:
+                self._dirty.add(("calls", uid))
+            elif call is None:
+                self._dirty.discard(("calls", uid))
 
-    def _follow_others(self, table: str, changes: list[Change]) -> None:
-        keys = self._keys[table]
+    def _follow_parts(self, table: str, changes: list[Change]) -> None:
+        for key, _, row in changes:
+            if (table, key) in self._counted:
+                self._dirty.add((table, key))
+            elif row is None or (table == "steps" and not (row.outcome and row.outcome.blobs)):
+                continue
+            elif blobs.of_part(table, row):
+                self._dirty.add((table, key))
+
+    def _follow_searched(self, table: str, changes: list[Change]) -> None:
+        keys = self._searched[table]
         for key, _, row in changes:
             if row is None:
                 keys.pop(key, None)
                 continue
-            if table == "steps" and not (row.outcome and row.outcome.blobs):
-                continue
             own = _blobs_of(table, row)
             if own or table == "schedules" or (table == "templates" and _follow_ups(row.options)):
                 keys[key] = None
-            if table != "chores":
-                for found in self._searches:
-                    found.changed.update(Key(row.project, blob) for blob in own)
+            if own and table != "chores":
+                written = {Key(row.project, blob) for blob in own}
+                self._written |= written
+                self._changed |= written
 
-    async def find(self) -> References:
-        """Return the blobs of the state."""
+    # ---- catching up
+
+    async def refresh(self) -> None:
+        """Catch up with the state. Only one call may run at a time. A canceled call loses nothing."""
         await self._scan_once()
-        revision, found = self._last
-        if revision != self._machine.state.revision:  # an idle leader does not search again
-            revision = self._machine.state.revision
-            found = await self._search()
-            self._last = revision, found
-        return replace(found, uses=found.uses.copy())  # the caller adds the blobs of the archive
-
-    async def _search(self) -> References:
-        search = _ReferenceScan(self._machine.state)
-        self._searches.append(search.found)
-        try:
-            for table, keys in self._keys.items():
-                if keys:
-                    await search.add_table(table, keys)
-        finally:
-            self._searches.remove(search.found)
-        return search.found
+        await self._count_dirty()
+        if self._found_revision != self._machine.state.revision:  # an idle leader does not search again
+            await self._search()
+        await self._count_dirty()
 
     async def _scan_once(self) -> None:
-        async with self._scanning:
-            if self._is_complete:
-                return
-            async for table in in_slices(_TABLES):
-                rows = self._machine.state.tables[table]
-                keys = list(rows)
-                async for start in in_slices(range(0, len(keys), SCANNED_AT_ONCE)):
-                    changes: list[Change] = [
-                        (key, None, rows.get(key)) for key in keys[start : start + SCANNED_AT_ONCE]
-                    ]
-                    self.follow(Applied({table: changes}, [], []))
-            self._is_complete = True
+        if self._is_complete:
+            return
+        async for table in in_slices(("calls", *_COUNTED_PARTS, *_SEARCHED_TABLES)):
+            rows = self._machine.state.tables[table]
+            keys = list(rows)
+            async for start in in_slices(range(0, len(keys), SCANNED_AT_ONCE)):
+                changes: list[Change] = [(key, None, rows.get(key)) for key in keys[start : start + SCANNED_AT_ONCE]]
+                self.follow(Applied({table: changes}, [], []))
+        self._is_complete = True
+
+    async def _search(self) -> None:
+        revision, search = self._machine.state.revision, _Search(self._machine.state, self._functions)
+        self._changed |= self._written
+        self._written = set()
+        for table, keys in self._searched.items():
+            if keys:
+                await search.add_table(table, keys)
+        old, new = self._found, search.found
+        self._changed.update(key for key, _ in old.uses.items() ^ new.uses.items())
+        self._changed |= old.scheduled ^ new.scheduled
+        self._found, self._found_revision = new, revision
+
+    async def _count_dirty(self) -> None:
+        """Count rows until the counts are exact, so that no blob is missed while it moves from one row to another.
+
+        Each slice also counts as many rows as have changed since the previous slice, so a busy state cannot keep this
+        method from ending.
+        """
+        while self._dirty:
+            left = max(0, len(self._dirty) - COUNTED_AT_ONCE)
+            await next_slice()
+            while len(self._dirty) > left:
+                self._count_row(self._dirty.pop())
+
+    def _count_row(self, row_id: _RowId) -> None:
+        old, new = self._counted.get(row_id), _read_row(self._machine.state, *row_id)
+        if new == old:
+            return
+        if old is not None:
+            del self._counted[row_id]
+            self._count(row_id, old, -1)
+        if new is not None:
+            self._counted[row_id] = new
+            self._count(row_id, new, 1)
+
+    def _count(self, row_id: _RowId, row: _Counted, sign: int) -> None:
+        job_use, ended_at_ms = row.need
+        for name in row.functions:
+            _count_use(self._functions, name, job_use, ended_at_ms, sign)
+        for key, use in row.uses:
+            self._changed.add(key)
+            _count_use(self._uses, key, use, ended_at_ms, sign)
+            if use is Use.ACTIVE:
+                self._count_job(key, row.job_uid, sign)
+        for uid in row.owners:
+            dependents = self._dependents.setdefault(uid, set())
+            dependents ^= {row_id}
+            if not dependents:
+                del self._dependents[uid]
+
+    def _count_job(self, key: Key, uid: int, sign: int) -> None:
+        jobs = self.jobs.setdefault(key, {})
+        jobs[uid] = jobs.get(uid, 0) + sign
+        if not jobs[uid]:
+            del jobs[uid]
+        if not jobs:
+            del self.jobs[key]
+
+
+def _is_same_owner(old: Call | None, new: Call | None) -> bool:
+    """Whether a change of a call leaves the uses of the rows below it as they are."""
+    if old is None or new is None:
+        return False
+    return old.outcome is None and new.outcome is None and old.owner == new.owner
+
+
+def _count_use(counts: dict[T, UseCounts], key: T, use: Use, ended_at_ms: int, sign: int) -> None:
+    counts[key] = counted(counts.get(key, ()), use, ended_at_ms, sign)
+    if not counts[key]:
+        del counts[key]
+
+
+def _read_row(state: State, table: str, key: Any) -> _Counted | None:
+    row = state.tables[table].get(key)
+    if row is None:
+        return None
+    job, owners = state.calls.get(row.uid), []
+    if table != "calls":
+        owners.append(row.uid)
+    while job is not None and not job.request.id:
+        owners.append(job.owner)
+        job = state.calls.get(job.owner)
+    if job is None:  # it is in the archive, is returning from there, or was deleted
+        return _Counted(tuple(owners))
+
+    job_use, functions = blobs.use_of(job), []
+    if table == "calls":
+        uses, functions = blobs.uses_of_call(row, job_use), _functions_of(row.request)
+    else:
+        uses = blobs.uses_of_part(table, row, job_use)
+    keys = tuple([(Key(job.request.project, blob), use) for blob, use in uses])
+    return _Counted(tuple(owners), job.uid, (job_use, job.ended_at_ms), keys, tuple(functions))
 
 
 def _blobs_of(table: str, row: Any) -> tuple[Blob, ...]:
@@ -164,17 +287,18 @@ def _functions_of(request: CallRequest) -> list[str]:
     return [request.function, *_follow_ups(request.overrides.values)]
 
 
-class _ReferenceScan:
-    """One pass over the listed rows. The state changes between two rows.
+class _Search:
+    """One pass over the rows with code. The state changes between two rows.
 
     The template of a script stays for a while after its last call, but its blobs must not: they count for the quota,
     and a deleted job leaves no data behind. So such a template has only the use of the rows that need it.
     """
 
-    def __init__(self, state: State) -> None:
-        self.found = References()
+    def __init__(self, state: State, functions: dict[str, UseCounts]) -> None:
+        self.found = _Found()
         self._state = state
-        self._needs: dict[str, _Need] = {}  #: by the name of a template
+        self._functions = functions  #: the needs of the counted rows, by the name of a template
+        self._needs: dict[str, Need] = {}  #: the needs of ended jobs, by the name of a template
         self._scheduled: set[str] = set()  #: the names of the templates that schedules and apps need
         self._is_used: dict[tuple[str, str], bool] = {}  #: by the key of a release
 
@@ -183,10 +307,8 @@ class _ReferenceScan:
         if table == "templates" and not all(version for _, version in keys):  # only scripts depend on ended jobs
             await self._add_ended_jobs()
         async for row in in_slices(filter(None, map(state.tables[table].get, list(keys)))):
-            if table == "calls":
-                self._add_call(row)
-            elif table in PART_TABLES:
-                self._add_part(table, row)
+            if table == "chores":
+                self._add_chore(row)
             elif table == "schedules":
                 self._add(row.project, blobs.of_request(row.request), _ACTIVE, is_scheduled=True)
                 self._scheduled.update(_functions_of(row.request))
@@ -203,32 +325,13 @@ class _ReferenceScan:
             jobs = [calls[uid] for _, uid in ended[start : start + SCANNED_AT_ONCE] if uid in calls]
             last |= {(job.request.function, job.phase, job.kind): job for job in jobs}
         async for job in in_slices(last.values()):
-            self._add_functions(job, job)
+            for name in _functions_of(job.request):
+                self._needs[name] = max(self._needs.get(name, UNUSED), (blobs.use_of(job), job.ended_at_ms))
 
-    def _add_call(self, call: Call) -> None:
-        job = blobs.job_of(self._state, call)
-        if job is not None:
-            self._add_to_job(job, blobs.uses_of_call(call, blobs.use_of(job)))
-            self._add_functions(job, call)
-
-    def _add_part(self, table: str, row: Any) -> None:
-        job = blobs.job_of(self._state, self._state.calls.get(row.uid))
-        if table == "chores":  # it is copying an outcome to the inputs that wait, and its call may be gone
-            for _, _, key in self._state.index.dependents.with_prefix((row.uid, row.position), 1):
-                self._add(self._state.inputs[key].project, blobs.of_part(table, row), _ACTIVE)
-        elif job is not None:  # otherwise the job is in the archive, or was deleted
-            self._add_to_job(job, blobs.uses_of_part(table, row, blobs.use_of(job)))
-
-    def _add_to_job(self, job: Call, uses: Iterable[tuple[Blob, Use]]) -> None:
-        for blob, use in uses:
-            key = Key(job.request.project, blob)
-            self.found.add(key, use, job.ended_at_ms)
-            if use is Use.ACTIVE:
-                self.found.jobs.setdefault(job.uid, []).append(key)
-
-    def _add_functions(self, job: Call, call: Call) -> None:
-        for name in _functions_of(call.request):
-            self._needs[name] = max(self._needs.get(name, _UNUSED), (blobs.use_of(job), job.ended_at_ms))
+    def _add_chore(self, chore: Any) -> None:
+        """The chore is copying an outcome to the inputs that wait, and its call may be gone."""
+        for _, _, key in self._state.index.dependents.with_prefix((chore.uid, chore.position), 1):
+            self._add(self._state.inputs[key].project, blobs.of_part("chores", chore), _ACTIVE)
 
     def _add_release(self, release: Release, some_blobs: Iterable[Blob]) -> bool:
         """Add blobs of a version of an app. Return False if neither its app nor a call needs the version."""
@@ -248,18 +351,19 @@ class _ReferenceScan:
             if release is not None and self._add_release(release, template.blobs):
                 self._add_follow_ups(template, _ACTIVE, is_scheduled=True)
             return
-        need, is_scheduled = self._needs.get(name, _UNUSED), name in self._scheduled
+        need = max(self._needs.get(name, UNUSED), highest(self._functions.get(name, ())))
+        is_scheduled = name in self._scheduled
         if is_scheduled or any((name, phase) in index.counts for phase in _UNFINISHED):
             need = _ACTIVE
         elif any(
             (name, phase) in index.counts for phase in ENDED
         ):  # a submitted call whose result is lost runs again
             need = max(need, (Use.SPARE, 0))
-        if need != _UNUSED:
+        if need != UNUSED:
             self._add(template.project, template.blobs, need, is_scheduled=is_scheduled)
             self._add_follow_ups(template, need, is_scheduled=is_scheduled)
 
-    def _add_follow_ups(self, template: Template, need: _Need, *, is_scheduled: bool) -> None:
+    def _add_follow_ups(self, template: Template, need: Need, *, is_scheduled: bool) -> None:
         """This ends, because the name of a template that belongs to no app is a digest of its follow-ups too."""
         for name in _follow_ups(template.options):
             follow_up = self._state.templates.get((name, ""))
@@ -267,41 +371,9 @@ class _ReferenceScan:
                 self._add(follow_up.project, follow_up.blobs, need, is_scheduled=is_scheduled)
                 self._add_follow_ups(follow_up, need, is_scheduled=is_scheduled)
 
-    def _add(self, project: str, some_blobs: Iterable[Blob], need: _Need, *, is_scheduled: bool = False) -> None:
+    def _add(self, project: str, some_blobs: Iterable[Blob], need: Need, *, is_scheduled: bool = False) -> None:
         for blob in some_blobs:
-            self.found.add(Key(project, blob), *need)
+            key = Key(project, blob)
+            self.found.uses[key] = max(self.found.uses.get(key, UNUSED), need)
             if is_scheduled:
-                self.found.scheduled.add(Key(project, blob))
-
-
-async def add_archived(replica: Replica, found: References, archive: Archive) -> None:
-    """Add the blobs of the archive to the result of `BlobRows.find`.
-
-    The archive is read last, so it has every job that has left the state in the meantime. It also still has a job
-    that has returned to the state."""
-    now_ms, ended_after_ms = replica.proposer.wall_ms(), 0
-    if found.changed:
-        async for key in in_slices(found.changed):
-            found.add(key, Use.RETRY, now_ms)
-
-    if replica.clocks.is_trusted():  # no data expires while the other masters disagree with this master's clock
-        ended_after_ms = now_ms - replica.config.data.keep.ms
-    try:
-        archived = await archive.blobs(ended_after_ms)
-    except Unavailable as error:
-        log.warning("blobs_not_removed", throttle="blobs_not_removed", reason=str(error))
-        archived, found.has_archive = [], False
-    result_bytes = Counter[str]()  # by project
-    async for key, use, ended_at_ms in in_slices(sorted(archived, key=itemgetter(2), reverse=True)):
-        if use == Use.RESULT:
-            # Older results are kept like the data of failed jobs. Otherwise a busy project's history would fill its
-            # quota.
-            is_recent = result_bytes[key.project] < data_quota(replica.state, key.project) // 2
-            result_bytes[key.project] += key.blob.size_bytes
-            found.add(key, Use.RESULT if is_recent else Use.RETRY, ended_at_ms)
-        elif ended_at_ms > ended_after_ms:
-            found.add(key, use, ended_at_ms)
-        elif use == Use.RETRY:
-            # The job can still be retried, but its old data must not fill a disk that new work needs, so the data is
-            # spare. The later time makes the quota evict the data of all succeeded jobs first.
-            found.add(key, Use.SPARE, now_ms + ended_at_ms)
+                self.found.scheduled.add(key)

@@ -4,9 +4,9 @@ import asyncio
 import math
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from time import monotonic
 from typing import NoReturn
 
@@ -20,10 +20,10 @@ from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs import deletion
-from tiflow.master.blobs.catalog import Catalog, CatalogEntry
+from tiflow.master.blobs.catalog import BlobGroup, Catalog
 from tiflow.master.blobs.census import Census
-from tiflow.master.blobs.copies import CopyTarget, Places
-from tiflow.master.blobs.references import BlobRows, add_archived
+from tiflow.master.blobs.copies import CopyTarget, Places, UnsafeGroups
+from tiflow.master.blobs.needs import BlobNeeds
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
@@ -36,13 +36,14 @@ from tiflow.spec.model import Blob
 from tiflow.store.holder import machine
 
 SWEEP_S = 1.0
-SWEEP_SHARE = 0.05  #: the share of the leader's time that sweeps may use
+SWEEP_SHARE = 0.05  #: the share of the leader's time that sweeps for room may use
 REPORTS_PER_S = 100  #: total report rate of all holders while nothing changes
 SILENT_S = 5.0  #: the copies of a holder do not count when its report is this late
 WATCH_S = 0.5  #: how often a call in flight checks whether its holders are down
 FORGET_S = 60.0
 INVENTORY_MAX = 1_000_000  #: blobs of one holder
 START_S = 2.0  #: how long executors take to find a new leader
+LISTING_S_MAX = 300.0  #: how long the leader waits for a holder to list all its blobs
 BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 NO_SPACE_S = 1.0  #: the backoff after a holder has run out of space
 FAILING_S = 10.0  #: copies count as failing for this long after the end of a backoff
@@ -55,20 +56,19 @@ log = structlog.get_logger()
 
 
 class BlobReplicator:
-    """`sessions` holds the leader's sessions, by executor uid, and `silent` is `Leases.postponed`. `rows.follow` must
-    receive each log entry."""
+    """`sessions` holds the leader's sessions, by executor uid, and `silent` is `Leases.postponed`. `needs.rows.follow`
+    must receive each log entry."""
 
     def __init__(
         self, replica: Replica, sessions: Mapping[str, Session], archive: Archive, silent: Collection[str] = ()
     ) -> None:
         self.catalog = Catalog()
         self.census = Census(self.catalog)
-        self.rows = BlobRows(replica.machine)
+        self.needs = BlobNeeds(replica, archive, self.catalog)
         self.masters = replica.addresses  #: the leader's address comes first
         self._replica = replica
         self._sessions = sessions
         self._silent = silent
-        self._archive = archive
         self._config = config = replica.config.data
         self._channels = replica.channels
         self._machine = machine()
@@ -78,29 +78,29 @@ class BlobReplicator:
         #: the executors of earlier leaders, by uid: until when they may have results that this leader does not know
         self._returning = dict.fromkeys(replica.state.index.executors.values(), math.inf)
         self._due_s = monotonic()  #: when the next sweep should begin
-        self._has_references = True  #: whether the last sweep found any references
-        self._unsafe: list[Key] = []  #: the blobs that lack copies and can be copied, the most important first
-        self._unsafe_at_s = 0.0  #: when the sweep that found `_unsafe` began; 0 if the holders were not known yet
+        self._has_references = True  #: whether the last sweep found references in the state, or may have missed some
+        self._unsafe = UnsafeGroups(self.catalog)
+        self._swept_s = 0.0  #: when the last sweep began that knew the holders
         self._copying: set[Key] = set()
         self._calls = Scope("blob copies")
         #: by holder: until when it gets no copies of at least some size, and why
         self._failures: dict[str, tuple[float, int, TiflowError]] = {}
         self._changed = asyncio.Event()
-        self._sweeping = asyncio.Lock()
         self._extra_sweep_s = 0.0  #: see `sweep_for_room`
 
     async def run(self) -> NoReturn:
         """Runs until it is canceled."""
         async with self._calls:
-            while True:
-                began_s = monotonic()
-                try:
-                    await self.sweep()
-                except Exception:  # scheduling must go on
-                    log.exception("blobs_not_swept", throttle="blobs_not_swept")
-                pause_s = max(until_round_s(SWEEP_S), min((monotonic() - began_s) / SWEEP_SHARE, 10 * SWEEP_S))
-                self._due_s = began_s + pause_s
-                await asyncio.sleep(pause_s)
+            with closing(self.needs.archived):
+                while True:
+                    began_s = monotonic()
+                    try:
+                        await self.sweep()
+                    except Exception:  # scheduling must go on
+                        log.exception("blobs_not_swept", throttle="blobs_not_swept")
+                    pause_s = until_round_s(SWEEP_S)
+                    self._due_s = began_s + pause_s
+                    await asyncio.sleep(pause_s)
 
     # ---- holders
 
@@ -109,9 +109,30 @@ class BlobReplicator:
         return max(1.0, len(self.catalog.inventories) / REPORTS_PER_S)
 
     @property
-    def knows_holders(self) -> bool:
-        """Whether all holders that are running have had the time to report to this leader."""
+    def _has_met_holders(self) -> bool:
+        """Whether all holders that are running have had the time to send their first report to this leader."""
         return monotonic() > self._began_s + self._interval_s + START_S
+
+    @property
+    def knows_holders(self) -> bool:
+        """Whether all holders that are running have had the time to list their blobs for this leader."""
+        return self._has_met_holders and not self._listing_holders()
+
+    def _listing_holders(self) -> list[str]:
+        now_s = monotonic()
+        return [
+            holder
+            for holder, inventory in self.catalog.inventories.items()
+            if inventory.listing_since_s is not None
+            and inventory.listing_since_s > now_s - LISTING_S_MAX
+            and inventory.seen_s > now_s - self._interval_s - SILENT_S
+        ]
+
+    def sources(self, key: Key, live: Collection[str]) -> list[str]:
+        """Return the live holders of a blob. If none is known, return those that have not listed all their blobs yet,
+        so that readers need not wait for these listings."""
+        holders = [holder for holder in self.catalog.holders(*key) if holder in live]
+        return holders or [holder for holder in self._listing_holders() if holder in live]
 
     @property
     def knows_pins(self) -> bool:
@@ -120,7 +141,7 @@ class BlobReplicator:
 
     @property
     def awaits_executors(self) -> bool:
-        return not self.knows_holders and len(self._sessions) < min(2, len(self._replica.state.index.executors))
+        return not self._has_met_holders and len(self._sessions) < min(2, len(self._replica.state.index.executors))
 
     def places(self) -> Places:
         state, inventories, sessions = self._replica.state, self.catalog.inventories, self._sessions
@@ -187,7 +208,9 @@ class BlobReplicator:
         if inventory is None or inventory.series != report.series:
             return Orders(is_known=False)
         inventory.seen_s, inventory.is_leaving = now_s, report.is_leaving
-        if len(inventory.keys) < INVENTORY_MAX:
+        if len(report.added) + len(report.removed) < BLOBS_PER_REQUEST:
+            inventory.listing_since_s = None
+        if inventory.blobs < INVENTORY_MAX:
             for key in report.added:
                 catalog.add_copy(holder, key, now_s)
         for key in report.removed:
@@ -196,9 +219,7 @@ class BlobReplicator:
             self._notify()
         lacks_bytes = report.lacks_bytes if now_s >= self._settled_s else 0
         places = self.places() if lacks_bytes else Places({}, ())
-        remove = deletion.take_removals(
-            catalog, holder, lacks_bytes, lambda key: places.is_safe(catalog.entries[key], holder)
-        )
+        remove = deletion.take_removals(catalog, holder, lacks_bytes, partial(places.is_safe, without=holder))
         awaited = self.awaited_copies(holder) if report.awaits_copies else 0
         return Orders(True, int(self._interval_s * 1e3), tuple(remove), awaited)
 
@@ -215,16 +236,17 @@ class BlobReplicator:
         if inventory is None:
             return int(not self.knows_holders)
         is_master = holder in self.masters
-        if is_master and self._unsafe_at_s < inventory.began_s:
+        if is_master and self._swept_s < inventory.began_s:
             return 1
         failures = (self._failures[one] for one in self._failures if one in places.all)
         is_failing = any(monotonic() < until_s + FAILING_S for until_s, _, _ in failures)
-        keys = self._unsafe if is_master else inventory.keys
-        entries = (catalog.entries[key] for key in keys if key in catalog.entries)
-        lacking = [entry for entry in entries if entry.wants_copies and not places.is_safe(entry)]
+        groups = catalog.groups_of(holder)
+        if is_master:
+            groups = [group for group in catalog.groups.values() if not group.holders.isdisjoint(places.live)]
+        lacking = [group for group in groups if group.wants_copies and not places.is_safe(group)]
         if is_failing:
-            return sum(entry.use > Use.SPARE and (is_master or not places.of(entry.holders)) for entry in lacking)
-        return len(lacking)
+            lacking = [one for one in lacking if one.use > Use.SPARE and (is_master or not places.of(one.holders))]
+        return max(sum(len(group.keys) for group in lacking), int(inventory.listing_since_s is not None))
 
     # ---- copies
 
@@ -238,10 +260,10 @@ class BlobReplicator:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def choose(self, places: Places, entry: CatalogEntry, size_bytes: int, avoid: Collection[str] = ()) -> str:
+    def choose(self, places: Places, group: BlobGroup, size_bytes: int, avoid: Collection[str] = ()) -> str:
         """Return the holder for the next copy. If all candidates have failed recently, raise their errors."""
         errors: list[TiflowError] = []
-        for place in places.candidates(entry):
+        for place in places.candidates(group):
             until_s, from_bytes, error = self._failures.get(place.holder, (0.0, 0, None))
             if error is not None and monotonic() < until_s and size_bytes >= from_bytes:
                 errors.append(error)
@@ -270,14 +292,13 @@ class BlobReplicator:
                 and key not in self._copying
                 and (holders := frozenset(filter(places.live.__contains__, entry.holders)))
             ):
-                alike.setdefault((key.project, entry.use, entry.is_scheduled, holders), []).append(key)
+                alike.setdefault((key.project, entry.use, entry.group.is_scheduled, holders), []).append(key)
         failure = None
         for (project, _, _, holders), batch in alike.items():
             del batch[BLOBS_PER_REQUEST:]
             try:
-                target = self.choose(
-                    places, self.catalog.entries[batch[0]], sum(key.blob.size_bytes for key in batch)
-                )
+                group = self.catalog.entries[batch[0]].group
+                target = self.choose(places, group, sum(key.blob.size_bytes for key in batch))
             except TiflowError as error:
                 failure = error
                 continue
@@ -322,7 +343,7 @@ class BlobReplicator:
         for key in keys.union(blobs.needed_by_code(state, job)):
             entry = self.catalog.entries.get(key)
             if entry is not None and entry.holders:
-                entry.use, entry.touched_s = max(entry.use, Use.RETRY), monotonic()
+                self.catalog.keep(entry, Use.RETRY, monotonic())
             else:
                 gone.append(key)
         if gone and self.knows_holders:
@@ -372,7 +393,7 @@ class BlobReplicator:
 
     async def sweep(self) -> None:
         """Find out which blobs are needed, begin to copy those that are not safe, and discard garbage."""
-        async with self._sweeping:
+        async with self.needs.lock:
             catalog, began_s = self.catalog, monotonic()
             if began_s > self._due_s + self._config.lease.seconds / 2:
                 # this process was stopped, so clients could not renew their pins
@@ -387,11 +408,13 @@ class BlobReplicator:
                 self._failures.pop(holder, None)
             self._note_returns(began_s)
             knows_holders = self.knows_holders
-            if catalog.entries or self._has_references or any(self.census.counts.values()):
-                await self._sweep(began_s)
+            await self._update_uses(began_s)
+            await self._check_copies(began_s)
             if knows_holders:
-                self._unsafe_at_s = began_s
-                self.census.note_reports(are_pins_known=began_s > self._settled_s)
+                self._swept_s = began_s
+                # a blob without a known use may still have a pin
+                has_doubts = self.needs.doubtful or not self.needs.archived.is_complete
+                self.census.note_reports(are_uses_known=began_s > self._settled_s or not has_doubts)
 
     def _note_returns(self, now_s: float) -> None:
         """Give each returning executor time to report its results. It may be holding back a result whose pin ended
@@ -405,35 +428,34 @@ class BlobReplicator:
             else:
                 self._returning[uid] = math.inf
 
-    async def _sweep(self, began_s: float) -> None:
-        catalog, state = self.catalog, self._replica.state
+    async def _update_uses(self, began_s: float) -> None:
+        state, needs = self._replica.state, self.needs
         leased = (state.calls[uid] for one in self._returning for uid in state.index.leased_on(one))
         awaited = {call.request.project for call in leased if call.count == 1}  # see `_note_returns`
-        found = await self.rows.find()
-        await add_archived(self._replica, found, self._archive)
-        self._has_references = bool(found.uses) or not found.has_archive
-        may_remove = found.has_archive and began_s > self._settled_s
-        # without all pins and all archived jobs, any blob may still be needed
-        unknown = Use.NONE if may_remove and not self._archive.has_lost_jobs else Use.RETRY
-        async for key in in_slices(list(catalog.entries)):
-            if key in catalog.entries:
-                unreferenced = Use.RETRY if key.project in awaited else unknown
-                deletion.update_use(catalog, key, found, unreferenced, began_s, self._copying)
-        if may_remove:
-            await deletion.discard_over_quota(catalog, self._replica.state, found, began_s)
+        knows_pins = began_s > self._settled_s
+        if not self._listing_holders():  # a holder that lists its blobs again moves most of them by itself
+            async for _ in in_slices(self.catalog.tidy()):
+                pass
+        await needs.update(began_s, self._copying, awaited, knows_pins=knows_pins)
+        self._has_references = needs.rows.has_blobs or not needs.archived.is_complete
+        if knows_pins and needs.archived.is_complete:
+            await deletion.discard_over_quota(self.catalog, self._replica.state, began_s)
 
-        places = self.places()
-        unsafe, at_risk, spare = [], [], 0
-        async for key, entry in in_slices(list(catalog.entries.items())):
-            spare += key in found.uses and not entry.is_needed
-            if entry.wants_copies and not places.is_safe(entry):
-                if entry.use == Use.ACTIVE:
-                    at_risk.append(key)
-                if not entry.holders.isdisjoint(places.live):
-                    unsafe.append((entry.use, key))
-        self._unsafe = [key for _, key in sorted(unsafe, key=lambda one: -one[0])]
-        await self.census.count(at_risk, found.active, places.live, spare, began_s)
-        await self.census.name_jobs(self._replica.state, found.jobs)
-        if unsafe and self.knows_holders and len(self._calls) < REPAIRS_MAX:
+    async def _check_copies(self, began_s: float) -> None:
+        if not self.catalog.entries:
+            self.census.clear()
+            return
+        places, rows = self.places(), self.needs.rows
+        unsafe = await self._unsafe.find(places)
+        overdue = await self.census.count(unsafe, rows.is_active, places.live, began_s)
+        await self.census.name_jobs(overdue, self._replica.state, rows.jobs)
+
+        if not self._has_met_holders or len(self._calls) >= REPAIRS_MAX:
+            return
+        if not self.knows_holders:  # most of the copies that seem to be missing are just not listed yet
+            unsafe = [group for group in unsafe if group.use is Use.ACTIVE]
+        keys = chain.from_iterable(group.keys for group in unsafe if not group.holders.isdisjoint(places.live))
+        first_keys = list(islice(keys, REPAIRS_MAX * BLOBS_PER_REQUEST))
+        if first_keys:
             with suppress(TiflowError):  # the failures of the holders were logged
-                self.replicate(self.places(), self._unsafe[: REPAIRS_MAX * BLOBS_PER_REQUEST])
+                self.replicate(self.places(), first_keys)

@@ -72,7 +72,7 @@ class Leader:
         self.reserve = Reserve()
         self.watchers = Watchers()
         self.blobs = BlobReplicator(replica, term.sessions, archive, self.leases.table.postponed)
-        term.listeners.append(self.blobs.rows.follow)
+        term.listeners.append(self.blobs.needs.rows.follow)
         self.progress = ProgressTracker(replica.machine, self.watchers)
         self.items = ItemReader(term, replica.channels)
         self._item_supplier = ItemSupplier(term, self.items)

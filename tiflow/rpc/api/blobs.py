@@ -89,7 +89,11 @@ class IsHolderDown(Request[bool], frozen=True):
 
 
 class ReportBlobs(Request[Orders], frozen=True):
-    """Tell the leader what has changed in a store since the last report."""
+    """Tell the leader what has changed in a store since the last report.
+
+    A series begins with a listing of all blobs. Until that listing has ended, each report names exactly
+    BLOBS_PER_REQUEST blobs.
+    """
 
     right = Right(also=(EXECUTOR,))
     reads = True

@@ -75,7 +75,7 @@ class MasterService:
             auth=self._context.identity.auth,
             certificate_due_ms=certificate_expiry.due_ms(self._context.identity.tls),
             executor_certificates_due_ms=self._context.executor_certificates_due_ms(),
-            data_bytes=self._holder.store.size_bytes(),
+            data_bytes=self._holder.store.size_bytes,
             leaders=tuple(self._raft.leaders),
             finalize_in_ms=self.upgrade.timer.left_ms(),
             clock_at_ms=self._context.clocks.own.now_ms(),

@@ -19,14 +19,13 @@ from tiflow.master.archive.backup_download import as_file
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.scheduled_backups import ScheduledBackups
 from tiflow.master.blobs import for_backup
-from tiflow.master.blobs.references import References, add_archived
 from tiflow.master.context import Context
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.raft import backup
 from tiflow.rpc.api.cluster import BackupCluster, ReadArchive
 from tiflow.security.principal import Caller
-from tiflow.spec.data.blobs import Use
+from tiflow.spec.data.blobs import Key, Use
 
 log = structlog.get_logger()
 
@@ -145,26 +144,25 @@ class StorageService:
             raise NotLeader(None)
         async with archive.without_expiry():
             blobs = self._context.leader.blobs
-            found = await blobs.rows.find()
-            # there is no await between these reads, so they all describe the same state
-            node, slices = self._raft.status(), self._machine.snapshot()
-            head = backup.head(backup.online(node, self._members))
-            until = self._machine.state.cluster_row.archive_changes
-            await add_archived(self._context.replica, found, archive)
-            if not found.has_archive:
-                raise Unavailable("the leader cannot read its archive; `tiflow status` shows why")
+            async with blobs.needs.at_this_state():
+                # there is no await between these reads, so they all describe the same state
+                node, slices = self._raft.status(), self._machine.snapshot()
+                head = backup.head(backup.online(node, self._members))
+                until = self._machine.state.cluster_row.archive_changes
+                try:
+                    uses = await blobs.needs.all_uses()
+                except Unavailable:
+                    raise Unavailable("the leader cannot read its archive; `tiflow status` shows why") from None
 
-            # A pin counts for the quota of its project, so the blobs that the cluster may evict get no pin.
-            needed = [key for key, (use, _) in found.uses.items() if use >= Use.RESULT]
-            lost = next((key for key in needed if not blobs.catalog.holders(*key)), None)
-            if lost is not None and blobs.knows_holders:  # before the first part, a download can still report it
-                note_missing(for_backup.describe_missing(lost))
-            with for_backup.pinned(blobs.catalog, needed):
+            with blobs.needs.keeping(uses):
+                lost = await for_backup.first_lost(blobs, uses)
+                if lost is not None:  # before the first part, a download can still report it
+                    note_missing(for_backup.describe_missing(lost))
                 async for part in _state_parts(head, slices):
                     yield part
                 for part in backup_file.authority_parts(Path(self._config.data_dir)):
                     yield part
-                async for part in self._blob_parts(found, note_missing):
+                async for part in self._blob_parts(uses, note_missing):
                     yield part
             position = 0
             while position < until:
@@ -173,9 +171,9 @@ class StorageService:
                 for part in backup_file.page_parts(page):
                     yield part
 
-    async def _blob_parts(self, found: References, on_missing: Callable[[str], None]) -> AsyncIterator[bytes]:
+    async def _blob_parts(self, uses: dict[Key, Use], on_missing: Callable[[str], None]) -> AsyncIterator[bytes]:
         context = self._context
-        async for key, (use, _) in in_slices(found.uses.items()):
+        async for key, use in in_slices(uses.items()):
             try:
                 async for data in for_backup.from_cluster(key, lambda: context.leader.blobs, context.channels):
                     yield backup_file.blob_part(key, data)
