@@ -2,7 +2,7 @@
 
     <root>/<project>.<secret>.<history>/<sha256>     a complete blob
     <root>/<project>.<secret>.<history>/….tmp        a blob that is still arriving
-    <root>/heir                                      the history that has last inherited blobs, until another one opens
+    <root>/heir                                      the history that has inherited blobs, until another one opens
 
 Each directory belongs to one history of one cluster (`sched.state.cluster.History`), and only that history uses and
 removes its files. A restored cluster gets hard links to the blobs of the histories from which it descends. A restore
@@ -157,7 +157,7 @@ class BlobFiles:
         sync_directory(self._directories[project])
 
     def intact_files(self, lineage: Sequence[str]) -> Iterator[tuple[Key, Path]]:
-        """Yield the undamaged blobs that `scan` would find after `open` and change nothing. A blob may appear twice."""
+        """Yield the undamaged blobs of a lineage, without changing anything. A blob may appear twice."""
         for project, owner, directory in _directories(self.root):
             if owner and owner not in lineage:
                 continue

@@ -25,9 +25,6 @@ from tiflow.store.local import DamagedBlob, Store
 READ_S_MAX = 60.0  #: time limit for reading one part; the source may first have to verify a large file
 REPORTED_S_MAX = 0.5  #: how long a reply waits for its changes to be reported to the leader
 RETRY_S = 0.2
-#: After each part of its listing, a holder pauses for this multiple of the time that the part took. So the listing
-#: leaves most of the time of this process and of the leader to their real work.
-LISTING_PAUSE = 2.0
 IDLE_S = 3_600.0
 ELECTION_S_MAX = 10.0  #: how long a hand-over in progress waits for a new leader
 
@@ -77,6 +74,7 @@ class Holder:
         # one report at a time, so that its orders arrive before the next report is sent
         self._reporting = asyncio.Lock()
         self._is_leaving = False
+        self._pauses_listing = False  #: see `Orders.pauses_listing`
         #: See `Orders.awaited_copies`. While this is not 0, the holder keeps reporting, even if its store is empty.
         self.awaited_copies = 0
         self.fetched_bytes = 0  #: bytes fetched from other holders since the start
@@ -183,7 +181,6 @@ class Holder:
         """Report changes immediately, and report periodically while the store has blobs. Runs until canceled."""
         store, orders = self.store, Orders()
         while True:
-            began_s = time.monotonic()
             try:
                 await self.open()
                 await store.discard_idle()
@@ -198,10 +195,8 @@ class Holder:
             if orders.remove:
                 await asyncio.sleep(RETRY_S)  # the leader will order the removal of blobs that are still in use again
                 orders = replace(orders, remove=())
-            if store.listing:
-                await asyncio.sleep(min(LISTING_PAUSE * (time.monotonic() - began_s), orders.interval_ms / 1e3))
-            elif not store.has_news:
-                is_busy = not store.is_empty or store.is_receiving or self.awaited_copies
+            if not (store.has_news or (store.listing and not self._pauses_listing)):
+                is_busy = not store.is_empty or store.listing or store.is_receiving or self.awaited_copies
                 wait_s = orders.interval_ms / 1e3 if is_busy else IDLE_S
                 await store.on_change.wait(wait_s)
 
@@ -253,10 +248,12 @@ class Holder:
     async def _report_once(self, lacks_bytes: int) -> Orders:
         store, is_first = self.store, not self._series
         if is_first:
-            self._series = os.urandom(8).hex()
+            self._series, self._pauses_listing = os.urandom(8).hex(), False
             store.begin_listing()
         changes = store.take_changes(BLOBS_PER_REQUEST)
-        listed = await store.list_next(BLOBS_PER_REQUEST - len(changes))
+        listed = []
+        if not self._pauses_listing:
+            listed = await store.list_next(BLOBS_PER_REQUEST - len(changes))
         report = ReportBlobs(
             holder=self.id,
             history=store.history,
@@ -268,14 +265,18 @@ class Holder:
             lacks_bytes=lacks_bytes,
             is_leaving=self._is_leaving,
             awaits_copies=bool(self.awaited_copies),
+            has_paused_listing=self._pauses_listing and store.listing is not None,
         )
         orders = await self._send(report)
         if orders.is_known and report.awaits_copies and not (store.has_news or store.listing):
             self.awaited_copies = orders.awaited_copies
+        self._pauses_listing = orders.pauses_listing
         if not orders.is_known:
             self._series = ""
         if orders.remove:
             await store.remove(orders.remove, self._is_needed())
+        if orders.wanted:
+            await store.announce(orders.wanted)
         return orders
 
     def _is_needed(self) -> Callable[[Key], bool]:

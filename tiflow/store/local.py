@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from itertools import filterfalse, islice
 from typing import TypeVar
 
@@ -32,6 +32,7 @@ DISTRUST_S = 10.0  #: minimum time between two checks that readers can request f
 #: How many verified files are remembered at least. Files of LARGE_BYTES or more are always remembered, because
 #: verifying them again takes long, and because a disk has room for only a few of them.
 CHECKED_MIN, LARGE_BYTES = 5_000, 16 << 20
+ANNOUNCED_MAX = 100  #: recently used blobs that are reported ahead of a listing
 
 log = structlog.get_logger()
 
@@ -145,7 +146,25 @@ class Store:
         return arrival.file.offset if arrival else 0
 
     def begin_listing(self) -> None:
+        """Begin to list all blobs. Recently used blobs are the most likely to be needed, so they go first."""
         self.listing = Listing(self._files.scan())
+        self.changed |= dict.fromkeys(list(self._checked)[-ANNOUNCED_MAX:], True)
+
+    async def announce(self, keys: Sequence[Key]) -> None:
+        """Let the next report name those of the blobs that are here."""
+        with self._protecting(keys) as protected:
+            found = await self._run(lambda: list(filter(self._files.has, protected)))
+        self._note(dict.fromkeys(found, True))
+
+    @contextmanager
+    def _protecting(self, keys: Iterable[Key]) -> Iterator[set[Key]]:
+        """Keep blobs from being removed within the block. Yield those that are neither arriving nor being removed."""
+        protected = set(keys).difference(self._removing, self._arrivals)
+        self._checking.append(protected)
+        try:
+            yield protected
+        finally:
+            self._checking.remove(protected)
 
     async def list_next(self, count: int) -> list[Key]:
         """Return the next `count` blobs of the listing. If there are fewer, the listing has ended."""
@@ -181,14 +200,11 @@ class Store:
         keys = list(dict.fromkeys(keys))
         if self.is_empty or not keys:
             return keys
-        known, checking = set(filter(self.has, keys)), set(keys).difference(self._removing, self._arrivals)
-        self._checking.append(checking)
-        try:
+        known = set(filter(self.has, keys))
+        with self._protecting(keys) as checking:
             failed = await self._run(
                 lambda: {key: self._files.has(key) for key in filterfalse(self._check, checking)}
             )
-        finally:
-            self._checking.remove(checking)
         missing = [key for key in keys if key not in checking or (key in failed and not self.has(key))]
         self._forget_old_checks()
 

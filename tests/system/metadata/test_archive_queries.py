@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from tiflow.meta import archive_file
+from tiflow.meta.archive_blobs import BlobFeed
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
@@ -37,6 +38,17 @@ def record(uid, state="succeeded", project="p", code=None):
 def append(archive, *records):
     after = archive.extent().position
     return archive.write(ArchivePage(after, after + len(records), tuple(enumerate(records, after + 1))))
+
+
+def blobs_of(archive):
+    """Return each use of a blob with the end of its last job, as a new leader finds them."""
+    feed, ends_ms = BlobFeed(), {}
+    while not feed.is_complete:
+        archive.read_blobs(feed)
+    feed.is_closed = True
+    for key, use, ended_at_ms, _ in feed.changes:
+        ends_ms[key, use] = max(ends_ms.get((key, use), 0), ended_at_ms)
+    return [(key, use, ended_at_ms) for (key, use), ended_at_ms in ends_ms.items()]
 
 
 def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
@@ -124,11 +136,11 @@ def test_code_is_stored_counted_and_sent_once_and_leaves_with_its_last_job(tmp_p
 
         assert [one.code for _, one in page.changes] == [code, None, None]
         assert copy.write(page) == archive.extent()
-        assert copy.blobs(0) == archive.blobs(0) == [(key, Use.SPARE, 1), (key, Use.RETRY, 2)]
+        assert blobs_of(copy) == blobs_of(archive) == [(key, Use.SPARE, 1), (key, Use.RETRY, 2)]
         assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, (), 9)] == [1, 2]
         assert append(archive, JobRecord(1)).size_bytes == 1_200
         assert append(archive, JobRecord(2)).size_bytes == 100
-        assert archive.blobs(0) == []
+        assert blobs_of(archive) == []
 
 
 def test_no_query_reads_all_jobs(tmp_path):
@@ -168,10 +180,9 @@ def test_a_copy_of_an_archive_knows_the_blobs_of_its_jobs_and_what_was_lost(tmp_
         append(archive, replace(record(1), blobs=((result.blob, Use.RESULT),)), JobRecord(4, is_deleted=True))
 
         assert copy.write(archive.read(0, archive.extent().position)).lost_at_ms == 77
-        assert copy.blobs(0) == archive.blobs(0) == [(shared, Use.SPARE, 3), (result, Use.RESULT, 1)]
-        assert copy.blobs(3) == [(result, Use.RESULT, 1)]
+        assert blobs_of(copy) == blobs_of(archive) == [(shared, Use.SPARE, 3), (result, Use.RESULT, 1)]
         append(archive, replace(record(2), blobs=((old.blob, Use.RETRY),)))
-        assert archive.blobs(3) == [(result, Use.RESULT, 1), (old, Use.RETRY, 2)]
+        assert blobs_of(archive) == [(shared, Use.SPARE, 3), (result, Use.RESULT, 1), (old, Use.RETRY, 2)]
 
 
 def test_the_archive_has_the_columns_of_the_metadata_database(tmp_path):

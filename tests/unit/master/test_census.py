@@ -21,11 +21,11 @@ def test_sizes_are_unknown_until_holders_and_clients_have_reported():
     catalog, census = census_of(ONE)
     assert (census.holder_bytes("e1"), census.holder_bytes("empty"), census.project_bytes("p")) == (1, None, None)
 
-    census.note_reports(are_pins_known=False)
+    census.note_reports(are_uses_known=False)
     assert (census.holder_bytes("empty"), census.project_bytes("p")) == (0, None)
 
     catalog.pin("pin", "p", [ONE], 9, 0)
-    census.note_reports(are_pins_known=False)
+    census.note_reports(are_uses_known=True)
     assert census.project_bytes("p") == 1
 
 
@@ -34,8 +34,9 @@ async def test_blobs_are_overdue_after_a_minute_without_their_copies_unless_they
     catalog.pin("pin", "p", [ONE, GONE, ARRIVING], 999, 0)
 
     async def overdue(now_s: float, *unsafe: Key) -> dict[str, set[Key]]:
-        await census.count(unsafe, set(), {"e1"}, 0, now_s)
-        await census.name_jobs(Machine().state, {})
+        groups = [catalog.entries[key].group for key in unsafe]
+        risks = await census.count(groups, lambda key: False, {"e1"}, now_s)
+        await census.name_jobs(risks, Machine().state, {})
         return {risk.state: risk.keys for risk in census.overdue}
 
     assert await overdue(0, ONE, GONE, ARRIVING) == {}

@@ -4,9 +4,8 @@ import asyncio
 import math
 import time
 from contextlib import nullcontext
-from hashlib import sha256
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -15,84 +14,21 @@ from msgspec.structs import replace
 
 from tests.support.replica import lone_replica
 from tests.unit.sched.support import Cluster
+from tests.unit.store.support import KEEP_MS, NOW_MS, World, key_of, set_lineage
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition, NoSpace, ResourceExhausted, Unavailable
 from tiflow.master.api.blobs import BlobService
-from tiflow.master.blobs.catalog import Catalog, CatalogEntry
+from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.copies import CopyTarget, Places
 from tiflow.master.blobs.deletion import take_removals
 from tiflow.master.blobs.replicator import BlobReplicator
-from tiflow.rpc.api.blobs import ExpectBlobs, KeepBlobs, ReportBlobs, WriteBlobs
-from tiflow.sched.machine import Machine
+from tiflow.rpc.api.blobs import KeepBlobs
 from tiflow.sched.state.calls import Call, CallRequest, Kind
 from tiflow.sched.state.cluster import History
-from tiflow.sched.state.state import State
-from tiflow.spec.data.blobs import BlobPart, Key, Orders, Use
+from tiflow.spec.data.blobs import BlobPart, Use
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles, Incoming, histories_in
-from tiflow.store.holder import Holder
 from tiflow.store.local import DamagedBlob, Store
-
-NOW_MS, KEEP_MS = 1 << 40, MasterConfig().data.keep.ms
-
-
-def key_of(data: bytes) -> Key:
-    return Key("p", Blob(sha256(data).hexdigest(), len(data)))
-
-
-def set_lineage(state: State, lineage: str) -> None:
-    """Each letter is a history."""
-    state.cluster[0] = replace(state.cluster_row, histories=tuple(map(History, lineage)))
-
-
-class World:
-    """One master, which is its own holder. `on_reply` runs between the leader's decision and its arrival."""
-
-    def __init__(self, directory: Path, lineage: str = "a") -> None:
-        self.files = BlobFiles(str(directory / "blobs"), 0)
-        self.holder = Holder("m:1", Store("master m", self.files), Mock(), self._report)
-        self.holder.store.join(list(lineage))
-        machine, config = Machine(), MasterConfig(advertise_addr="m:1")
-        set_lineage(machine.state, lineage)
-        self.replica = lone_replica(machine, proposer=Mock(wall_ms=lambda: NOW_MS), config=config)
-        self.archive = Mock(blobs=AsyncMock(return_value=[]), has_lost_jobs=False)
-        self.replicator = BlobReplicator(self.replica, {}, self.archive)
-        self.replicator._settled_s = 0
-        self.on_reply = asyncio.Event()
-        self.on_reply.set()
-        self.has_ordered = asyncio.Event()
-        self.loses_reply = False
-
-    async def _report(self, report: ReportBlobs) -> Orders:
-        orders = self.replicator.take_report(report)
-        if orders.remove:
-            self.has_ordered.set()
-            await self.on_reply.wait()
-            if self.loses_reply:
-                raise Unavailable("lost")
-        return orders
-
-    async def put(self, data: bytes, project: str = "p") -> Key:
-        key = Key(project, key_of(data).blob)
-        await self.holder.expect_blobs(ExpectBlobs("m:1", project, (key.blob,)))
-        await self.holder.write_blobs(WriteBlobs("m:1", project, (BlobPart(key.blob, 0, data),)))
-        await self.holder._report()
-        return key
-
-    async def collect(self) -> None:
-        """Let the leader remove all that it can."""
-        await self.holder.open()
-        for _ in range(3):
-            await self.holder._report()
-            await self.replicator.sweep()
-        await self.holder._report()
-
-    def discard(self, key: Key) -> None:
-        self.replicator.catalog.discard(key, self.replicator.catalog.entries[key])
-
-    def has(self, key: Key) -> tuple[bool, bool]:
-        """Return whether the file exists, and whether the leader thinks so."""
-        return Path(self.files.path(key)).exists(), bool(self.replicator.catalog.entries[key].holders)
 
 
 async def test_a_late_order_does_not_remove_a_blob_that_was_promised_again(tmp_path: Path):
@@ -136,7 +72,7 @@ async def test_a_blob_without_a_pin_stays_while_a_client_may_still_claim_it(
 
     await world.collect()
 
-    assert (key in world.holder.store.blobs) == stays
+    assert (key in world.stored()) == stays
 
 
 @pytest.fixture
@@ -158,7 +94,7 @@ async def test_a_new_leader_keeps_a_result_until_its_executor_can_have_reported_
     result, garbage = await world.put(b"result", "default"), await world.put(b"of another project")
 
     await world.collect()
-    assert (result in world.holder.store.blobs, garbage in world.holder.store.blobs) == (True, False)
+    assert (result in world.stored(), garbage in world.stored()) == (True, False)
 
     if returns:
         sessions[executor.uid] = Mock(machine="other")
@@ -166,7 +102,7 @@ async def test_a_new_leader_keeps_a_result_until_its_executor_can_have_reported_
     else:
         cluster.lose()
     await world.collect()
-    assert result not in world.holder.store.blobs
+    assert result not in world.stored()
 
 
 @pytest.mark.parametrize("is_leader_new", [False, True])
@@ -196,11 +132,11 @@ async def test_another_history_removes_only_its_own_blobs(tmp_path: Path, other:
 
     second = World(tmp_path, other)
     await second.holder.open()
-    assert second.holder.store.blobs == (keys if inherits else set())
+    assert second.stored() == (keys if inherits else set())
     await second.put(b"both")
     second.files.room_bytes = lambda: -1_000
     await second.collect()
-    assert second.holder.store.blobs == set()
+    assert second.stored() == set()
     assert histories_in(second.files.root) == {"a"}
     with pytest.raises(NoSpace, match="has data that is set aside"):
         await second.put(b"more")
@@ -229,8 +165,10 @@ def test_the_blobs_of_a_restore_belong_to_the_first_history_that_opens_the_store
     files.make_directory("p")
     Incoming(key.blob, files.path(key)).append(b"data")
 
-    assert files.open(["a", "b"]) == {key}
-    assert files.open(["e"]) == set()
+    files.open(["a", "b"])
+    assert list(files.scan()) == [key]
+    files.open(["e"])
+    assert not list(files.scan())
     assert histories_in(files.root) == {"b"}
     assert [(found, path.read_bytes()) for found, path in files.intact_files(["b"])] == [(key, b"data")]
     assert not list(files.intact_files(["e"]))
@@ -256,30 +194,30 @@ async def test_how_long_the_blob_of_an_archived_job_stays(
 ):
     world = World(tmp_path)
     key = await world.put(b"data")
-    world.archive.blobs.return_value = [(key, use, NOW_MS - age_ms)]
+    world.archive.add(key, use, NOW_MS - age_ms)
     world.replica.clocks.is_trusted = lambda: trouble != "wrong clock"
     world.archive.has_lost_jobs = trouble == "archive is lost"
-    if trouble == "archive is copying":
-        world.archive.blobs.side_effect = Unavailable("not complete")
+    world.archive.is_readable = trouble != "archive is copying"
     if trouble == "leader was stopped":
         world.replicator._due_s = time.monotonic() - 60
 
     await world.collect()
 
-    assert (key in world.holder.store.blobs) == stays
+    assert (key in world.stored()) == stays
 
 
 @pytest.mark.usefixtures("no_linger")
 async def test_the_data_of_an_old_failure_outlasts_spare_data_but_gives_way_to_new_work(tmp_path: Path, monkeypatch):
     world = World(tmp_path)
     older, old, spare = [await world.put(letter * 10) for letter in (b"a", b"b", b"c")]
-    failures = [(older, Use.RETRY, NOW_MS - 3 * KEEP_MS), (old, Use.RETRY, NOW_MS - 2 * KEEP_MS)]
-    world.archive.blobs.return_value = [*failures, (spare, Use.SPARE, NOW_MS - 1)]
+    world.archive.add(older, Use.RETRY, NOW_MS - 3 * KEEP_MS)
+    world.archive.add(old, Use.RETRY, NOW_MS - 2 * KEEP_MS)
+    world.archive.add(spare, Use.SPARE, NOW_MS - 1)
     monkeypatch.setattr("tiflow.master.blobs.deletion.data_quota", lambda state, project: 15)
 
     await world.collect()
 
-    assert list(world.holder.store.blobs) == [old]
+    assert list(world.stored()) == [old]
     assert world.replicator.catalog.needed_bytes["p"] == 0
     assert take_removals(world.replicator.catalog, "m:1", 1, lambda key: False) == [old]  # the disk is full
 
@@ -288,9 +226,10 @@ async def test_the_data_of_an_old_failure_outlasts_spare_data_but_gives_way_to_n
 async def test_a_full_disk_gives_up_only_spare_blobs(tmp_path: Path, use: Use | None):
     """None: a holder has just reported the blob, and no sweep has seen it."""
     world = World(tmp_path)
-    world.files.room_bytes = lambda: 25 - sum(key.blob.size_bytes for key in world.holder.store.blobs)
+    world.files.room_bytes = lambda: 25 - sum(key.blob.size_bytes for key in world.stored())
     needed, spare = key_of(b"n" * 10), await world.put(b"s" * 10)
-    world.archive.blobs.return_value = [(spare, Use.SPARE, NOW_MS), (needed, use or Use.SPARE, NOW_MS)]
+    world.archive.add(spare, Use.SPARE)
+    world.archive.add(needed, use or Use.SPARE)
     await world.replicator.sweep()
     await world.put(b"n" * 10)
     if use:
@@ -306,7 +245,7 @@ async def test_a_full_disk_keeps_a_result_that_a_sweep_has_seen_without_holders(
     """A holder reports all its blobs again after a lost reply, in several requests."""
     world = World(tmp_path)
     key, catalog = await world.put(b"result"), world.replicator.catalog
-    world.archive.blobs.return_value = [(key, Use.RESULT, NOW_MS)]
+    world.archive.add(key, Use.RESULT)
     catalog.begin_inventory("m:1", "again", "machine", time.monotonic())
     await world.replicator.sweep()
     catalog.add_copy("m:1", key, time.monotonic())
@@ -364,11 +303,11 @@ def test_parts_may_overlap_and_come_in_any_order(tmp_path_factory: pytest.TempPa
         await asyncio.gather(
             *(store.write("p", [BlobPart(key.blob, at, data[at : at + size])]) for at, size in parts)
         )
-        if key not in store.blobs:
+        if not store.has(key):
             assert not files.stamp(key)
             await store.write("p", [BlobPart(key.blob, store.offset(key), data[store.offset(key) :])])
         assert files.read(key, 0, 30) == data
-        assert files.open(["a"]) == {key}
+        assert list(files.scan()) == [key]
 
     asyncio.run(write())
 
@@ -376,7 +315,7 @@ def test_parts_may_overlap_and_come_in_any_order(tmp_path_factory: pytest.TempPa
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), min_size=1, max_size=6), st.booleans())
 def test_few_copies_make_a_blob_survive_the_loss_of_any_machine(holders: list[tuple[str, bool]], is_scheduled: bool):
     found = {str(at): CopyTarget(str(at), *holder, at) for at, holder in enumerate([("a", True), *holders])}
-    places, entry = Places(found, set(found)), CatalogEntry(0, is_scheduled=is_scheduled)
+    places, entry = Places(found, set(found)), Mock(holders=set(), is_scheduled=is_scheduled)
     while not places.is_safe(entry):
         entry.holders.add(places.candidates(entry)[0].holder)
 

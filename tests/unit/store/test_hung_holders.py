@@ -131,14 +131,14 @@ async def test_an_executor_fetches_from_the_next_source_once_the_first_is_down(t
     async def fetch(keys: list[Key], source: Route) -> None:
         if source.holder == "hung":
             await asyncio.Event().wait()
-        blobs.store.blobs.update(keys)
+        blobs.store._checked |= dict.fromkeys(keys, 1)
 
     blobs.holder = Mock(expect=AsyncMock(return_value=[KEY]), fetch=fetch)
     fetching = asyncio.create_task(blobs._fetch_once([KEY]))
     await spin()
 
     assert fetching.done()
-    assert KEY in blobs.store.blobs
+    assert blobs.store.has(KEY)
     assert call.await_count >= 4
 
 

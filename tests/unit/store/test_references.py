@@ -1,10 +1,14 @@
 """Which blobs the leader finds in the state, and why it keeps them."""
 
 import asyncio
+from unittest.mock import Mock
+
+import pytest
 
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import Cluster, own
 from tiflow.master.archive.backup_check import needs_of
+from tiflow.master.blobs import references
 from tiflow.master.blobs.references import BlobRows
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.sched.actions import app_versions, archive, templates, workflows
@@ -15,7 +19,7 @@ from tiflow.sched.state.calls import CallRequest, Code, Outcome
 from tiflow.sched.state.cluster import Release, Template
 from tiflow.sched.state.options import CallOptions, FollowUp, Overrides
 from tiflow.sched.state.schedules import Schedule
-from tiflow.spec.data.blobs import Use
+from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.model import Blob
 from tiflow.spec.steps import CALL, StepSpec
@@ -26,6 +30,11 @@ def blobs(number: int) -> tuple[Blob]:
     return (Blob("0" * 64, number),)
 
 
+async def uses_in(rows: BlobRows) -> dict[Key, Use]:
+    await rows.refresh()
+    return {key: rows.need(key)[0] for key in rows.blobs()}
+
+
 class World(Cluster):
     def __init__(self) -> None:
         super().__init__(checks=False)
@@ -33,14 +42,20 @@ class World(Cluster):
         self.leader = SchedulerLeader(self.state, self.conditions)
         self.rows = BlobRows(self.machine)
         self.machine.listeners.append(self.rows.follow)
+        self.found: dict[Key, Use] = {}
         self.function()
 
     async def uses(self) -> dict[int, Use]:
         """A new leader must find the same, and the check of a backup must find the same active blobs."""
-        found = await self.rows.find()
-        assert (await BlobRows(self.machine).find()).uses == found.uses
-        assert {key for needs in needs_of(self.state) for key in needs.blobs} == found.active
-        return {key.blob.size_bytes: use for key, (use, _) in found.uses.items()}
+        found = await uses_in(self.rows)
+        assert await uses_in(BlobRows(self.machine)) == found
+        active = {key for key, use in found.items() if use is Use.ACTIVE}
+        assert {key for needs in needs_of(self.state) for key in needs.blobs} == active
+
+        changed = {key for key in found.keys() | self.found.keys() if found.get(key) != self.found.get(key)}
+        assert changed <= self.rows.take_changed()
+        self.found = found
+        return {key.blob.size_bytes: use for key, use in found.items()}
 
 
 async def test_the_blobs_of_a_job_and_of_its_code_follow_its_life_cycle():
@@ -101,29 +116,55 @@ async def test_apps_and_schedules_keep_their_blobs_on_masters():
     world.run(templates.put_template, Template("g", blobs=blobs(3)))
     world.run(put_schedule, Schedule("s", Timing("0 0 29 2 *"), CallRequest("g", blobs=blobs(4))))
     assert await world.uses() == dict.fromkeys((1, 2, 3, 4), Use.ACTIVE)
-    assert len((await world.rows.find()).scheduled) == 4
+    assert all(map(world.rows.is_scheduled, world.found))
 
     world.run(app_versions.delete_app, "app", app.deploy)
     assert await world.uses() == dict.fromkeys((3, 4), Use.ACTIVE)
 
 
-async def test_a_row_that_is_added_during_a_search_is_not_missed():
+@pytest.mark.parametrize("turns", range(1, 5))
+async def test_a_row_that_is_added_during_a_refresh_is_not_missed(turns: int):
     world = World()
-    world.start(blobs=blobs(1))
-    await world.rows.find()
-    world.start()
-    search = asyncio.create_task(world.rows.find())
-    await asyncio.sleep(0)
-
+    world.run(templates.put_template, Template("g", blobs=blobs(1)))
+    world.start("g")
+    await world.rows.refresh()
     world.start(blobs=blobs(2))
+    refresh = asyncio.create_task(uses_in(world.rows))
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    assert not refresh.done()
 
-    found = await search
-    assert {key.blob.size_bytes for key in found.uses.keys() | found.changed} == {1, 2}
+    world.start(blobs=blobs(3))
+    world.run(app_versions.deploy, Release("app", "v1", blobs=blobs(4)), [Template("app/f")], 0)
+
+    assert {key.blob.size_bytes for key, use in (await refresh).items() if use >= Use.RETRY} == {1, 2, 3, 4}
 
 
-async def test_a_search_does_not_visit_plain_calls():
+async def test_the_parts_of_a_job_follow_the_end_of_their_job():
     world = World()
-    world.commit(*(world.starting() for _ in range(50)))
-    await world.rows.find()
+    world.join()
+    world.function("w", is_workflow=True)
+    run = Run.start(world)
+    world.run(workflows.record_step, holder=run.holder, spec=StepSpec(1, CALL), outcome=Outcome(blobs=blobs(1)))
+    assert await world.uses() == {1: Use.ACTIVE}
+    assert [list(uids) for uids in world.rows.jobs.values()] == [[run.uid]]
+    job_id = run.job.request.id
 
-    assert not any(world.rows._keys.values())
+    world.report(run.uid, Code.RAISED)
+    assert await world.uses() == {1: Use.RETRY}
+    world.run(archive.delete_job, job_id)
+    assert await world.uses() == {}
+    assert (world.rows.jobs, world.rows._counted, world.rows._dependents) == ({}, {}, {})
+
+
+async def test_a_refresh_visits_neither_plain_calls_nor_unchanged_ones(monkeypatch: pytest.MonkeyPatch):
+    world = World()
+    world.commit(*(world.starting(blobs=blobs(number)) for number in range(20)))
+    await world.rows.refresh()
+    read_row = Mock(wraps=references._read_row)
+    monkeypatch.setattr(references, "_read_row", read_row)
+
+    world.commit(*(world.starting() for _ in range(20)), world.starting(blobs=blobs(99)))
+    await world.rows.refresh()
+
+    assert read_row.call_count == 1

@@ -247,6 +247,8 @@ class BlobService:
         """Return a part of a blob from any holder. Raises NotFound if no running holder has it, or Unavailable."""
         replicator = self._replicator
         failure: TiflowError = NotFound("no executor or master has the data")
+        if not replicator.knows_holders:
+            failure = Unavailable("the leader does not know yet where the data is")
         for holder in replicator.sources(key, replicator.places().live):
             try:
                 request = ReadBlobs(holder, key.project, (key.blob,), offset)

@@ -12,6 +12,7 @@ each source of references marks the blobs that it has changed as dirty, and a sw
     references.py   follows the blobs of the apps, the schedules and the jobs in the state
     archived.py     follows the blobs of archived jobs, whose uses decline with their age
     needs.py        combines both into the use of each blob, and lists all blobs for a backup
+    pace.py         how fast a new leader learns about the blobs that were stored before its term
     copies.py       chooses the holders for new copies, so that they are on different machines
     deletion.py     decides which blobs are deleted: unused blobs, and spare blobs when a quota or a disk is full
     census.py       counts the blobs that are lost or have too few copies, for the status and the metrics

@@ -20,9 +20,8 @@ from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Millis
 
-PAGES_PER_SWEEP = 20
-#: Added to the time of a failed job's data once that data is spare, so that the quota evicts the data of all succeeded
-#: jobs first.
+#: Added to the time of a failed job's data once that data is spare, so that the quota evicts the data of all
+#: succeeded jobs first.
 _AFTER_ALL_MS = 1 << 50
 
 
@@ -62,7 +61,7 @@ class _Results:
 
 
 class ArchivedBlobs:
-    """Keeps `CatalogEntry.archived` up to date, and adds the blobs whose use may have changed to `Catalog.dirty`."""
+    """Keeps `CatalogEntry.archived` up to date, and marks the blobs whose use may have changed for the sweeps."""
 
     def __init__(self, replica: Replica, archive: Archive, catalog: Catalog) -> None:
         self.is_complete = False  #: whether the last `catch_up` has reached the end of the archive
@@ -79,8 +78,8 @@ class ArchivedBlobs:
     def close(self) -> None:
         self._is_closed = self._feed.is_closed = True
 
-    async def catch_up(self) -> None:
-        """Take in all changes up to the current state or, at first, the next pages. Raises Unavailable.
+    async def catch_up(self, pages: int) -> None:
+        """Take in all changes up to the current state or, at first, the next `pages` pages. Raises Unavailable.
 
         Only one call may run at a time. A canceled call loses nothing.
         """
@@ -89,7 +88,9 @@ class ArchivedBlobs:
             raise Unavailable("this master is no longer the leader")
         if self._feed.is_closed:
             await self._start_again()
-        for _ in range(PAGES_PER_SWEEP):
+        if self._feed.is_complete or not self._archive.has_jobs:
+            pages = 1
+        for _ in range(pages):
             has_all_pages = await self._archive.read_blobs(self._feed)
             async for change in in_slices(self._new_changes()):
                 self._apply(change)
@@ -123,12 +124,14 @@ class ArchivedBlobs:
     def _apply(self, change: BlobChange) -> None:
         entry = self._catalog.entry(change.key)
         self._set_counts(entry, counted(entry.archived, change.use, change.ended_at_ms, change.sign))
+        if change.sign >= 0 and self._feed.is_complete:  # a higher use must not wait
+            self._catalog.dirty.add(entry.key)
 
     def _set_counts(self, entry: CatalogEntry, counts: UseCounts) -> None:
         self._index(entry, -1)
         entry.archived = counts
         self._index(entry, 1)
-        self._catalog.dirty.add(entry.key)
+        self._catalog.backlog.add(entry.key)
 
     def _index(self, entry: CatalogEntry, sign: int) -> None:
         for count in entry.archived:
@@ -145,7 +148,7 @@ class ArchivedBlobs:
 
     async def _displace_results(self) -> None:
         async for key in in_slices(self._displaced()):
-            self._catalog.dirty.add(key)
+            self._catalog.backlog.add(key)
 
     def _displaced(self) -> Iterator[Key]:
         for project, results in list(self._results.items()):
@@ -161,5 +164,5 @@ class ArchivedBlobs:
         start_ms, stop_ms = sorted((self._expired_ms, expired_ms))  # the clock may also have gone back
         count = self._limited.count_between((start_ms + 1,), (stop_ms + 1,))
         async for _, key, _ in in_slices(self._limited.starting_at((start_ms + 1,), count)):
-            self._catalog.dirty.add(key)
+            self._catalog.backlog.add(key)
         self._expired_ms = expired_ms

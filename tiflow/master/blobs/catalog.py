@@ -44,6 +44,7 @@ class Inventory(Struct, eq=False):
     is_leaving: bool = False
     is_forgotten: bool = False
     to_remove: set[Key] = field(default_factory=set)
+    wanted: set[Key] = field(default_factory=set)  #: see `Orders.wanted`
 
 
 class _Traits(NamedTuple):
@@ -63,7 +64,7 @@ class BlobGroup:
         self.traits = traits
         self.keys: dict[Key, None] = {}
         self.holders = {inventory.holder for inventory in traits.inventories if not inventory.is_forgotten}
-        #: This may overestimate the use, but never underestimates it. A blob that no sweep has seen yet is not removed.
+        #: A blob that no sweep has seen yet has at least `Use.RETRY`, so it is not removed.
         self.use = traits.use
         self.is_scheduled = traits.is_scheduled  #: whether a schedule needs the blobs
         self.is_needed = self.use >= Use.RESULT
@@ -111,6 +112,8 @@ class Catalog:
         self.groups: dict[_Traits, BlobGroup] = {}  #: no group is empty
         self.new_groups: set[BlobGroup] = set()  #: the groups that were added or lost a holder since the last sweep
         self.dirty: set[Key] = set()  #: the blobs whose use the next sweep must find out
+        #: Like `dirty`, but for changes that may concern very many blobs at once, and that can wait for some sweeps.
+        self.backlog: set[Key] = set()
         self.inventories: dict[str, Inventory] = {}  #: by holder
         self.pins: dict[str, BlobPin] = {}
         self.needed_bytes: Counter[str] = Counter()  #: by project
@@ -292,10 +295,13 @@ class Catalog:
         entry, inventory = self.entry(key), self.inventories[holder]
         if holder in entry.holders:
             return
-        if not entry.holders or entry.use is Use.NONE:
-            self.keep(entry, Use.RETRY, now_s)
+        traits = entry.group.traits.at(entry.group.traits.inventories | {inventory})
+        if not entry.holders or entry.use is Use.NONE:  # it stays until a later sweep has seen it
+            traits = _Traits(traits.inventories, max(traits.use, Use.RETRY), traits.is_scheduled)
+            entry.touched_s = now_s
+            self.backlog.add(entry.key)
         entry.was_stored = True
-        self._set_inventories(entry, entry.group.traits.inventories | {inventory})
+        self._move(entry, traits)
         inventory.blobs += 1
         inventory.size_bytes += key.blob.size_bytes
 
@@ -309,4 +315,4 @@ class Catalog:
     def _set_inventories(self, entry: CatalogEntry, inventories: frozenset[Inventory]) -> None:
         self._move(entry, entry.group.traits.at(inventories))
         if not entry.holders:
-            self.dirty.add(entry.key)
+            self.backlog.add(entry.key)

@@ -26,8 +26,8 @@ def update_use(
 ) -> bool:
     """Set the use of a blob, and return whether the next sweep must look at it again.
 
-    Garbage is discarded only by the second sweep that finds no use for it, because a sweep misses a job that was added
-    while it ran.
+    Garbage is discarded only by the second sweep that finds no use for it, because a sweep misses a job that was
+    added while it ran.
     """
     use, ended_at_ms = need
     if entry.pins or use is Use.ACTIVE:

@@ -41,7 +41,7 @@ async def from_cluster(
     download, failed = Download(key, channels), set[str]()
     while not download.is_complete:
         blobs = replicator()
-        holders = set(blobs.catalog.holders(*key)).intersection(blobs.places().live) - failed
+        holders = set(blobs.sources(key, blobs.places().live)) - failed
         if not holders and blobs.knows_holders:
             raise NotFound(describe_missing(key))
         if not holders:

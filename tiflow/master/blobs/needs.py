@@ -12,10 +12,13 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs import deletion
 from tiflow.master.blobs.archived import ArchivedBlobs
 from tiflow.master.blobs.catalog import Catalog, CatalogEntry
+from tiflow.master.blobs.pace import Pace
 from tiflow.master.blobs.references import BlobRows
 from tiflow.master.blobs.uses import UNUSED, Need
 from tiflow.master.replica.replica import Replica
 from tiflow.spec.data.blobs import Key, Use
+
+BACKLOG_PER_SWEEP = 10_000
 
 log = structlog.get_logger()
 
@@ -23,7 +26,7 @@ log = structlog.get_logger()
 class BlobNeeds:
     """`rows.follow` must receive each log entry of the term."""
 
-    def __init__(self, replica: Replica, archive: Archive, catalog: Catalog) -> None:
+    def __init__(self, replica: Replica, archive: Archive, catalog: Catalog, pace: Pace) -> None:
         self.rows = BlobRows(replica.machine)
         self.archived = ArchivedBlobs(replica, archive, catalog)
         self.lock = asyncio.Lock()  #: held by a sweep, and while a backup collects its blobs
@@ -33,7 +36,13 @@ class BlobNeeds:
         self._reasons: object = None
         self._archive = archive
         self._catalog = catalog
+        self._pace = pace
         self._backups: list[Mapping[Key, Use]] = []
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the last `update` has left nothing for later."""
+        return self.archived.is_complete and not self._catalog.backlog
 
     async def update(self, began_s: float, copying: Container[Key], awaited: set[str], *, knows_pins: bool) -> None:
         """Set the use of the blobs whose references have changed. The caller holds `lock`.
@@ -45,7 +54,7 @@ class BlobNeeds:
         # The archive is read last, so it has every job that has left the state in the meantime. It also still has a
         # job that has returned to the state.
         try:
-            await self.archived.catch_up()
+            await self.archived.catch_up(self._pace.archive_pages(began_s))
         except Unavailable as error:
             log.warning("blobs_not_removed", throttle="blobs_not_removed", reason=str(error))
         catalog = self._catalog
@@ -56,7 +65,10 @@ class BlobNeeds:
         reasons = knows_all, awaited, self.archived.is_complete
         if reasons != self._reasons:
             self._reasons = reasons
-            self._review_doubtful()
+            catalog.backlog |= self.doubtful
+            self.doubtful = set()
+        if self.archived.is_complete and catalog.backlog:
+            self._take_from_backlog()
 
         async for key in in_slices(list(catalog.dirty)):
             may_be_garbage = knows_all and key.project not in awaited
@@ -89,9 +101,13 @@ class BlobNeeds:
             return UNUSED
         return Use.RETRY, 0
 
-    def _review_doubtful(self) -> None:
-        self._catalog.dirty |= self.doubtful
-        self.doubtful = set()
+    def _take_from_backlog(self) -> None:
+        catalog = self._catalog
+        if len(catalog.backlog) > BACKLOG_PER_SWEEP:
+            catalog.dirty.update(catalog.backlog.pop() for _ in range(BACKLOG_PER_SWEEP))
+        else:
+            catalog.dirty |= catalog.backlog
+            catalog.backlog = set()
 
     # ---- backups
 
@@ -105,9 +121,9 @@ class BlobNeeds:
     async def all_uses(self) -> dict[Key, Use]:
         """Return the use of each blob of the state and the archive; see `at_this_state`. Raises Unavailable."""
         uses = {key: self.rows.need(key)[0] async for key in in_slices(self.rows.blobs())}
-        await self.archived.catch_up()
+        await self.archived.catch_up(1)
         while not self.archived.is_complete:
-            await self.archived.catch_up()
+            await self.archived.catch_up(1)
         async for entry in in_slices(list(self._catalog.entries.values())):
             use, _ = self.archived.need(entry)
             if use > uses.get(entry.key, Use.NONE):

@@ -11,6 +11,7 @@ from time import monotonic
 from typing import NoReturn
 
 import structlog
+from msgspec.structs import replace
 
 from tiflow.base import terminal
 from tiflow.base.values import address_host, is_loopback
@@ -20,10 +21,11 @@ from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs import deletion
-from tiflow.master.blobs.catalog import BlobGroup, Catalog
+from tiflow.master.blobs.catalog import BlobGroup, Catalog, Inventory
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import CopyTarget, Places, UnsafeGroups
 from tiflow.master.blobs.needs import BlobNeeds
+from tiflow.master.blobs.pace import PAGE_S, RECOVERY_S, Pace
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
@@ -43,7 +45,7 @@ WATCH_S = 0.5  #: how often a call in flight checks whether its holders are down
 FORGET_S = 60.0
 INVENTORY_MAX = 1_000_000  #: blobs of one holder
 START_S = 2.0  #: how long executors take to find a new leader
-LISTING_S_MAX = 300.0  #: how long the leader waits for a holder to list all its blobs
+LISTING_S_MAX = 600.0  #: how long the leader waits for a holder to list all its blobs
 BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 NO_SPACE_S = 1.0  #: the backoff after a holder has run out of space
 FAILING_S = 10.0  #: copies count as failing for this long after the end of a backoff
@@ -56,15 +58,16 @@ log = structlog.get_logger()
 
 
 class BlobReplicator:
-    """`sessions` holds the leader's sessions, by executor uid, and `silent` is `Leases.postponed`. `needs.rows.follow`
-    must receive each log entry."""
+    """`sessions` holds the leader's sessions, by executor uid, and `silent` is `Leases.postponed`. Each log entry
+    must be passed to `needs.rows.follow`."""
 
     def __init__(
         self, replica: Replica, sessions: Mapping[str, Session], archive: Archive, silent: Collection[str] = ()
     ) -> None:
         self.catalog = Catalog()
         self.census = Census(self.catalog)
-        self.needs = BlobNeeds(replica, archive, self.catalog)
+        self._pace = Pace(self.catalog, monotonic() + min(RECOVERY_S, replica.config.data.lease.seconds))
+        self.needs = BlobNeeds(replica, archive, self.catalog, self._pace)
         self.masters = replica.addresses  #: the leader's address comes first
         self._replica = replica
         self._sessions = sessions
@@ -129,10 +132,14 @@ class BlobReplicator:
         ]
 
     def sources(self, key: Key, live: Collection[str]) -> list[str]:
-        """Return the live holders of a blob. If none is known, return those that have not listed all their blobs yet,
-        so that readers need not wait for these listings."""
+        """Return the live holders of a blob. If none is known, ask the holders that are still listing their blobs, so
+        that a reader who tries again need not wait for the end of these listings."""
         holders = [holder for holder in self.catalog.holders(*key) if holder in live]
-        return holders or [holder for holder in self._listing_holders() if holder in live]
+        if not holders:
+            for inventory in self.catalog.inventories.values():
+                if inventory.listing_since_s is not None and len(inventory.wanted) < BLOBS_PER_REQUEST:
+                    inventory.wanted.add(key)
+        return holders
 
     @property
     def knows_pins(self) -> bool:
@@ -208,7 +215,7 @@ class BlobReplicator:
         if inventory is None or inventory.series != report.series:
             return Orders(is_known=False)
         inventory.seen_s, inventory.is_leaving = now_s, report.is_leaving
-        if len(report.added) + len(report.removed) < BLOBS_PER_REQUEST:
+        if len(report.added) + len(report.removed) < BLOBS_PER_REQUEST and not report.has_paused_listing:
             inventory.listing_since_s = None
         if inventory.blobs < INVENTORY_MAX:
             for key in report.added:
@@ -221,7 +228,18 @@ class BlobReplicator:
         places = self.places() if lacks_bytes else Places({}, ())
         remove = deletion.take_removals(catalog, holder, lacks_bytes, partial(places.is_safe, without=holder))
         awaited = self.awaited_copies(holder) if report.awaits_copies else 0
-        return Orders(True, int(self._interval_s * 1e3), tuple(remove), awaited)
+        orders = Orders(True, int(self._interval_s * 1e3), tuple(remove), awaited)
+        if inventory.listing_since_s is None:
+            return orders
+        return self._with_listing(orders, inventory, now_s)
+
+    def _with_listing(self, orders: Orders, inventory: Inventory, now_s: float) -> Orders:
+        wanted, inventory.wanted = tuple(inventory.wanted), set()
+        orders = replace(orders, wanted=wanted, pauses_listing=not self._pace.take_page(now_s))
+        if self._pace.is_deferring(now_s):
+            return orders
+        turn_ms = int(PAGE_S * 1e3) * max(1, len(self._listing_holders()))
+        return replace(orders, interval_ms=min(orders.interval_ms, turn_ms))
 
     def awaited_copies(self, holder: str) -> int:
         """Return how many blobs need more copies before an executor may leave or, if `holder` is a master, before
@@ -413,7 +431,7 @@ class BlobReplicator:
             if knows_holders:
                 self._swept_s = began_s
                 # a blob without a known use may still have a pin
-                has_doubts = self.needs.doubtful or not self.needs.archived.is_complete
+                has_doubts = self.needs.doubtful or not self.needs.is_up_to_date
                 self.census.note_reports(are_uses_known=began_s > self._settled_s or not has_doubts)
 
     def _note_returns(self, now_s: float) -> None:
@@ -438,7 +456,7 @@ class BlobReplicator:
                 pass
         await needs.update(began_s, self._copying, awaited, knows_pins=knows_pins)
         self._has_references = needs.rows.has_blobs or not needs.archived.is_complete
-        if knows_pins and needs.archived.is_complete:
+        if knows_pins and needs.is_up_to_date:
             await deletion.discard_over_quota(self.catalog, self._replica.state, began_s)
 
     async def _check_copies(self, began_s: float) -> None:
@@ -447,13 +465,14 @@ class BlobReplicator:
             return
         places, rows = self.places(), self.needs.rows
         unsafe = await self._unsafe.find(places)
-        overdue = await self.census.count(unsafe, rows.is_active, places.live, began_s)
-        await self.census.name_jobs(overdue, self._replica.state, rows.jobs)
+        if self._listing_holders():  # most of the copies that seem to be missing are just not listed yet
+            unsafe = [group for group in unsafe if group.use is Use.ACTIVE]
+        else:
+            overdue = await self.census.count(unsafe, rows.is_active, places.live, began_s)
+            await self.census.name_jobs(overdue, self._replica.state, rows.jobs)
 
         if not self._has_met_holders or len(self._calls) >= REPAIRS_MAX:
             return
-        if not self.knows_holders:  # most of the copies that seem to be missing are just not listed yet
-            unsafe = [group for group in unsafe if group.use is Use.ACTIVE]
         keys = chain.from_iterable(group.keys for group in unsafe if not group.holders.isdisjoint(places.live))
         first_keys = list(islice(keys, REPAIRS_MAX * BLOBS_PER_REQUEST))
         if first_keys:

@@ -35,13 +35,6 @@ def of_code(rows: Rows) -> tuple[Blob, ...]:
     return tuple({blob: None for table in CODE_TABLES for row in rows.get(table, ()) for blob in row.blobs})
 
 
-def job_of(state: State, call: Call | None) -> Call | None:
-    """Return the job that a call belongs to; None if that job has left the state."""
-    while call is not None and not call.request.id:
-        call = state.calls.get(call.owner)
-    return call
-
-
 def use_of(job: Call) -> Use:
     """Return why a job needs its code, its arguments and the values of its steps."""
     if job.outcome is None:

@@ -91,8 +91,8 @@ class IsHolderDown(Request[bool], frozen=True):
 class ReportBlobs(Request[Orders], frozen=True):
     """Tell the leader what has changed in a store since the last report.
 
-    A series begins with a listing of all blobs. Until that listing has ended, each report names exactly
-    BLOBS_PER_REQUEST blobs.
+    A series begins with a listing of all blobs. Until that listing has ended, each report either names exactly
+    BLOBS_PER_REQUEST blobs, or sets `has_paused_listing`.
     """
 
     right = Right(also=(EXECUTOR,))
@@ -107,6 +107,7 @@ class ReportBlobs(Request[Orders], frozen=True):
     lacks_bytes: Count = 0  #: disk space that the holder needs
     is_leaving: bool = False
     awaits_copies: bool = False  #: see `Orders.awaited_copies`
+    has_paused_listing: bool = False  #: only set after `Orders.pauses_listing`, because 0.2.0 refuses this field
 
 
 class HolderRequest(Request[Reply], frozen=True):
