@@ -5,7 +5,8 @@ holder, and the leader (`tiflow.master.blobs`) tells a holder on another machine
 blobs that their tasks need from other holders, directly or through a master.
 
 Holders report which blobs they have, and remove blobs when the leader tells them to. None of this is in the Raft log.
-A new leader rebuilds this information from the holders, the clients and its jobs.
+A new leader rebuilds this information from the holders, the clients and its jobs. A holder lists its blobs from the
+disk, in pages and in the background, so neither its start nor its memory depends on their number.
 
 A store serves the blobs of one history of one cluster at a time. Blobs of other histories are set aside: they stay on
 the disk, but are neither reported nor removed (see `files`).
