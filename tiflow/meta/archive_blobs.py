@@ -1,6 +1,5 @@
 """Tells the leader which blobs the archived jobs use: first all of them, in pages, and then only the changes."""
 
-import sqlite3
 import threading
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -9,6 +8,7 @@ from operator import attrgetter
 from sys import intern
 from typing import Any, NamedTuple
 
+from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.job_records import Written, decode_blobs
 from tiflow.meta.records import JobRecord
 from tiflow.meta.sql import select_in
@@ -56,7 +56,7 @@ class BlobFeed:
         self._last_code: tuple[str, int] = "", 0
         self._code: dict[str, _Code] = {}  #: by digest
 
-    def read_page(self, connection: sqlite3.Connection) -> None:
+    def read_page(self, connection: ArchiveConnection) -> None:
         if not self._has_all_rows:
             query = f"{_OF_JOBS} WHERE ({_JOB_KEY}) > (?, ?, ?, ?, ?) ORDER BY {_JOB_KEY} LIMIT ?"
             rows = connection.execute(query, [*self._last_row, PAGE_ROWS]).fetchall()
@@ -128,9 +128,7 @@ class BlobFeeds:
                 raise
 
     @contextmanager
-    def noting(
-        self, connection: sqlite3.Connection, records: Sequence[JobRecord], written: Written
-    ) -> Iterator[None]:
+    def noting(self, connection: ArchiveConnection, records: Sequence[JobRecord], written: Written) -> Iterator[None]:
         """Report how the block changes `job_blobs` and `code_uses` for these records. Use it within `transaction`."""
         if not self._feeds:
             yield

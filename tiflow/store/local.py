@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager, suppress
-from itertools import filterfalse, islice
+from itertools import islice
 from typing import TypeVar
 
 import structlog
@@ -202,9 +202,7 @@ class Store:
             return keys
         known = set(filter(self.has, keys))
         with self._protecting(keys) as checking:
-            failed = await self._run(
-                lambda: {key: self._files.has(key) for key in filterfalse(self._check, checking)}
-            )
+            failed = await self._run(lambda: self._check_all(checking))
         missing = [key for key in keys if key not in checking or (key in failed and not self.has(key))]
         self._forget_old_checks()
 
@@ -220,11 +218,14 @@ class Store:
         """Whether a blob is here, and its file has not changed since its last check. Blocks for one `stat`."""
         return key in self._checked and self._files.stamp(key) == self._checked.get(key)
 
+    def _check_all(self, keys: Iterable[Key]) -> dict[Key, bool]:
+        """Return the blobs that are not intact, and whether each has a file of the right size."""
+        return {key: self._files.has(key) for key in keys if not self._check(key)}
+
     def _check(self, key: Key) -> bool:
         if self.is_unchanged(key):
             return True
-        if not self._files.has(key):
-            self._checked.pop(key, None)
+        if key not in self._checked and not self._files.has(key):
             return False
         with self._hashing[int(key.blob.sha256[0], 16)]:  # many tasks may need the same file
             if (stamp := self._files.stamp(key)) != self._checked.get(key):

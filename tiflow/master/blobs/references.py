@@ -19,14 +19,14 @@ from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import ENDED, Call, CallRequest, Kind, Phase
 from tiflow.sched.state.cluster import Release, Template
 from tiflow.sched.state.options import CallOptions
+from tiflow.sched.state.parts import Chore
 from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Change
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob
 
 SCANNED_AT_ONCE, COUNTED_AT_ONCE = 500, 200
-_SEARCHED_TABLES = ("chores", "schedules", "releases", "templates")  #: in the order of a search
-_COUNTED_PARTS = tuple(table for table in PART_TABLES if table not in _SEARCHED_TABLES)
+_SEARCHED_TABLES = ("schedules", "releases", "templates")  #: in the order of a search
 _UNFINISHED = tuple(phase for phase in Phase if phase not in ENDED)
 _ACTIVE: Need = Use.ACTIVE, 0
 _JUST_WRITTEN: Need = Use.RETRY, 1 << 50
@@ -110,7 +110,7 @@ class BlobRows:
     def follow(self, applied: Applied) -> None:
         """This runs for every entry, so it calls no function for a plain call."""
         for table, changes in applied.changes.items():
-            if table in _COUNTED_PARTS:
+            if table in PART_TABLES:
                 self._follow_parts(table, changes)
             elif table in self._searched:
                 self._follow_searched(table, changes)
@@ -148,7 +148,7 @@ class BlobRows:
             own = _blobs_of(table, row)
             if own or table == "schedules" or (table == "templates" and _follow_ups(row.options)):
                 keys[key] = None
-            if own and table != "chores":
+            if own:
                 written = {Key(row.project, blob) for blob in own}
                 self._written |= written
                 self._changed |= written
@@ -166,7 +166,7 @@ class BlobRows:
     async def _scan_once(self) -> None:
         if self._is_complete:
             return
-        async for table in in_slices(("calls", *_COUNTED_PARTS, *_SEARCHED_TABLES)):
+        async for table in in_slices(("calls", *PART_TABLES, *_SEARCHED_TABLES)):
             rows = self._machine.state.tables[table]
             keys = list(rows)
             async for start in in_slices(range(0, len(keys), SCANNED_AT_ONCE)):
@@ -250,6 +250,8 @@ def _read_row(state: State, table: str, key: Any) -> _Counted | None:
     row = state.tables[table].get(key)
     if row is None:
         return None
+    if table == "chores":
+        return _read_chore(state, row)
     job, owners = state.calls.get(row.uid), []
     if table != "calls":
         owners.append(row.uid)
@@ -268,9 +270,15 @@ def _read_row(state: State, table: str, key: Any) -> _Counted | None:
     return _Counted(tuple(owners), job.uid, (job_use, job.ended_at_ms), keys, tuple(functions))
 
 
+def _read_chore(state: State, chore: Chore) -> _Counted | None:
+    """The chore is copying an outcome to the inputs that wait, and its call may be gone."""
+    for _, _, key in state.index.dependents.with_prefix((chore.uid, chore.position), 1):
+        project = state.inputs[key].project
+        return _Counted((), uses=tuple((Key(project, blob), Use.ACTIVE) for blob in blobs.of_part("chores", chore)))
+    return None
+
+
 def _blobs_of(table: str, row: Any) -> tuple[Blob, ...]:
-    if table in PART_TABLES:
-        return blobs.of_part(table, row)
     if table == "schedules":
         return blobs.of_request(row.request)
     return tuple(row.blobs)
@@ -307,9 +315,7 @@ class _Search:
         if table == "templates" and not all(version for _, version in keys):  # only scripts depend on ended jobs
             await self._add_ended_jobs()
         async for row in in_slices(filter(None, map(state.tables[table].get, list(keys)))):
-            if table == "chores":
-                self._add_chore(row)
-            elif table == "schedules":
+            if table == "schedules":
                 self._add(row.project, blobs.of_request(row.request), _ACTIVE, is_scheduled=True)
                 self._scheduled.update(_functions_of(row.request))
             elif table == "releases":
@@ -327,11 +333,6 @@ class _Search:
         async for job in in_slices(last.values()):
             for name in _functions_of(job.request):
                 self._needs[name] = max(self._needs.get(name, UNUSED), (blobs.use_of(job), job.ended_at_ms))
-
-    def _add_chore(self, chore: Any) -> None:
-        """The chore is copying an outcome to the inputs that wait, and its call may be gone."""
-        for _, _, key in self._state.index.dependents.with_prefix((chore.uid, chore.position), 1):
-            self._add(self._state.inputs[key].project, blobs.of_part("chores", chore), _ACTIVE)
 
     def _add_release(self, release: Release, some_blobs: Iterable[Blob]) -> bool:
         """Add blobs of a version of an app. Return False if neither its app nor a call needs the version."""
