@@ -13,6 +13,7 @@ import pytest
 
 from tests.unit.store.support import KEEP_MS, NOW_MS, World, key_of
 from tiflow.errors import NotFound
+from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.pace import Pace
 from tiflow.rpc.api.blobs import ReadBlobs, ReportBlobs
 from tiflow.spec.data.blobs import Key, Use
@@ -188,6 +189,12 @@ async def test_a_new_result_costs_the_same_however_many_results_are_archived(tmp
     assert 0 < many < 1.1 * few
 
 
+def test_the_catalog_names_blobs_by_plain_tuples_which_the_garbage_collector_stops_visiting():
+    entry = Catalog().entry(key_of(b"old"))
+
+    assert (type(entry.id), type(entry.id[1]), entry.key) == (tuple, tuple, key_of(b"old"))
+
+
 async def test_the_old_blobs_of_a_lost_holder_are_copied_again(tmp_path: Path):
     world, keys = World(tmp_path), [key_of(b"a"), key_of(b"b")]
     replicator = world.replicator
@@ -275,7 +282,7 @@ async def test_following_the_changes_gives_the_same_uses_as_reading_everything(
         await replicator.sweep()
 
         expected = expected_uses(jobs, now_ms, quota_bytes)
-        stored = {key: entry.use for key, entry in catalog.entries.items() if entry.holders}
+        stored = {entry.key: entry.use for entry in catalog.entries.values() if entry.holders}
         assert stored == {key: expected[key] for key in stored}
         assert set(catalog.entries) == {key for key in keys if jobs[key] or key in stored}
         sizes = Counter()

@@ -11,13 +11,13 @@ from typing import Any
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
-from tiflow.master.blobs.catalog import Catalog, CatalogEntry
+from tiflow.master.blobs.catalog import BlobId, Catalog, CatalogEntry
 from tiflow.master.blobs.uses import UNUSED, Need, UseCounts, counted
 from tiflow.master.replica.replica import Replica
 from tiflow.meta.archive_blobs import BlobChange, BlobFeed
 from tiflow.sched.actions.quotas import data_quota
 from tiflow.sched.state.sorted_set import SortedSet
-from tiflow.spec.data.blobs import Key, Use
+from tiflow.spec.data.blobs import Use
 from tiflow.spec.model import Millis
 
 #: Added to the time of a failed job's data once that data is spare, so that the quota evicts the data of all
@@ -37,27 +37,31 @@ class _Results:
         self._bound: tuple[Any, ...] = (_AFTER_ALL_MS,)  #: the results from here on are recent
         self._recent_bytes = 0
 
-    def is_recent(self, result: tuple[Millis, Key]) -> bool:
+    def is_recent(self, result: tuple[Millis, BlobId]) -> bool:
         return result >= self._bound
 
-    def update(self, result: tuple[Millis, Key], sign: int) -> None:
+    def update(self, result: tuple[Millis, BlobId], sign: int) -> None:
         self.all.update(result, sign)
         if self.is_recent(result):
-            self._recent_bytes += sign * result[1].blob.size_bytes
+            self._recent_bytes += sign * _size_of(result)
 
-    def fit(self, size_bytes: int) -> Iterator[Key]:
+    def fit(self, size_bytes: int) -> Iterator[BlobId]:
         """Let the recent results be the fewest that reach this size. Yield each result that changes sides."""
         while self._recent_bytes < size_bytes and (older := self.all.last_below(self._bound)):
             self._bound = older
-            self._recent_bytes += older[1].blob.size_bytes
+            self._recent_bytes += _size_of(older)
             yield older[1]
         while oldest := self.all.starting_at(self._bound, 2):
-            key = oldest[0][1]
-            if self._recent_bytes - key.blob.size_bytes < size_bytes:
+            if self._recent_bytes - _size_of(oldest[0]) < size_bytes:
                 return
             self._bound = oldest[1] if len(oldest) == 2 else (_AFTER_ALL_MS,)
-            self._recent_bytes -= key.blob.size_bytes
-            yield key
+            self._recent_bytes -= _size_of(oldest[0])
+            yield oldest[0][1]
+
+
+def _size_of(result: tuple[Millis, BlobId]) -> int:
+    _, (_, (_, size_bytes)) = result
+    return size_bytes
 
 
 class ArchivedBlobs:
@@ -106,7 +110,7 @@ class ArchivedBlobs:
         for count in entry.archived:
             use, ended_at_ms = count.use, count.ended_at_ms
             if use is Use.RESULT:
-                if not self._results[entry.key.project].is_recent((ended_at_ms, entry.key)):
+                if not self._results[entry.project].is_recent((ended_at_ms, entry.id)):
                     use = Use.RETRY
             elif ended_at_ms <= self._expired_ms:
                 if use is not Use.RETRY:
@@ -125,20 +129,20 @@ class ArchivedBlobs:
         entry = self._catalog.entry(change.key)
         self._set_counts(entry, counted(entry.archived, change.use, change.ended_at_ms, change.sign))
         if change.sign >= 0 and self._feed.is_complete:  # a higher use must not wait
-            self._catalog.dirty.add(entry.key)
+            self._catalog.dirty.add(entry.id)
 
     def _set_counts(self, entry: CatalogEntry, counts: UseCounts) -> None:
         self._index(entry, -1)
         entry.archived = counts
         self._index(entry, 1)
-        self._catalog.backlog.add(entry.key)
+        self._catalog.backlog.add(entry.id)
 
     def _index(self, entry: CatalogEntry, sign: int) -> None:
         for count in entry.archived:
             if count.use is Use.RESULT:
-                self._results[entry.key.project].update((count.ended_at_ms, entry.key), sign)
+                self._results[entry.project].update((count.ended_at_ms, entry.id), sign)
             else:
-                self._limited.update((count.ended_at_ms, entry.key, count.use), sign)
+                self._limited.update((count.ended_at_ms, entry.id, int(count.use)), sign)
 
     async def _start_again(self) -> None:
         async for entry in in_slices(list(self._catalog.entries.values())):
@@ -150,7 +154,7 @@ class ArchivedBlobs:
         async for key in in_slices(self._displaced()):
             self._catalog.backlog.add(key)
 
-    def _displaced(self) -> Iterator[Key]:
+    def _displaced(self) -> Iterator[BlobId]:
         for project, results in list(self._results.items()):
             if results.all.size:
                 yield from results.fit(data_quota(self._replica.state, project) // 2)

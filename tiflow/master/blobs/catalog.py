@@ -12,7 +12,7 @@ There may be a million blobs, but only a few combinations of holders and uses. T
 from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from sys import intern
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct, field
 
@@ -26,6 +26,15 @@ from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob, Millis
 
 PINNED_MAX = 200_000  #: blobs in all pins of a project, which need memory here
+
+#: Equals a `Key`, but consists of plain tuples. The garbage collector stops visiting such tuples, whereas a million
+#: named tuples would make each full collection block the event loop for a second.
+BlobId: TypeAlias = tuple[str, tuple[str, int]]
+
+
+def key_of(id: BlobId) -> Key:
+    project, blob = id
+    return Key(project, Blob(*blob))
 
 
 class Inventory(Struct, eq=False):
@@ -43,7 +52,7 @@ class Inventory(Struct, eq=False):
     size_bytes: int = 0
     is_leaving: bool = False
     is_forgotten: bool = False
-    to_remove: set[Key] = field(default_factory=set)
+    to_remove: set[BlobId] = field(default_factory=set)
     wanted: set[Key] = field(default_factory=set)  #: see `Orders.wanted`
 
 
@@ -62,7 +71,7 @@ class BlobGroup:
 
     def __init__(self, traits: _Traits) -> None:
         self.traits = traits
-        self.keys: dict[Key, None] = {}
+        self.keys: dict[BlobId, None] = {}
         self.holders = {inventory.holder for inventory in traits.inventories if not inventory.is_forgotten}
         #: A blob that no sweep has seen yet has at least `Use.RETRY`, so it is not removed.
         self.use = traits.use
@@ -73,13 +82,25 @@ class BlobGroup:
 
 
 class CatalogEntry(Struct, gc=False):
-    key: Key  #: all indexes share this object, which saves memory
+    id: BlobId  #: all indexes share this object, which saves memory
     group: BlobGroup
     touched_s: float = 0.0  #: when it was last pinned, released or used, or when its first copy was reported
     pins: int = 0
     was_stored: bool = False  #: whether a holder has ever reported it
     archived: UseCounts = ()  #: its uses by archived jobs
-    rank: tuple[Use, Millis, Key] | None = None  #: its value in `Catalog.evictable`, if it is there
+    rank: tuple[int, Millis, BlobId] | None = None  #: its value in `Catalog.evictable`, if it is there
+
+    @property
+    def key(self) -> Key:
+        return key_of(self.id)
+
+    @property
+    def project(self) -> str:
+        return self.id[0]
+
+    @property
+    def size_bytes(self) -> int:
+        return self.id[1][1]
 
     @property
     def holders(self) -> set[str]:
@@ -108,27 +129,27 @@ class BlobPin(Struct):
 
 class Catalog:
     def __init__(self) -> None:
-        self.entries: dict[Key, CatalogEntry] = {}
+        self.entries: dict[BlobId, CatalogEntry] = {}
         self.groups: dict[_Traits, BlobGroup] = {}  #: no group is empty
         self.new_groups: set[BlobGroup] = set()  #: the groups that were added or lost a holder since the last sweep
-        self.dirty: set[Key] = set()  #: the blobs whose use the next sweep must find out
+        self.dirty: set[BlobId] = set()  #: the blobs whose use the next sweep must find out
         #: Like `dirty`, but for changes that may concern very many blobs at once, and that can wait for some sweeps.
-        self.backlog: set[Key] = set()
+        self.backlog: set[BlobId] = set()
         self.inventories: dict[str, Inventory] = {}  #: by holder
         self.pins: dict[str, BlobPin] = {}
         self.needed_bytes: Counter[str] = Counter()  #: by project
         #: by project, the blobs that are kept but not needed, in the order in which its quota evicts them
-        self.evictable: defaultdict[str, SortedSet[tuple[Use, Millis, Key]]] = defaultdict(SortedSet)
+        self.evictable: defaultdict[str, SortedSet[tuple[int, Millis, BlobId]]] = defaultdict(SortedSet)
         self.evictable_bytes: Counter[str] = Counter()  #: by project
         self._pinned: Counter[str] = Counter()  #: by project
         self._outdated: set[BlobGroup] = set()  #: the groups with forgotten inventories
 
-    def entry(self, key: Key) -> CatalogEntry:
+    def entry(self, key: BlobId) -> CatalogEntry:
         """Return the entry of a blob, which is added if necessary."""
         entry = self.entries.get(key)
         if entry is None:
-            if key.project is not intern(key.project):
-                key = Key(intern(key.project), key.blob)
+            project, (sha256, size_bytes) = key
+            key = intern(project), (sha256, size_bytes)
             entry = self.entries[key] = CatalogEntry(key, self._group(_Traits()))
             entry.group.keys[key] = None
         return entry
@@ -141,20 +162,20 @@ class Catalog:
         return group
 
     def _move(self, entry: CatalogEntry, traits: _Traits) -> None:
-        old, key = entry.group, entry.key
+        old = entry.group
         if len(old.holders) < len(old.traits.inventories):
             traits = traits.at(frozenset(inventory for inventory in traits.inventories if not inventory.is_forgotten))
         new = self._group(traits)
         if new is not old:
             self._leave_group(entry)
             entry.group = new
-            new.keys[key] = None
+            new.keys[entry.id] = None
             if new.is_needed != old.is_needed:
-                self.needed_bytes[key.project] += (new.is_needed - old.is_needed) * key.blob.size_bytes
+                self.needed_bytes[entry.project] += (new.is_needed - old.is_needed) * entry.size_bytes
 
     def _leave_group(self, entry: CatalogEntry) -> None:
         group = entry.group
-        del group.keys[entry.key]
+        del group.keys[entry.id]
         if not group.keys:
             del self.groups[group.traits]
             self.new_groups.discard(group)
@@ -185,7 +206,7 @@ class Catalog:
             for key in pin.keys:
                 entry = self.entries[key]
                 entry.pins, entry.touched_s = entry.pins - 1, now_s
-                self.dirty.add(entry.key)
+                self.dirty.add(entry.id)
                 # otherwise a client could fill the leader's memory with blobs that it never sends
                 if not (entry.pins or entry.was_stored):
                     self.discard(entry)
@@ -218,7 +239,7 @@ class Catalog:
         """Give a blob at least this use, until a sweep that begins later has seen it."""
         entry.touched_s = now_s
         self.set_use(entry, max(use, entry.use), is_scheduled=entry.group.is_scheduled)
-        self.dirty.add(entry.key)
+        self.dirty.add(entry.id)
 
     def set_use(
         self, entry: CatalogEntry, use: Use, ended_at_ms: Millis | None = None, *, is_scheduled: bool = False
@@ -230,14 +251,14 @@ class Catalog:
         self._count_evictable(entry, -1)
         entry.rank = None
         if Use.NONE < use < Use.RESULT and ended_at_ms is not None:
-            entry.rank = use, ended_at_ms, entry.key
+            entry.rank = int(use), ended_at_ms, entry.id
         self._count_evictable(entry, 1)
 
     def _count_evictable(self, entry: CatalogEntry, sign: int) -> None:
         if entry.rank is not None:
-            project = entry.key.project
+            project = entry.project
             self.evictable[project].update(entry.rank, sign)
-            self.evictable_bytes[project] += sign * entry.key.blob.size_bytes
+            self.evictable_bytes[project] += sign * entry.size_bytes
             if not self.evictable[project].size:
                 del self.evictable[project], self.evictable_bytes[project]
 
@@ -249,10 +270,10 @@ class Catalog:
         """Let all holders remove a blob."""
         self.set_use(entry, Use.NONE)
         for holder in entry.holders:
-            self.inventories[holder].to_remove.add(entry.key)
+            self.inventories[holder].to_remove.add(entry.id)
         if not (entry.holders or entry.archived):
             self._leave_group(entry)
-            del self.entries[entry.key]
+            del self.entries[entry.id]
 
     # ---- holders
 
@@ -299,20 +320,20 @@ class Catalog:
         if not entry.holders or entry.use is Use.NONE:  # it stays until a later sweep has seen it
             traits = _Traits(traits.inventories, max(traits.use, Use.RETRY), traits.is_scheduled)
             entry.touched_s = now_s
-            self.backlog.add(entry.key)
+            self.backlog.add(entry.id)
         entry.was_stored = True
         self._move(entry, traits)
         inventory.blobs += 1
         inventory.size_bytes += key.blob.size_bytes
 
-    def remove_copy(self, holder: str, key: Key) -> None:
+    def remove_copy(self, holder: str, key: BlobId) -> None:
         entry, inventory = self.entries.get(key), self.inventories[holder]
         if entry is not None and holder in entry.holders:
             self._set_inventories(entry, entry.group.traits.inventories - {inventory})
             inventory.blobs -= 1
-            inventory.size_bytes -= key.blob.size_bytes
+            inventory.size_bytes -= entry.size_bytes
 
     def _set_inventories(self, entry: CatalogEntry, inventories: frozenset[Inventory]) -> None:
         self._move(entry, entry.group.traits.at(inventories))
         if not entry.holders:
-            self.backlog.add(entry.key)
+            self.backlog.add(entry.id)

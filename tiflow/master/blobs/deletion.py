@@ -44,7 +44,7 @@ def update_use(
     catalog.set_use(entry, use, ended_at_ms, is_scheduled=is_scheduled)
     if use is not Use.NONE:
         return False
-    if was_garbage and began_s > entry.touched_s + LINGER_S and entry.key not in copying:
+    if was_garbage and began_s > entry.touched_s + LINGER_S and entry.id not in copying:
         catalog.discard(entry)
         return False
     return True
@@ -59,9 +59,11 @@ async def discard_over_quota(catalog: Catalog, state: State, began_s: float) -> 
             continue
         async for rank in in_slices(list(islice(catalog.evictable[project], EVICTED_PER_SWEEP))):
             entry = catalog.entries.get(rank[2])
-            if entry is not None and entry.rank is rank and began_s >= entry.touched_s + LINGER_S:
+            if entry is None:
+                continue
+            if entry.rank is rank and began_s >= entry.touched_s + LINGER_S:
                 catalog.discard(entry)
-            excess_bytes -= rank[2].blob.size_bytes  # no better blob must go in place of one that only lingers
+            excess_bytes -= entry.size_bytes  # no better blob must go in place of one that only lingers
             if excess_bytes <= 0:
                 break
 
@@ -76,22 +78,22 @@ def take_removals(
         entry = catalog.entries.get(inventory.to_remove.pop())
         if entry is not None and holder in entry.holders and entry.use is Use.NONE:
             keys.append(entry.key)
-            lacks_bytes -= entry.key.blob.size_bytes
-            catalog.remove_copy(holder, entry.key)
+            lacks_bytes -= entry.size_bytes
+            catalog.remove_copy(holder, entry.id)
     if lacks_bytes <= 0:
         return keys
 
     evicted = []
     for entry in islice(_dispensable(catalog, holder, is_surplus), BLOBS_PER_REQUEST - len(keys)):
         evicted.append(entry)
-        lacks_bytes -= entry.key.blob.size_bytes
+        lacks_bytes -= entry.size_bytes
         if lacks_bytes <= 0:
             break
     for entry in evicted:
         keys.append(entry.key)
         if entry.use is Use.SPARE:
             catalog.note_eviction(entry)
-        catalog.remove_copy(holder, entry.key)
+        catalog.remove_copy(holder, entry.id)
     return keys
 
 

@@ -11,7 +11,7 @@ from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs import deletion
 from tiflow.master.blobs.archived import ArchivedBlobs
-from tiflow.master.blobs.catalog import Catalog, CatalogEntry
+from tiflow.master.blobs.catalog import BlobId, Catalog, CatalogEntry, key_of
 from tiflow.master.blobs.pace import Pace
 from tiflow.master.blobs.references import BlobRows
 from tiflow.master.blobs.uses import UNUSED, Need
@@ -32,7 +32,7 @@ class BlobNeeds:
         self.lock = asyncio.Lock()  #: held by a sweep, and while a backup collects its blobs
         #: The blobs that have a higher use than their known references give them, because the leader may not know all
         #: references yet, or because a backup needs them. They are looked at again when these reasons change.
-        self.doubtful: set[Key] = set()
+        self.doubtful: set[BlobId] = set()
         self._reasons: object = None
         self._archive = archive
         self._catalog = catalog
@@ -71,12 +71,13 @@ class BlobNeeds:
             self._take_from_backlog()
 
         async for key in in_slices(list(catalog.dirty)):
-            may_be_garbage = knows_all and key.project not in awaited
+            project, _ = key
+            may_be_garbage = knows_all and project not in awaited
             if not self._update(key, began_s, copying, may_be_garbage=may_be_garbage):
                 catalog.dirty.discard(key)
         catalog.dirty = catalog.dirty.copy()  # a set that was once large stays slow to iterate
 
-    def _update(self, key: Key, began_s: float, copying: Container[Key], *, may_be_garbage: bool) -> bool:
+    def _update(self, key: BlobId, began_s: float, copying: Container[Key], *, may_be_garbage: bool) -> bool:
         """Return whether the next sweep must look at the blob again."""
         self.doubtful.discard(key)
         need = self.rows.need(key)
@@ -87,7 +88,7 @@ class BlobNeeds:
         least = self._least_need(entry, may_be_garbage=may_be_garbage or need != UNUSED)
         if need < least:
             need = least
-            self.doubtful.add(entry.key)
+            self.doubtful.add(entry.id)
         is_scheduled = self.rows.is_scheduled(key)
         return deletion.update_use(self._catalog, entry, need, began_s, copying, is_scheduled=is_scheduled)
 
@@ -120,14 +121,15 @@ class BlobNeeds:
 
     async def all_uses(self) -> dict[Key, Use]:
         """Return the use of each blob of the state and the archive; see `at_this_state`. Raises Unavailable."""
-        uses = {key: self.rows.need(key)[0] async for key in in_slices(self.rows.blobs())}
+        uses = {key_of(key): self.rows.need(key)[0] async for key in in_slices(self.rows.blobs())}
         await self.archived.catch_up(1)
         while not self.archived.is_complete:
             await self.archived.catch_up(1)
         async for entry in in_slices(list(self._catalog.entries.values())):
             use, _ = self.archived.need(entry)
-            if use > uses.get(entry.key, Use.NONE):
-                uses[entry.key] = use
+            key = entry.key
+            if use > uses.get(key, Use.NONE):
+                uses[key] = use
         return uses
 
     @contextmanager

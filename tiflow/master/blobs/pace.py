@@ -1,4 +1,4 @@
-"""How fast a new leader learns about the blobs that were stored before its term. No I/O; times are arguments.
+"""How fast a new leader learns about the blobs that were stored before its term.
 
 The holders list their blobs and the archive lists its references, both in pages. With many blobs, that takes many
 seconds of CPU time. The leader spreads this work out, and puts most of it off while the cluster recovers from the
@@ -6,11 +6,13 @@ change of leader. It may delete nothing during that time anyway, and it asks the
 readers need.
 """
 
+from tiflow.daemon.pacing import starvation
 from tiflow.master.blobs.catalog import Catalog
 
 RECOVERY_S = 30.0
 EARLY_BLOBS = 2_000  #: so many blobs cost too little to be put off
 PAGE_S = 0.1  #: the time between two pages of listings, of all holders together
+STARVED_PAGE_S = 1.0  #: replaces PAGE_S while the leader gets too little CPU time
 ARCHIVE_PAGES = 5  #: for each sweep
 
 
@@ -27,11 +29,11 @@ class Pace:
         """Return how many pages of the archive a sweep may read."""
         if now_s < self._recovered_s:
             return int(not self.is_deferring(now_s))
-        return ARCHIVE_PAGES
+        return 1 if starvation else ARCHIVE_PAGES
 
     def take_page(self, now_s: float) -> bool:
         """Return whether a holder may send the next page of its listing."""
         if now_s < self._next_page_s or self.is_deferring(now_s):
             return False
-        self._next_page_s = now_s + PAGE_S
+        self._next_page_s = now_s + (STARVED_PAGE_S if starvation else PAGE_S)
         return True

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from msgspec import Struct
 
 from tiflow.daemon.pacing import in_slices, next_slice
+from tiflow.master.blobs.catalog import BlobId
 from tiflow.master.blobs.uses import UNUSED, Need, UseCounts, counted, highest
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.work import blobs
@@ -48,7 +49,7 @@ class _Counted(NamedTuple):
 class _Found(Struct, eq=False):
     """The result of a search."""
 
-    uses: dict[Key, Need] = {}  #: the highest use of each blob
+    uses: dict[BlobId, Need] = {}  #: the highest use of each blob
     scheduled: set[Key] = set()  #: the blobs of schedules and apps
 
 
@@ -63,12 +64,12 @@ class BlobRows:
         self.jobs: dict[Key, dict[int, int]] = {}
         self._machine = machine
         self._is_complete = False
-        self._changed: set[Key] = set()
+        self._changed: set[BlobId] = set()
 
         self._dirty: set[_RowId] = set()  #: the rows of jobs that must be counted again
         self._counted: dict[_RowId, _Counted] = {}
         self._dependents: dict[int, set[_RowId]] = {}  #: by each uid in `_Counted.owners`
-        self._uses: dict[Key, UseCounts] = {}
+        self._uses: dict[BlobId, UseCounts] = {}
         self._functions: dict[str, UseCounts] = {}  #: by the name of a template
 
         self._searched: dict[str, dict[Any, None]] = {table: {} for table in _SEARCHED_TABLES}
@@ -78,7 +79,7 @@ class BlobRows:
         #: a row from a row that was deleted before the search reached it.
         self._written: set[Key] = set()
 
-    def need(self, key: Key) -> Need:
+    def need(self, key: BlobId) -> Need:
         need = self._found.uses.get(key, UNUSED)
         if key in self._uses:
             need = max(need, highest(self._uses[key]))
@@ -89,18 +90,18 @@ class BlobRows:
     def is_active(self, key: Key) -> bool:
         return self.need(key)[0] is Use.ACTIVE
 
-    def is_scheduled(self, key: Key) -> bool:
+    def is_scheduled(self, key: BlobId) -> bool:
         return key in self._found.scheduled
 
     @property
     def has_blobs(self) -> bool:
         return bool(self._uses or self._found.uses)
 
-    def blobs(self) -> list[Key]:
+    def blobs(self) -> list[BlobId]:
         """Return the blobs that have a use. A blob may appear more than once."""
         return [*self._uses, *self._found.uses, *self._written]
 
-    def take_changed(self) -> set[Key]:
+    def take_changed(self) -> set[BlobId]:
         """Return the blobs whose use may have changed since the last call."""
         changed, self._changed = self._changed, set()
         return changed

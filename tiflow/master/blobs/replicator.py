@@ -21,7 +21,7 @@ from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs import deletion
-from tiflow.master.blobs.catalog import BlobGroup, Catalog, Inventory
+from tiflow.master.blobs.catalog import BlobGroup, Catalog, Inventory, key_of
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import CopyTarget, Places, UnsafeGroups
 from tiflow.master.blobs.needs import BlobNeeds
@@ -474,7 +474,7 @@ class BlobReplicator:
         if not self._has_met_holders or len(self._calls) >= REPAIRS_MAX:
             return
         keys = chain.from_iterable(group.keys for group in unsafe if not group.holders.isdisjoint(places.live))
-        first_keys = list(islice(keys, REPAIRS_MAX * BLOBS_PER_REQUEST))
+        first_keys = list(map(key_of, islice(keys, REPAIRS_MAX * BLOBS_PER_REQUEST)))
         if first_keys:
             with suppress(TiflowError):  # the failures of the holders were logged
                 self.replicate(self.places(), first_keys)
