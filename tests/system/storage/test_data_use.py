@@ -43,7 +43,9 @@ def test_data_attracts_tasks_is_counted_and_is_reported_when_its_holders_are_dow
     assert re.search(r"DATA +MAX DATA\n.* 4 MiB +5 MiB", cluster.cli("project", "list").stdout)
     found = samples(cluster.get("m1"))
     assert (found['data_bytes{project="default"}'], found["data_stored_bytes"]) == (2 * size, 4 * size)
-    assert found['data_blobs_at_risk{state="lost"}'] == found['data_blobs_at_risk{state="degraded"}'] == 0
+    assert found['data_blobs_at_risk{state="lost"}'] == 0
+    # the last sweep may have seen a value before its second copy
+    eventually(lambda: samples(cluster.get("m1"))['data_blobs_at_risk{state="degraded"}'] == 0)
 
     # a leader that has never heard of a blob still misses it
     start_map(client, len, handles[:1], id="waits", selectors=["nowhere"])
