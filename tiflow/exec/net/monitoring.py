@@ -80,7 +80,7 @@ class ExecutorMonitoring:
             page.gauge("tiflow_executor_disk_free_bytes", "Free space in the data directory", free)
         page.gauge("tiflow_executor_logs_bytes", "Size of the logs of tasks", self._index.usage.log_bytes)
         page.gauge(
-            "tiflow_executor_data_bytes", "Data of jobs and clients in its store", self._holder.store.size_bytes()
+            "tiflow_executor_data_bytes", "Data of jobs and clients in its store", self._holder.store.size_bytes
         )
         fetched_bytes = self._holder.fetched_bytes
         page.counter("tiflow_executor_data_fetched_bytes_total", "Data from executors and masters", fetched_bytes)
