@@ -1,7 +1,7 @@
 """Interfaces between consensus and the rest of tiflow. Entries are opaque bytes; this package does not know jobs."""
 
 import ssl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import grpc
@@ -11,7 +11,7 @@ from tiflow.raft.storage.disk_space import DiskSpace
 
 
 class StateMachine(Protocol):
-    """The replicated state machine. All methods are called in the thread of the event loop."""
+    """The replicated state machine. Except for `load`, all calls come from the thread of the event loop."""
 
     def apply(self, entry: bytes) -> Any:
         """Apply one committed entry and return the reply for its proposer.
@@ -22,8 +22,11 @@ class StateMachine(Protocol):
     def snapshot(self) -> Iterator[bytes]:
         """Capture the current state cheaply and return its encoding in slices, each produced in about 2 ms."""
 
-    def restore(self, data: bytes) -> None:
-        """Replace the state with `data`, which `snapshot` produced."""
+    def load(self, data: bytes) -> Callable[[], None]:
+        """Decode what `snapshot` has produced, and return a quick function that replaces the state with the result.
+
+        This may take long and run in another thread, so it must neither read nor change the present state.
+        """
 
 
 class ExternalState:

@@ -67,7 +67,8 @@ def read_member(directory: Path, machine: StateMachine) -> Backup:
         path = directory / "snapshot"
         if path.exists():
             snapshot = read_snapshot(path)
-            machine.restore(snapshot.body)
+            replace_state = machine.load(snapshot.body)
+            replace_state()
             covered, covered_term = snapshot.index, snapshot.term
         if recovered.entries and recovered.entries[0][1] > covered + 1:
             raise FailedPrecondition(

@@ -1,6 +1,7 @@
 """The state machine that every master runs. It stores the rows that the leader has sent, and decides nothing."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from typing import Any
@@ -70,12 +71,20 @@ class Machine:
         Raises:
             UnreadableEntry: The state is unchanged.
         """
+        replace_state = self.load(data)
+        replace_state()
+
+    def load(self, data: bytes) -> Callable[[], None]:
+        """Do the slow part of `restore`, in any thread, and return the function that does the rest."""
         state = State(self.state.bounds)
         for entry in entries.decode_snapshot(data):
             for name, changes in entries.changes_of(state, entry).items():
                 state.tables[name].load(changes)
             state.revision, state.next_uid, state.clock = entry.revision, entry.next_uid, entry.clock
         state.rebuild_index()
+        return partial(self._replace_state, state)
+
+    def _replace_state(self, state: State) -> None:
         self.state = state
 
 

@@ -93,7 +93,7 @@ class Scheduler:
             for at_ms, timer, key in (*index.wall_timers, *index.timers):
                 if timer not in (Timer.DELAY, Timer.SLEEP, Timer.DEADLINE, Timer.EXPIRY):
                     continue
-                job = self.state.calls[key[0] if timer is Timer.SLEEP else key]
+                job = self.state.calls[key[0] if timer == Timer.SLEEP else key]
                 is_limit = timer in (Timer.DEADLINE, Timer.EXPIRY) and not job.cleanup_from
                 if job.outcome is None and job.lease is None and (with_limits or not is_limit):
                     due_at_ms[job.uid] = min(at_ms, due_at_ms.get(job.uid, at_ms))

@@ -43,7 +43,10 @@ class Lists:
         text = json.dumps(self.commands).encode()
         return iter([text[start : start + SLICE_BYTES] for start in range(0, len(text), SLICE_BYTES)])
 
-    def restore(self, data: bytes) -> None:
+    def load(self, data: bytes) -> Callable[[], None]:
+        return lambda: self._restore(data)
+
+    def _restore(self, data: bytes) -> None:
         self.commands = json.loads(data)
         self._oracle.restored(self.commands)
         self.lists.clear()

@@ -41,7 +41,10 @@ class History:
         for start in range(0, len(text), 1000):
             yield text[start : start + 1000]
 
-    def restore(self, data):
+    def load(self, data):
+        return lambda: self._restore(data)
+
+    def _restore(self, data):
         self.entries = json.loads(data)
         self.restored += 1
 

@@ -69,7 +69,10 @@ class History:
             self.slices += 1
             yield (entry + "\n").encode()
 
-    def restore(self, data):
+    def load(self, data):
+        return lambda: self._restore(data)
+
+    def _restore(self, data):
         self.entries = data.decode().splitlines()
 
 

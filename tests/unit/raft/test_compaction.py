@@ -28,7 +28,10 @@ class Counter:
     def snapshot(self):
         yield b"%d" % self.count
 
-    def restore(self, data):
+    def load(self, data):
+        return lambda: self._restore(data)
+
+    def _restore(self, data):
         self.count = int(data)
 
 

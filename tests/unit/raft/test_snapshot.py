@@ -11,6 +11,10 @@ def inline(work, done):
     done(result)
 
 
+def unchanged(snapshot):
+    return snapshot
+
+
 def store(directory, **options):
     return SnapshotStore(directory, run=inline, fsync=False, **options)
 
@@ -81,7 +85,7 @@ def test_a_snapshot_is_transferred_in_chunks(tmp_path):
     received = []
 
     for offset, data, last in chunks(sender, "b"):
-        assert receiver.receive(offset, data, last=last, verified=received.append) is not None
+        assert receiver.receive(offset, data, last=last, load=unchanged, loaded=received.append) is not None
     receiver.install(received[0])
 
     assert store(tmp_path / "b").load().body == b"state " * 20
@@ -95,8 +99,8 @@ def test_after_a_missing_chunk_the_sender_has_to_start_over(tmp_path):
     save(sender, 40, b"state " * 20)
     first, _, third, *_ = chunks(sender, "b")
 
-    assert receiver.receive(first[0], first[1], last=False, verified=pytest.fail) == 7
-    assert receiver.receive(third[0], third[1], last=False, verified=pytest.fail) is None
+    assert receiver.receive(first[0], first[1], last=False, load=unchanged, loaded=pytest.fail) == 7
+    assert receiver.receive(third[0], third[1], last=False, load=unchanged, loaded=pytest.fail) is None
     sender.close()
     receiver.close()
 
@@ -109,7 +113,7 @@ def test_a_damaged_transfer_is_rejected(tmp_path):
     received = []
     ((offset, data, last),) = chunks(sender, "b")
 
-    receiver.receive(offset, data[:-20] + b"x" + data[-19:], last=last, verified=received.append)
+    receiver.receive(offset, data[:-20] + b"x" + data[-19:], last=last, load=unchanged, loaded=received.append)
 
     assert isinstance(received[0], SnapshotDamaged)
     assert store(tmp_path / "b").load() is None

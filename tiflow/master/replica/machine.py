@@ -8,6 +8,7 @@ import structlog
 from tiflow.sched import machine
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.cluster import Bounds
+from tiflow.sched.state.state import State
 
 Listener: TypeAlias = Callable[[Applied], None]
 
@@ -47,7 +48,7 @@ class ReplicaMachine(machine.Machine):
                 log.exception("listener_failed", throttle=repr(listener), revision=self.state.revision)
         return applied
 
-    def restore(self, data: bytes) -> None:
-        super().restore(data)
+    def _replace_state(self, state: State) -> None:
+        super()._replace_state(state)
         for callback in self.on_restored:
             callback()

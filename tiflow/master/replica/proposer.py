@@ -115,6 +115,7 @@ class Proposer:
         # result of exactly these transactions, which `_expected` identifies.
         self._scheduler = leader.SchedulerLeader(machine.state, Conditions(()))
         self._expected: tuple[State, int] | None = None  #: with the revision
+        machine.on_restored.append(self._forget_state)
 
     # ---- time
 
@@ -254,6 +255,11 @@ class Proposer:
         conditions = self._conditions or Conditions(())
         self._scheduler = leader.SchedulerLeader(state, conditions, self._trusts_wall_clock, self._may_archive)
         self._expected = state, state.revision
+
+    def _forget_state(self) -> None:
+        """Drop what an earlier term has left behind, which would keep the replaced state in memory."""
+        self._conditions = None
+        self._renew_scheduler()
 
     @contextmanager
     def postponing_archiving(self) -> Iterator[None]:

@@ -30,9 +30,13 @@ log = structlog.get_logger()
 SNAPSHOT_RETRY_S: Final = 10.0  # delay after a snapshot that did not fit on the disk
 APPLY_MAX: Final = 1000  # entries applied in one tick, so that a long replay does not delay heartbeats
 APPLY_S_MAX: Final = 0.003  # time limit for applying entries in one tick, for the same reason
-# A snapshot is also due when replaying the log would take this much longer than writing a snapshot.
+# A snapshot rewrites the whole state, so the log may grow with the state, up to this share of the newest snapshot's
+# size. The share is small because the log is also in memory.
+LOG_SHARE: Final = 0.25
+# A snapshot is also due when replaying the log would take this long, plus a second for each SNAPSHOT_BYTES_PER_S of
+# the newest snapshot. With small rows, that is half the time to load a snapshot, and five times the time to write it.
 REPLAY_S_MAX: Final = 1.0
-WRITE_BYTES_PER_S: Final = 100 << 20
+SNAPSHOT_BYTES_PER_S: Final = 50 << 20
 UNKNOWN_VOTE: Final = "?"  # an earlier vote may be lost, so the member does not vote again in this term
 
 #: callback of a proposal, called once with its reply or with the failure
@@ -43,6 +47,10 @@ class ProposalFailure(Struct, frozen=True):
     """The reason why a proposal has no reply. Unless `outcome_unknown`, the proposal was not logged."""
 
     outcome_unknown: bool
+
+
+class _LoadedSnapshot(Snapshot, frozen=True):
+    replace_state: Callable[[], None]  #: the result of `StateMachine.load`
 
 
 class _NoPoller:
@@ -92,9 +100,10 @@ class Core(Replication):
 
         self._init_replication()
         self._keep_from = 0
+        self._previous_snapshot = 0  # index of the snapshot that is being replaced
         self._needed = 0  # last change to the external state that the snapshot being written depends on
         # A received snapshot that cannot be installed yet, with its sender and term.
-        self._received: tuple[Peer, int, Snapshot] | None = None
+        self._received: tuple[Peer, int, _LoadedSnapshot] | None = None
         self._snapshot_forced = False
         self._snapshot_not_before = 0.0
         self.snapshot_error: BaseException | None = None  #: why the last snapshot was not written
@@ -370,13 +379,18 @@ class Core(Replication):
             return
         if snapshot.index < self._wal.first_index:
             raise Fatal(f"the log begins at entry {self._wal.first_index}, but the snapshot ends at {snapshot.index}")
-        self._adopt(snapshot)
+        self._adopt(self._load(snapshot))
 
-    def _adopt(self, snapshot: Snapshot) -> None:
+    def _load(self, snapshot: Snapshot) -> _LoadedSnapshot:
+        """Decode a snapshot. A running member does this in a thread, because it takes seconds for a large state."""
         try:
-            self._machine.restore(snapshot.body)
+            replace_state = self._machine.load(snapshot.body)
         except Exception as error:
             raise Fatal(f"the state machine cannot restore snapshot {snapshot.index}: {error!r}") from error
+        return _LoadedSnapshot(snapshot.index, snapshot.term, snapshot.body, replace_state)
+
+    def _adopt(self, snapshot: _LoadedSnapshot) -> None:
+        snapshot.replace_state()
         self._wal.adopt_snapshot(snapshot.index, snapshot.term)
         self._SyncObj__raftLastApplied = snapshot.index
         self._commit_known = max(self._commit_known, snapshot.index)
@@ -395,8 +409,9 @@ class Core(Replication):
             return
         covered = self.raftLastApplied - max(self._snapshots.index, 1)
         due = covered >= self._limits.snapshot_entries or self._bytes_since_snapshot >= self._limits.snapshot_bytes
+        due = due and not self._may_log_grow()
         if self._replay_s > REPLAY_S_MAX and not self.busy:
-            due = due or self._replay_s > REPLAY_S_MAX + self._snapshots.size / WRITE_BYTES_PER_S
+            due = due or self._replay_s > REPLAY_S_MAX + self._snapshots.size / SNAPSHOT_BYTES_PER_S
         if not (due or self._snapshot_forced) or covered <= 0:
             return
         if now_s() < self._snapshot_not_before and not self._snapshot_forced:
@@ -408,6 +423,7 @@ class Core(Replication):
         term = self._wal.term_of(index)
         assert term is not None
         self._keep_from = self._first_kept_index(index)
+        self._previous_snapshot = self._snapshots.index
         self._wal.rotate(self._keep_from)
         try:
             self._snapshots.begin(index, term, self._machine.snapshot())
@@ -416,6 +432,14 @@ class Core(Replication):
             return
         self._needed = self._external.needed(None)
         self._continue_snapshot()
+
+    def _may_log_grow(self) -> bool:
+        """Whether the log is small compared with the state, and still leaves room on the disk for a snapshot."""
+        space, size = self._wal.space, self._snapshots.size
+        log_bytes_max = LOG_SHARE * size
+        # Until then, the log takes up to `log_bytes_max`, and the state may grow by as much.
+        has_room = space.free_bytes - space.reserve_bytes > size + 2 * log_bytes_max
+        return has_room and self._bytes_since_snapshot < log_bytes_max
 
     def _continue_snapshot(self) -> None:
         if self._external.require(self._needed):
@@ -431,7 +455,11 @@ class Core(Replication):
         return oldest
 
     def _on_snapshot_saved(self, index: int) -> None:
-        self._wal.compact(self._keep_from)
+        keep_from = self._keep_from
+        if self._previous_snapshot in self._snapshots.indexes_in_transfer:
+            # Without the entries after that snapshot, its receiver would need the next snapshot too, and so on.
+            keep_from = min(keep_from, self._previous_snapshot)
+        self._wal.compact(keep_from)
         log.info("raft_snapshot_saved", index=index, log_entries=len(self._wal))
 
     def _on_snapshot_failed(self, error: BaseException) -> None:
@@ -442,7 +470,7 @@ class Core(Replication):
             self.snapshot_error = error
             # retry the snapshot, unless the disk is full: then each attempt would add a segment to the log
             if not is_no_space(error):
-                self._bytes_since_snapshot = self._limits.snapshot_bytes
+                self._bytes_since_snapshot = max(self._limits.snapshot_bytes, self._snapshots.size)
             return
         raise Fatal(f"cannot write the snapshot: {error!r}") from error
 
@@ -450,7 +478,7 @@ class Core(Replication):
         index, offset, data, last = chunk
         term = self.raftCurrentTerm
 
-        def verified(result: Snapshot | BaseException) -> None:
+        def loaded(result: _LoadedSnapshot | BaseException) -> None:
             self._install(node, term, result)
             self._wake()
 
@@ -464,7 +492,7 @@ class Core(Replication):
         if self._wal.space.short or self._disk_stalled:
             return  # the leader starts over when there is room again
         try:
-            received = self._snapshots.receive(offset, data, last=last, verified=verified)
+            received = self._snapshots.receive(offset, data, last=last, load=self._load, loaded=loaded)
         except OSError as error:
             if not is_shortage(error):
                 raise
@@ -473,7 +501,9 @@ class Core(Replication):
         # reply to each chunk: replies move the sender's window, and a leader without replies steps down
         self._SyncObj__sendNextNodeIdx(node, reset=received is None, snapshot_offset=received or 0)
 
-    def _install(self, node: Peer, term: int, result: Snapshot | BaseException) -> None:
+    def _install(self, node: Peer, term: int, result: _LoadedSnapshot | BaseException) -> None:
+        if isinstance(result, Fatal):
+            raise result
         if isinstance(result, OSError) and not is_shortage(result):
             raise Fatal(f"cannot store the snapshot from {node.id}: {result!r}") from result
         if isinstance(result, BaseException):

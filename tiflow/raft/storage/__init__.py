@@ -6,6 +6,7 @@
   durable, which releases the messages that were waiting for the disk.
 - `snapshot` stores the state machine in one file, so that old segments can be deleted. It also splits a snapshot into
   chunks for a follower that is too far behind, and assembles the chunks there.
+- `large_files` frees the space of old segments and snapshots in the background.
 - `identity` records the cluster and the member that the directory belongs to, and locks the directory.
 - `roster` defines how the members accept a new machine that replaces one of them.
 - `disk_space` measures the free space, so that a master stops accepting work before its disk is full.

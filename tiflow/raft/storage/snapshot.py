@@ -4,7 +4,8 @@
 
 The body consists of the slices that `StateMachine.snapshot()` yields. Each slice is encoded in the event loop and
 written in a thread, so heartbeats continue in between. A snapshot from the leader is received in chunks into a
-separate file, which replaces the current one after its checksum has been verified. There is no pickling and no fork.
+separate file. A thread verifies and decodes that file, which then replaces the current one. There is no pickling and
+no fork.
 """
 
 import contextlib
@@ -20,6 +21,7 @@ from msgspec import Struct
 
 from tiflow.base.files import sync_directory
 from tiflow.errors import FailedPrecondition
+from tiflow.raft.storage import large_files
 
 MAGIC: Final = b"TIFSNAP1"
 CHUNK_BYTES: Final = 256 << 10
@@ -118,7 +120,7 @@ class _SnapshotWriter:
     def discard(self) -> None:
         with contextlib.suppress(OSError):  # close() writes the buffered data
             self._file.close()
-        self.path.unlink(missing_ok=True)
+        large_files.remove(self.path)
 
     def _put(self, data: bytes) -> None:
         self._file.write(data)
@@ -148,6 +150,7 @@ class SnapshotStore:
         self._fsync = fsync
         self._save: _SnapshotWriter | None = None
         self._transfers: dict[str, Transfer] = {}
+        self._replaced: dict[int, BinaryIO] = {}  #: by index, the large snapshots whose space is not freed yet
         self._incoming: BinaryIO | None = None
         self._received = 0
         self._verifying: BinaryIO | None = None
@@ -213,11 +216,13 @@ class SnapshotStore:
                 failed(result)
                 return
             self.index, self.size = max(self.index, save.index), save.length
+            self._free_replaced()
             saved(save.index)
             wake()
 
         part = next(save.slices, None)
         if part is None:
+            self._hold_newest()
             self._run(lambda: save.finish(self._path), finished)
         else:
             self._run(lambda: save.write(part), written)
@@ -228,7 +233,21 @@ class SnapshotStore:
             self._save.discard()
         self._save = None
 
+    def _hold_newest(self) -> None:
+        """Call this before the file is replaced, which would otherwise free all its space at once."""
+        if self.index not in self._replaced and (file := large_files.hold(self._path)):
+            self._replaced[self.index] = file
+
+    def _free_replaced(self) -> None:
+        for index in self._replaced.keys() - {self.index, *self.indexes_in_transfer}:
+            large_files.free_later(self._replaced.pop(index))
+
     # ---- sending
+
+    @property
+    def indexes_in_transfer(self) -> set[int]:
+        """The indexes of the snapshots that followers are receiving or loading."""
+        return {transfer.index for transfer in self._transfers.values()}
 
     def transfer(self, peer: str) -> Transfer | None:
         """Return the transfer to `peer`, and start one if necessary. Return None if there is no snapshot."""
@@ -257,22 +276,31 @@ class SnapshotStore:
         transfer = self._transfers.pop(peer, None)
         if transfer is not None:
             transfer.file.close()
+            self._free_replaced()
 
     # ---- receiving
 
     def receive(
-        self, offset: int, data: bytes, *, last: bool, verified: Callable[[Snapshot | BaseException], None]
+        self,
+        offset: int,
+        data: bytes,
+        *,
+        last: bool,
+        load: Callable[[Snapshot], T],
+        loaded: Callable[[T | BaseException], None],
     ) -> int | None:
         """Store a chunk and return the number of bytes received so far.
 
         Return None if an earlier chunk is missing, in which case the sender must start over.
 
-        After the last chunk, `verified(snapshot or exception)` is called.
+        After the last chunk, a thread verifies the snapshot and passes it to `load`. Then `loaded(result or
+        exception)` is called.
         """
         if self._verifying is not None:
-            return self._received
+            return 0  # a sender that has started over would take a higher number as room for its whole file
         if offset == 0 and data:
             self.discard_incoming()
+            large_files.remove(self._incoming_path)  # a complete snapshot that was not installed
             self._incoming = self._incoming_path.open("wb")
         if self._incoming is None or offset != self._received:
             return None
@@ -282,12 +310,12 @@ class SnapshotStore:
             file, self._incoming = self._incoming, None
             self._verifying = file
 
-            def done(result: Snapshot | BaseException) -> None:
+            def done(result: T | BaseException) -> None:
                 self._verifying = None
                 self._received = 0
-                verified(result)
+                loaded(result)
 
-            self._run(lambda: self._verify(file), done)
+            self._run(lambda: load(self._verify(file)), done)
         return self._received
 
     def discard_incoming(self) -> None:
@@ -295,17 +323,19 @@ class SnapshotStore:
         if self._incoming is not None:
             with contextlib.suppress(OSError):  # close() writes the buffered data
                 self._incoming.close()
-            self._incoming_path.unlink(missing_ok=True)
+            large_files.remove(self._incoming_path)
         self._incoming = None
         self._received = 0
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace the newest snapshot with the received and verified one."""
         assert snapshot.index > self.index
+        self._hold_newest()
         self._incoming_path.rename(self._path)
         if self._fsync:
             sync_directory(self._path.parent)
         self.index, self.size = snapshot.index, len(snapshot.body)
+        self._free_replaced()
 
     def close(self) -> None:
         """Close all files. No work passed to `run` may be pending."""
@@ -314,6 +344,8 @@ class SnapshotStore:
             self.cancel(peer)
         if self._verifying is not None:
             self._verifying.close()
+        for file in self._replaced.values():
+            file.close()
         self.abort()
 
     def _verify(self, file: BinaryIO) -> Snapshot:

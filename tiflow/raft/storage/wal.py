@@ -33,6 +33,7 @@ from msgspec import Struct
 
 from tiflow.base.files import sync_directory
 from tiflow.errors import FailedPrecondition
+from tiflow.raft.storage import large_files
 from tiflow.raft.storage.disk_space import DiskSpace, is_no_space, is_shortage
 
 MAGIC: Final = b"TIFLOGv1"
@@ -254,7 +255,7 @@ class WalFile:
 
     def _drop_older(self, keep: int) -> None:
         for path in self._segments[:-keep]:
-            path.unlink()
+            large_files.remove(path)
         self._segments = self._segments[-keep:]
 
     # ---- recovery
@@ -470,7 +471,7 @@ class WriteAheadLog:
         self._append(Rotate(state, kept))
 
     def compact(self, keep_from: int) -> None:
-        """Drop the entries before `keep_from` and the older segments. A snapshot of these entries must be on disk."""
+        """Drop the older segments, and the entries before `keep_from` in memory. Their snapshot must be on disk."""
         place = min(keep_from - self.first_index, len(self._entries) - 1)
         if place > 0:
             self.log_bytes -= sum(len(entry[0]) for entry in self._entries[:place])

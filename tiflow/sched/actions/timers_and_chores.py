@@ -72,7 +72,7 @@ def _end_avoidance(state: State, uid: int) -> None:
 
 
 #: Each handler receives the key of a row, and must change or delete the row so that its timer is no longer due.
-TIMER_HANDLERS: dict[Timer, Callable[[State, Any], object]] = {
+TIMER_HANDLERS: dict[int, Callable[[State, Any], object]] = {
     Timer.DELAY: run_now.end_delay,
     Timer.RETRY: run_now.end_backoff,
     Timer.AVOIDANCE: _end_avoidance,

@@ -60,7 +60,7 @@ def group_loads(
         for sched_class in islice(classes, SAMPLE_MAX):
             backlog.add_class(sched_class, weight=max(1.0, len(classes) / SAMPLE_MAX))
     for at_ms, timer, uid in islice(state.index.timers, TIMERS_MAX):
-        if timer is Timer.RETRY and at_ms <= now_ms + RETRY_LEAD_MS:
+        if timer == Timer.RETRY and at_ms <= now_ms + RETRY_LEAD_MS:
             backlog.add_call(state.calls[uid], state.calls[uid].count)
     for leases in state.index.prefetched.values():
         call = state.calls[state.index.fences[min(leases)]]

@@ -8,7 +8,6 @@ the same way. Each `count_*` method adds the contribution of a row if `sign` is 
 from bisect import bisect_left
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator
-from enum import IntEnum
 from functools import lru_cache
 from operator import attrgetter, itemgetter
 from typing import Any, TypeAlias
@@ -73,8 +72,12 @@ _LATER_DEFAULTS = astuple(Call(0, CallRequest(""), 0))[_LATER_FIELDS]
 shared_step_key = lru_cache(maxsize=1_024)(tuple[int, int])
 
 
-class Timer(IntEnum):
-    """What is due. `actions.timers_and_chores` has the handler of each timer."""
+class Timer:
+    """What is due. `actions.timers_and_chores` has the handler of each timer.
+
+    These are plain numbers, because the garbage collector ignores a tuple of numbers. With the member of an enum in
+    each `Alarm`, every waiting job would lengthen the collector's pauses.
+    """
 
     DELAY = 0
     RETRY = 1
@@ -100,7 +103,7 @@ class Timer(IntEnum):
     LONG_LEASE = 21
 
 
-Alarm: TypeAlias = tuple[Millis, Timer, Any]  #: a time, what is due then, and the key of the row
+Alarm: TypeAlias = tuple[Millis, int, Any]  #: a time, the `Timer` that is due then, and the key of the row
 
 
 class ProjectUsage(Struct):
@@ -746,7 +749,7 @@ class Index:
             receipts = self.outbox_receipts if new.is_of_outbox else self.receipts
             receipts.update((new.check_at_ms, Timer.RECEIPT, new.client), 1)
 
-    def _count_timer(self, at_ms: Millis, timer: Timer, key: Any, sign: int) -> None:
+    def _count_timer(self, at_ms: Millis, timer: int, key: Any, sign: int) -> None:
         if at_ms:
             self.timers.update((at_ms, timer, key), sign)
 

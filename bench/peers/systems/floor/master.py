@@ -4,7 +4,7 @@ import asyncio
 import sqlite3
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -101,7 +101,10 @@ class Machine:
     def snapshot(self) -> Iterator[bytes]:
         return iter([msgpack.encode(self.state)])
 
-    def restore(self, data: bytes) -> None:
+    def load(self, data: bytes) -> Callable[[], None]:
+        return lambda: self._restore(data)
+
+    def _restore(self, data: bytes) -> None:
         self.state = msgpack.decode(data, type=State)
 
 

@@ -160,17 +160,17 @@ def count_outage_slice(state: State, chore: Chore) -> None:
         at_ms, timer, key = alarms[0]
         if timer in (Timer.DEADLINE, Timer.EXPIRY):
             _shorten(state, state.calls[key], timer, outage)
-            cursor = (at_ms, int(timer), key + 1)
+            cursor = (at_ms, timer, key + 1)
         else:
             cursor = (at_ms, timer + 1)
     state.chores.put(replace(chore, cursor=cursor))
 
 
-def _shorten(state: State, job: Call, timer: Timer, outage: DisputedOutage) -> None:
+def _shorten(state: State, job: Call, timer: int, outage: DisputedOutage) -> None:
     if job.uid >= outage.next_uid or job.cleanup_from:
         return
     options = options_of(state, job)
-    if timer is Timer.DEADLINE:
+    if timer == Timer.DEADLINE:
         job = replace(job, deadline_at_ms=_shortened_ms(state, job, job.deadline_at_ms, options.deadline_ms, outage))
     else:
         job = replace(job, expires_at_ms=_shortened_ms(state, job, job.expires_at_ms, options.expires_ms, outage))
