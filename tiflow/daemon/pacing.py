@@ -16,8 +16,10 @@ from weakref import WeakValueDictionary
 T = TypeVar("T")
 
 SLICE_S = 0.001
+GIVE_WAY_S = 0.02  #: how long a loop rests between two slices after `give_way`
 
 _locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
+_gives_way_until_s = 0.0
 
 
 class Starvation:
@@ -54,6 +56,15 @@ class Starvation:
 starvation = Starvation()
 
 
+def give_way(duration_s: float) -> None:
+    """Make the long loops of `in_slices` rest between their slices for a while.
+
+    A request takes dozens of iterations of the event loop, and each of them otherwise waits for a slice.
+    """
+    global _gives_way_until_s
+    _gives_way_until_s = perf_counter() + duration_s
+
+
 async def next_slice() -> None:
     """Wait for an iteration of the event loop in which no other slice runs."""
     async with _locks.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
@@ -67,5 +78,7 @@ async def in_slices(items: Iterable[T]) -> AsyncGenerator[T, None]:
     for item in items:
         yield item
         if perf_counter() > until_s:
+            if until_s < _gives_way_until_s:
+                await asyncio.sleep(GIVE_WAY_S)
             await next_slice()
             until_s = perf_counter() + SLICE_S

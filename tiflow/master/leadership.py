@@ -5,7 +5,7 @@ import contextlib
 
 import structlog
 
-from tiflow.daemon.pacing import in_slices
+from tiflow.daemon.pacing import give_way, in_slices
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.api.handlers import Services
@@ -22,6 +22,9 @@ from tiflow.spec.idempotency_keys import FENCES_PER_MS
 
 LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds
 TRANSFER_S_MAX = 2.0
+#: A new leader reads the whole state in slices, but first it leaves this time to the returning executors and clients.
+TAKEOVER_S = 1.0
+PROGRESS_CALLS = 50_000  #: a restore logs its progress whenever it has failed this many calls
 
 log = structlog.get_logger()
 
@@ -88,19 +91,22 @@ class Leadership:
         return archive
 
     async def _finish_restore(self) -> None:
+        """The cluster serves no requests until this is done, so the failed jobs are archived only afterwards."""
         state, proposer = self._context.state, self._context.proposer
-        in_doubt = backups.calls_in_doubt(state)
-        uids = [uid async for uid in in_slices(in_doubt) if backups.is_unrepeatable(state, uid)]
-        if uids:  # a large backlog takes minutes, during which the cluster serves no requests
-            log.info("failing_unrepeatable_calls", count=len(uids))
+        in_doubt, wall_ms = backups.calls_in_doubt(state), proposer.wall_ms()
+        uids = [uid async for uid in in_slices(in_doubt) if backups.failure_of(state, uid, wall_ms)]
         size = state.bounds.slice_rows
-        for start in range(0, len(uids), size):
-            await proposer.propose_internal(backups.fail_unrepeatable, uids[start : start + size])
-        await proposer.propose_internal(name_history)
+        with proposer.postponing_archiving():
+            for start in range(0, len(uids), size):
+                if start % PROGRESS_CALLS < size:
+                    log.info("failing_unrepeatable_calls", done=start, count=len(uids))
+                await proposer.propose_internal(backups.fail_unrepeatable, uids[start : start + size])
+            await proposer.propose_internal(name_history)
 
     async def _run_leader(self, term: int, archive: Archive) -> None:
         """Lead until the leadership is lost."""
         context = self._context
+        give_way(TAKEOVER_S)
         leader = Leader(term, context.replica, archive, context.identity, context.secrets)
         context.set_leader(leader, archive)
         try:

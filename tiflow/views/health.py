@@ -72,7 +72,10 @@ def diagnose(masters: Sequence[MasterInfo]) -> str:
     if leader is None:
         return "no leader: an election is in progress; retry in a second"
     if leader.restoring:
-        return f"the leader {leader.name} is still restoring jobs from the metadata database; check that it is up"
+        return (
+            f"the leader {leader.name} is still restoring jobs; its log shows the progress. If the jobs come from "
+            "the metadata database, check that the database is up"
+        )
     if leader.disk in ("low", "full"):
         shortage = disk_shortage(leader)
         return f"the disk of the leader {leader.name} is {shortage}; free space: it accepts no new work"

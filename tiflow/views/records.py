@@ -603,7 +603,7 @@ class MasterInfo(Struct, frozen=True):
     disk_free_bytes: int = 0  #: free disk space
     disk_reserve_bytes: int = 0  #: free space below which the master accepts no new work
     missing: int = 0  #: number of archived jobs that are not on this master's disk yet
-    #: whether this leader is still searching the metadata database for the jobs of a lost cluster
+    #: whether this leader is still taking over the jobs of a lost cluster, from a backup or the metadata database
     restoring: bool = False
     clock_at_ms: Millis = 0  #: the master's wall-clock time when it answered
     #: by address, how far each other master's clock is ahead of this master's clock

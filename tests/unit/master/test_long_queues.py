@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -193,6 +193,39 @@ async def test_the_jobs_of_a_snapshot_are_not_indexed_while_the_log_is_replayed(
     await jobs.catch_up()
 
     assert jobs.counts() == {"waiting": 21}
+
+
+def test_the_garbage_collector_has_no_object_to_visit_for_each_waiting_job() -> None:
+    def tracked_objects(jobs: int) -> int:
+        cluster, machine = Cluster(checks=False), Machine()
+        cluster.function()
+        cluster.commit(*(cluster.starting(delay_ms=5, overrides=own(expires_ms=9)) for _ in range(jobs)))
+        cluster.commit(*(cluster.starting(overrides=own(deadline_ms=9)) for _ in range(jobs)))
+        snapshot = b"".join(cluster.machine.snapshot())
+        gc.freeze()
+        try:
+            machine.restore(snapshot)
+            gc.collect()
+            return len(gc.get_objects())
+        finally:
+            gc.unfreeze()
+
+    few = tracked_objects(2)
+    assert tracked_objects(50) < few + 20
+
+
+@pytest.mark.parametrize(("given_s", "rests"), [(0, 0), (2.5, 1), (100, 3)])
+async def test_long_loops_rest_only_while_they_give_way(monkeypatch, given_s: float, rests: int) -> None:
+    now_s, sleep = [0.0], AsyncMock()
+    monkeypatch.setattr(pacing, "perf_counter", lambda: now_s[0])
+    monkeypatch.setattr(pacing, "_gives_way_until_s", 0.0)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+
+    pacing.give_way(given_s)
+    async for _ in pacing.in_slices(range(3)):
+        now_s[0] += 3
+
+    assert [call.args for call in sleep.await_args_list].count((pacing.GIVE_WAY_S,)) == rests
 
 
 # ---- a leader that is short of CPU

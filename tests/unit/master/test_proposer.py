@@ -1,13 +1,17 @@
 """The leader's loop: which actions share an entry, and what their callers learn if the entry is not committed."""
 
 import asyncio
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.leader import FixedClocks, LoneRaft
 from tiflow.errors import NoSpace, NotFound, NotLeader, OutcomeUnknown, ResourceExhausted, Unavailable
+from tiflow.master.leadership import Leadership
 from tiflow.master.replica import proposer as module
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import LogTime, Proposer
@@ -17,7 +21,8 @@ from tiflow.sched.actions import cancel_and_pause, executors, jobs, templates
 from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state.calls import CallRequest, Phase
-from tiflow.sched.state.cluster import Executor, Template
+from tiflow.sched.state.cluster import Executor, History, Template
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import Clock
 
 LOW = DiskSpace(state="low", free_bytes=50, reserve_bytes=100)
@@ -84,6 +89,38 @@ async def test_archiving_is_postponed_unless_memory_is_short(monkeypatch: pytest
         monkeypatch.setattr(module, "is_short_of_memory", lambda state, project: True)
         with world.proposer.postponing_archiving():
             assert world.proposer._may_archive()
+
+
+async def test_a_former_leader_does_not_keep_the_state_that_a_snapshot_has_replaced():
+    async with leading() as world:
+        await world.start("j")
+    old_state = weakref.ref(world.machine.state)
+
+    world.machine.restore(b"".join(world.machine.snapshot()))
+
+    assert old_state() is None
+
+
+async def test_a_restore_fails_calls_in_small_entries_and_archives_them_afterwards():
+    async with leading() as world:
+        state, propose = world.machine.state, world.proposer.propose
+        await propose(templates.put_template, Template("once", options=CallOptions(at_most_once=True)))
+        for number in range(9):
+            token = repeated_starts.Token(f"j{number}", 1, world.proposer.now_ms())
+            await propose(jobs.start, CallRequest("once", id=f"j{number}", delay_ms=(number >= 5) * 60_000), token)
+        histories = (History("", after=state.next_uid - 1, lacks_writes=True),)
+        await propose(lambda state: state.cluster.put(replace(state.cluster_row, histories=histories)))
+        state.bounds = replace(state.bounds, slice_rows=2)
+        entries = []
+        world.machine.listeners.append(
+            lambda applied: entries.append((len(applied.changes.get("calls", ())), world.proposer._may_archive()))
+        )
+
+        await Leadership(Mock(state=state, proposer=world.proposer), Mock())._finish_restore()
+
+        assert entries == [(2, False), (2, False), (1, False), (0, False)]
+        assert state.cluster_row.histories[-1].id
+        assert world.proposer._may_archive()
 
 
 async def test_an_idle_leader_logs_nothing():

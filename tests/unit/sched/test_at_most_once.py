@@ -156,8 +156,10 @@ def test_a_restore_spends_no_log_entries_on_other_calls(cluster: Cluster) -> Non
     cluster.report(cluster.start())
     _running, _plain, waiting = cluster.start(), cluster.start("plain"), cluster.start()
     by_caller = cluster.start("plain", overrides=own(at_most_once=True))
+    cluster.start(delay_ms=3_600_000)
 
-    assert {uid for uid in cluster.state.calls if backups.is_unrepeatable(cluster.state, uid)} == {waiting, by_caller}
+    state = cluster.state
+    assert {uid for uid in state.calls if backups.failure_of(state, uid, state.clock.wall_ms)} == {waiting, by_caller}
 
 
 def test_a_lease_from_a_backup_is_not_granted_again(cluster: Cluster) -> None:

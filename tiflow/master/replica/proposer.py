@@ -263,7 +263,7 @@ class Proposer:
 
     @contextmanager
     def postponing_archiving(self) -> Iterator[None]:
-        """Archive no jobs within this short block, unless a project needs their memory."""
+        """Archive no jobs within this block, unless a project needs their memory."""
         self._archive_holds += 1
         try:
             yield

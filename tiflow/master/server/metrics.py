@@ -134,7 +134,7 @@ class MasterMonitoring:
         if node.leader is None:
             problem = "no leader is known"
         elif metadata.get("state") == "restoring":
-            problem = "restoring jobs from the metadata database"
+            problem = "restoring jobs from a backup or from the metadata database"
         elif node.commit_index - node.applied_index > READY_LAG_MAX:
             problem = "applying the log"
         elif not self._context.authenticator.is_admin_token_shared:

@@ -8,8 +8,9 @@ from collections.abc import Iterable
 
 from tiflow.sched.actions import at_most_once, calls
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.state.calls import Kind
+from tiflow.sched.state.calls import Kind, Outcome
 from tiflow.sched.state.state import State
+from tiflow.spec.model import Millis
 
 
 def calls_in_doubt(state: State) -> list[int]:
@@ -20,21 +21,20 @@ def calls_in_doubt(state: State) -> list[int]:
     return [uid for uid in sorted(state.calls) if uid <= history.after]
 
 
-def is_unrepeatable(state: State, uid: int) -> bool:
-    """Whether a call is waiting, and has `at_most_once`. Only such calls are worth an entry in the log."""
+def failure_of(state: State, uid: int, wall_ms: Millis) -> Outcome | None:
+    """Return the failure of a waiting call that has `at_most_once` and is due. Other calls need no log entry."""
     call = state.calls.get(uid)
     if call is None or call.kind not in (Kind.CALL, Kind.MAP):  # items stop with their map
-        return False
+        return None
     if call.lease is not None:  # its executor may still report the outcome; otherwise the attempt is lost
-        return False
-    return call.outcome is None and options_of(state, call).at_most_once
+        return None
+    if call.outcome is not None:
+        return None
+    return at_most_once.after_lost_writes(call, options_of(state, call), wall_ms)
 
 
 def fail_unrepeatable(state: State, uids: Iterable[int]) -> None:
     for uid in uids:
-        if not is_unrepeatable(state, uid):
-            continue
-        call = state.calls[uid]
-        failure = at_most_once.after_lost_writes(call, options_of(state, call), state.clock.wall_ms)
+        failure = failure_of(state, uid, state.clock.wall_ms)
         if failure is not None:
-            calls.stop(state, call, failure)
+            calls.stop(state, state.calls[uid], failure)
