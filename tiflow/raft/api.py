@@ -25,7 +25,7 @@ class StateMachine(Protocol):
     def load(self, data: bytes) -> Callable[[], None]:
         """Decode what `snapshot` has produced, and return a quick function that replaces the state with the result.
 
-        This may take long and run in another thread, so it must neither read nor change the present state.
+        This may take long and run in another thread, so it must not use the contents of the present state.
         """
 
 
