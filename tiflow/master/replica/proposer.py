@@ -115,6 +115,7 @@ class Proposer:
         # result of exactly these transactions, which `_expected` identifies.
         self._scheduler = leader.SchedulerLeader(machine.state, Conditions(()))
         self._expected: tuple[State, int] | None = None  #: with the revision
+        machine.on_restored.append(self._forget_state)
 
     # ---- time
 
@@ -255,9 +256,14 @@ class Proposer:
         self._scheduler = leader.SchedulerLeader(state, conditions, self._trusts_wall_clock, self._may_archive)
         self._expected = state, state.revision
 
+    def _forget_state(self) -> None:
+        """Drop what an earlier term has left behind, which would keep the replaced state in memory."""
+        self._conditions = None
+        self._renew_scheduler()
+
     @contextmanager
     def postponing_archiving(self) -> Iterator[None]:
-        """Archive no jobs within this short block, unless a project needs their memory."""
+        """Archive no jobs within this block, unless a project needs their memory."""
         self._archive_holds += 1
         try:
             yield
