@@ -7,7 +7,7 @@ import asyncio
 import errno
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager, suppress
 from itertools import islice
@@ -62,10 +62,14 @@ class Listing:
 class Store:
     """The blobs of one holder, which error messages call `name`.
 
+    Before the store refuses blobs, it asks `make_room` to remove other files until so many bytes fit.
+
     Methods raise NoSpace if the disk is full, and Unavailable if the disk fails.
     """
 
-    def __init__(self, name: str, files: BlobFiles) -> None:
+    def __init__(
+        self, name: str, files: BlobFiles, make_room: Callable[[int], Awaitable[None]] | None = None
+    ) -> None:
         self.name = name
         self.history = ""  #: the history that the blobs belong to; "": the store is not open
         self.lineage: Sequence[str] = ()  #: see `join`
@@ -76,6 +80,7 @@ class Store:
         self.listing: Listing | None = None
         self.on_change = Wakeup()
         self._files = files
+        self._make_room = make_room
         self._expected: dict[str, dict[Key, None]] = {}  #: by project, oldest first. These blobs take no space yet
         self._arrivals: dict[Key, _Arrival] = {}  #: blobs that are partly received
         self._distrusted_s: dict[str, float] = {}  #: by project
@@ -263,6 +268,8 @@ class Store:
         lacks_bytes = await self.lacks_bytes(missing)
         if lacks_bytes:
             await self.discard_idle(IDLE_S, missing)
+            if self._make_room is not None:
+                await self._make_room(self._bytes_to_come(missing))
             lacks_bytes = await self.lacks_bytes(missing)
         if lacks_bytes:
             size = terminal.size(sum(key.blob.size_bytes for key in missing))

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec import msgpack
 
+from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.config.executor import RetentionConfig
 from tiflow.config.units import Size
@@ -20,6 +21,8 @@ from tiflow.exec.data import disk_space
 from tiflow.exec.data.disk_space import Cache, Cached, DiskSpace
 from tiflow.exec.data.index.changes import LogKey, Stored, Written
 from tiflow.exec.data.index.job_index import JobIndex
+from tiflow.exec.prepare.blobs import ExecutorBlobs
+from tiflow.spec.model import Blob
 
 MIB = 1 << 20
 DAY_MS = 86_400_000
@@ -105,6 +108,17 @@ async def test_room_is_made_for_data_only_if_the_data_can_fit(disk: Disk):
     await disk.space.make_room(5_000 * MIB)
     assert len((await disk.left())[0]) == 50
     assert 15 <= len((await disk.left(needed_mib=750))[0]) <= 25
+
+
+async def test_old_logs_make_room_for_the_data_of_a_task(disk: Disk, tmp_path: Path):
+    disk.room_mib = 1_000
+    disk.add(logs=range(1, 51))
+    await disk.left()
+    store = ExecutorBlobs(context_in(tmp_path, disk_space=disk.space)).store
+    store.join(["a"])
+    await store.open()
+
+    assert await store.expect("shop", [Blob("0" * 64, 750 * MIB)])
 
 
 async def test_a_lack_of_inodes_removes_files_but_no_short_logs(disk: Disk):

@@ -78,18 +78,17 @@ class AttemptStore:
         )
 
     async def forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:
-        cluster = crc32(cluster_id.encode())
-        await self._delete(f"DELETE {_OF_JOB}", [(uid, cluster) for uid in job_uids])
+        await self._delete("job IN (VALUES {rows})", cluster_id, job_uids)
 
     async def forget_from(self, cluster_id: str, first_uid: int) -> None:
         """Forget the jobs from a uid on, because a restored cluster uses their uids again."""
-        delete = "DELETE FROM attempts WHERE job >= ? AND cluster = ?"
-        await self._delete(delete, [(first_uid, crc32(cluster_id.encode()))])
+        await self._delete("job >= {rows}", cluster_id, [first_uid])
 
-    async def _delete(self, statement: str, parameters: Sequence[tuple[int, int]]) -> None:
+    async def _delete(self, condition: str, cluster_id: str, uids: Sequence[int]) -> None:
+        statement = f"DELETE FROM attempts WHERE {condition} AND cluster = {crc32(cluster_id.encode())}"
         await self.flush()
         with suppress(Unavailable):
-            await self._database.run(lambda db: db.executemany(statement, parameters).close())
+            await self._database.run(lambda db: for_rows(db, statement, [(uid,) for uid in uids]))
 
     async def flush(self) -> None:
         rows, self._pending = self._pending, []

@@ -48,7 +48,7 @@ class ExecutorBlobs:
         self._agent = context.agent
         self._masters = masters
         files = BlobFiles(f"{layout.public_dir(context.data_dir)}/blobs", config.retention.disk_reserve.bytes)
-        self.store = Store(f"executor {config.name}", files)
+        self.store = Store(f"executor {config.name}", files, context.disk_space.make_room)
         self.holder = Holder(
             context.uid,
             self.store,

@@ -77,10 +77,10 @@ class JobData:
             log.warning("store_listing_failed", error=str(error))
 
     def remove(self, job_uids: Sequence[int]) -> None:
-        """Remove the results and logs of deleted jobs in the background."""
+        """Remove the results and logs of deleted and expired jobs in the background."""
         if job_uids:
             context = self._context
-            self._workers.end_jobs(job_uids)
+            self._workers.end_jobs(set(job_uids))
             context.tasks.spawn(context.ended_attempts.forget(context.cluster.id, job_uids))
             context.tasks.spawn(self._remove(job_uids))
 

@@ -117,7 +117,7 @@ class Dispatcher:
         if "secrets" in changes:
             self._forget_secrets(changes["secrets"])
         if applied.archive:
-            deleted = [update.change.uid for update in applied.archive if update.change.action == "delete"]
+            deleted = [update.change.uid for update in applied.archive if update.change.action != "store"]
             if deleted:
                 self._term.spawn(self.send_deleted(pb.Deleted(job_uids=deleted)))
 
@@ -279,7 +279,7 @@ class Dispatcher:
 
     async def send_deleted(self, deleted: pb.Deleted) -> None:
         """Tell all executors to remove data. In a large cluster, the message waits for their next lease. An executor
-        that misses the deletion of a job asks later (`Kept`)."""
+        that misses the deletion or the expiry of a job asks later (`Kept`)."""
         send = Session.queue if len(self._sessions) > SMALL_CLUSTER else Session.send
         async for session in in_slices(list(self._sessions.values())):
             send(session, pb.LeaderMessage(deleted=deleted))
