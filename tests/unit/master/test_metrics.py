@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client import generate_latest
@@ -22,6 +23,8 @@ from tiflow.master.monitoring import gauges
 from tiflow.master.monitoring.function_stats import call_stats, total
 from tiflow.master.monitoring.job_metrics import WorkMetrics
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
+from tiflow.master.views.apps.functions import queued_calls
+from tiflow.master.views.apps.versions import running_calls
 from tiflow.master.views.job_index import JobIndex
 from tiflow.sched.actions import archive, cancel_and_pause, workflows
 from tiflow.sched.actions.schedules.definitions import put_schedule
@@ -179,6 +182,25 @@ def test_projects_have_few_series_whose_increase_is_exact():
         check(0)
 
     assert increase == 120
+
+
+def test_gauges_do_not_look_at_each_function():
+    """Each distinct command is a function of its own."""
+    cluster, page = Counted(), MetricsPage()
+    cluster.function()
+    cluster.deploy("v1", Template("app/f"))
+    cluster.join(slots=1)
+    cluster.commit(cluster.starting("app/f"), cluster.starting("app/f"), cluster.starting())
+    cluster.settle()
+    state = cluster.state
+    state.index.counts.items = Mock(side_effect=AssertionError)
+
+    cluster.work.projects.write_gauges(page, state, cluster.index.tasks_due())
+    gauges.write_jobs(page, state, cluster.index.counts(), cluster.clock.wall_ms)
+
+    found = samples(generate_latest(page).decode())
+    assert (found['tasks_running{project="default"}'], found["jobs_queued"]) == (1, 2)
+    assert (queued_calls(state), running_calls(state)) == ({"app/f": 1}, {"app": 1})
 
 
 def test_a_scrape_does_not_look_at_each_job():

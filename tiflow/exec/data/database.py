@@ -24,7 +24,7 @@ class Database:
     """Opens the file when it is first needed, and replaces it with an empty file if it is damaged.
 
     Args:
-        name: Names the thread, and the warning `<name>_unavailable`.
+        name: Names the thread.
         schema: The statements that set up each connection.
         file_format: The statements that precede `schema` in a new file.
         on_loss: Is called in the thread after a damaged file has been removed.
@@ -54,7 +54,7 @@ class Database:
             with db:
                 return work(db)
         except (sqlite3.Error, OSError, OverflowError, UnicodeError) as error:
-            log.warning(f"{self._name}_unavailable", throttle=self._name, path=self._path, error=str(error))
+            log.warning("database_unavailable", throttle=self._name, path=self._path, error=str(error))
             if _is_damage(error):  # for example after a power failure
                 self._remove()
             raise Unavailable(f"{self._path}: {error}") from None

@@ -110,7 +110,7 @@ def write_jobs(page: MetricsPage, state: State, job_counts: Mapping[str, int], w
 
 def _queued_jobs(state: State) -> int:
     """Count the queued calls, and each map with queued items once."""
-    queued = sum([count for (_, phase), count in state.index.counts.items() if phase is Phase.QUEUED])
+    queued = sum([count for (_, phase), count in state.index.project_counts.items() if phase is Phase.QUEUED])
     maps = set()
     for sched_class, items in islice(state.index.class_items.items(), CLASSES_MAX):
         if sched_class.map:

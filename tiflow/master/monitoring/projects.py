@@ -4,7 +4,6 @@ Prometheus' `increase()` misses the first value of a new series. So a project ge
 which shows its counters at 0; until then it counts as "other". Counts never move between labels.
 """
 
-from collections import Counter
 from collections.abc import Mapping
 from heapq import nlargest
 from typing import Final
@@ -16,7 +15,6 @@ from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.sched.state.state import State
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.names import project_in
 from tiflow.views.records import ENDED
 
 OTHER: Final = "other"
@@ -76,10 +74,8 @@ class ProjectMetrics:
 
     def write_gauges(self, page: MetricsPage, state: State, tasks_due: Mapping[str, int]) -> None:
         page.gauge("tiflow_tasks_waiting", "Tasks that are not placed yet", self._by_label(tasks_due), "project")
-        running = Counter[str]()
-        for (function, phase), count in state.index.counts.items():
-            if phase is Phase.RUNNING:
-                running[project_in(function)] += count
+        counts = state.index.project_counts.items()
+        running = {project: count for (project, phase), count in counts if phase is Phase.RUNNING}
         page.gauge("tiflow_tasks_running", "Tasks that are placed or running", self._by_label(running), "project")
 
     def write_quotas(self, page: MetricsPage, state: State, needed_bytes: Mapping[str, int]) -> None:

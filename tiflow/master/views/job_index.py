@@ -20,7 +20,6 @@ from tiflow.sched.state.calls import Call, CallRequest, Kind, Phase
 from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.model import NOTIFICATION
-from tiflow.spec.names import project_in
 from tiflow.views.job_filter import JobFilter
 
 SLICE_JOBS = 256  #: changed jobs that are indexed at once
@@ -244,9 +243,9 @@ class JobIndex:
         index = self._machine.state.index
         due = Counter({name: usage.waiting for name, usage in index.usage.items()})
         due.subtract(self._delayed_items)
-        for (function, phase), count in index.counts.items():
+        for (project, phase), count in index.project_counts.items():
             if phase is Phase.DELAYED:
-                due[project_in(function)] -= count
+                due[project] -= count
         return +due
 
     def jobs_of_app(self, app: str) -> Counter[str]:

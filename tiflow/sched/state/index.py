@@ -157,6 +157,8 @@ class Index:
         self.clients: SortedSet[tuple[str, int]] = SortedSet()  #: client and uid of the submissions that are open
         self.ended: SortedSet[tuple[Millis, int]] = SortedSet()  #: `archive_at_ms` and uid of the ended jobs
         self.counts = Counter[tuple[str, Phase]]()  #: calls and items by function and phase; prefetched is QUEUED
+        #: The same by project and phase. Each distinct command is a function, so `counts` may be very long.
+        self.project_counts = Counter[tuple[str, Phase]]()
         self.usage: defaultdict[str, ProjectUsage] = defaultdict(ProjectUsage)  #: by project
         self.memory_bytes = 0  #: of all projects
         self.grown_bytes = 0  #: only increases; the leader estimates the size of a log entry from it
@@ -309,6 +311,8 @@ class Index:
         if request.overrides is not None:
             self.count_references(request.overrides.values, number)
         self.counts[request.function, Phase.QUEUED] += number
+        key = (request.project, Phase.QUEUED)
+        self.project_counts[key] = self.project_counts.get(key, 0) + number
         self.usage[request.project].jobs += number
         self.usage[request.project].backlog_bytes += number * sizes.CALL_BYTES + group.request_bytes
         self.usage[request.project].waiting += number
@@ -340,6 +344,10 @@ class Index:
             total = self.counts.pop(key, 0) + items
             if total:
                 self.counts[key] = total
+            key = (request.project, phase)
+            total = self.project_counts.pop(key, 0) + items
+            if total:
+                self.project_counts[key] = total
         if call.attempts or call.notes or call.outcome is not None:
             self.charge(request.project, sign * sizes.history_bytes(call))
         if request.schedule:
@@ -505,6 +513,10 @@ class Index:
         total = self.counts.pop(key, 0) + items
         if total:
             self.counts[key] = total
+        key = (call.request.project, Phase.QUEUED)
+        total = self.project_counts.pop(key, 0) + items
+        if total:
+            self.project_counts[key] = total
         if call.owner:
             total = self.owned_prefetched.pop(call.owner, 0) + items
             if total:

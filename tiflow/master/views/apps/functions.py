@@ -74,15 +74,17 @@ def queued_calls(state: State) -> Counter[str]:
     if not state.apps:
         return queues
 
-    functions = {}  #: by the name of a template that is not deployed, the function that its calls run
+    functions = {}  #: by the name of a template, the function that its calls run
     for sched_class, class_queues in islice(state.index.sched_classes.items(), CLASSES_MAX):
         if sched_class.function not in functions:
             functions[sched_class.function] = function_of(state, state.calls[next(iter(class_queues.values())).head])
-    for (template, phase), count in state.index.counts.items():
-        if phase is Phase.QUEUED or phase is Phase.BACKING_OFF:
-            queues[template if "/" in template else functions.get(template, "")] += count
+    for app in state.apps.values():
+        functions |= {name: name for name in state.releases[app.name, app.versions[0]].functions}
+    counts = state.index.counts
+    for template, function in functions.items():
+        queues[function] += counts.get((template, Phase.QUEUED), 0) + counts.get((template, Phase.BACKING_OFF), 0)
     del queues[""]
-    return queues
+    return +queues
 
 
 class FailedCall(NamedTuple):

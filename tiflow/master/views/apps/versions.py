@@ -62,8 +62,9 @@ def app_info(state: State, app: App, job_index: JobIndex, running: Counter[str])
 def running_calls(state: State) -> Counter[str]:
     """Count the calls that are on an executor by the key of their app, including steps and submitted calls."""
     running = Counter[str]()
-    for (function, phase), count in state.index.counts.items():
-        if phase is not Phase.RUNNING:
+    for function in {state.calls[uid].request.function for uid in state.index.fences.values()}:
+        count = state.index.counts[function, Phase.RUNNING]
+        if not count:
             continue
         if payloads.is_deployed(function):
             running[function.partition("/")[0]] += count
