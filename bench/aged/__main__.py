@@ -57,7 +57,7 @@ def run(data: Path | None, scale: float, selected: Sequence[str], options: Optio
 @click.option(
     "--settle",
     type=click.FloatRange(0),
-    default=120.0,
+    default=400.0,
     help="Maximum number of seconds for which a cluster may finish the work that follows its start.",
 )
 @click.option(

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from bench import processes
 from bench.aged.shop import EXECUTOR, Shop
 from tests.support.old_cluster.originals import APP
+from tiflow.master.blobs.pace import RECOVERY_S
 
 Samples = dict[str, dict[str, list[float]]]  #: by the row of the report, and then by "new" and "old"
 
@@ -62,8 +63,20 @@ class Comparison:
             began_s = time.monotonic()
             shop.call("send")
             shop.call("render")
+            self._wait_for_blobs(shop)
             self._settle(shop, self._options.settle_s)
             self._add("settle_s", name, time.monotonic() - began_s)
+            self._add("start_cpu_s", name, shop.cpu_s()[shop.leader()])
+
+    def _wait_for_blobs(self, shop: Shop) -> None:
+        """Wait until the leader has learned about all blobs. It rests at first, so a quiet leader may not be done."""
+        until_s, before = time.monotonic() + self._options.settle_s, None
+        while time.monotonic() < until_s:
+            known = shop.known_data_bytes()
+            if known is not None and known == before:
+                return
+            before = known
+            time.sleep(QUIET_S_MAX if known is None else min(RECOVERY_S, self._options.settle_s))
 
     def idle(self) -> None:
         duration_s = 2 * self._options.seconds
@@ -126,14 +139,14 @@ class Comparison:
     def restart(self) -> None:
         for name, shop in self._turns(self._fault_rounds, "restart of the executor"):
             self._add("executor_restart_s", name, shop.restart_executor())
-            self._settle(shop, self._options.settle_s / 10)
+            self._settle(shop, self._options.seconds / 5)
 
     def failover(self) -> None:
         for name, shop in self._turns(self._fault_rounds, "killed leader"):
             result_s, restart_s = shop.kill_leader()
             self._add("failover_s", name, result_s)
             self._add("master_restart_s", name, restart_s)
-            self._settle(shop, self._options.settle_s / 10)
+            self._settle(shop, self._options.seconds / 5)
 
     @property
     def _fault_rounds(self) -> int:

@@ -55,6 +55,7 @@ ROWS = {
     "job_leader_ms": Row("CPU per job: leader (ms)"),
     "job_executor_ms": Row("CPU per job: executor (ms)"),
     "settle_s": Row("From the start until the cluster is quiet (s)"),
+    "start_cpu_s": Row("CPU time of the leader until then (s)"),
 }
 
 

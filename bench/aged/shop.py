@@ -18,6 +18,7 @@ import tiflow
 from bench import processes
 from bench.restarts import restart_s
 from tests.support.cluster import Cluster, eventually
+from tests.support.metrics import samples
 from tests.support.old_cluster import generate, originals
 from tests.support.old_cluster.generate import Amounts
 from tests.support.old_cluster.originals import APP, TEXT
@@ -44,6 +45,7 @@ class Shop:
         token = admin.tokens.create(f"web-{time.time_ns()}", "submitter")
         self._web = tiflow.Client(cluster.master_addrs, token=token)
         self._viewer_token = admin.tokens.create(f"viewer-{time.time_ns()}", "viewer")
+        self._metrics_token = admin.tokens.create(f"metrics-{time.time_ns()}", "metrics")
         self._tls = ssl.create_default_context(cafile=cluster.tls.ca_path)
         self._first_term = self._term()
 
@@ -152,6 +154,11 @@ class Shop:
         """Return the CPU time of each master, and of the executor with all its processes."""
         names = [*self.cluster.masters, EXECUTOR]
         return {name: processes.cpu_s(processes.tree(self.cluster.pid(name))) for name in names}
+
+    def known_data_bytes(self) -> float | None:
+        """Return the size of the blobs that the leader has learned about; None if it does not say yet."""
+        http = Http(self.cluster.http_addresses[self.leader()], self._tls, self._metrics_token)
+        return samples(http("GET", "/metrics").decode()).get("data_stored_bytes")
 
     def elections(self) -> int:
         return self._term() - self._first_term
