@@ -128,7 +128,7 @@ class SchedulerLeader:
             if state.chores:
                 writes = len(state.undo_log) - before
                 self._run_chores(transaction, CHORE_WRITES_PER_WRITE * writes)
-            needs_plan = state.index.sched_classes or not self.planner.is_idle
+            needs_plan = state.index.sched_classes or not self.planner.is_idle or self.planner.remembers_leases
             if needs_plan and self.is_granting and _PLANNER not in self._paused_until_ms:
                 self._plan(transaction)
             if state.index.prefetched:

@@ -203,7 +203,7 @@ def test_the_audit_log_does_not_grow_with_the_number_of_jobs(cluster: Cluster, t
     eventually(lambda: cluster.audit(method="DeleteSecret", object="default/db"))
     assert len(cluster.audit()) - before < 100
     assert cluster.audit(principal="web", method="StartCall", object="busy/step")
-    assert not cluster.audit(method="RenewPins")
+    assert cluster.audit(method="RenewPins", outcome="UNAUTHENTICATED")
 
 
 def test_tasks_wait_for_a_secret_that_is_gone(cluster: Cluster):

@@ -5,15 +5,22 @@ import json
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
 from tiflow.base.clock import SystemClock
 from tiflow.daemon.log import background, queued
+from tiflow.errors import NotFound, Unauthenticated
+from tiflow.master.api.starts import _Batch
 from tiflow.master.auth import audit as module
 from tiflow.master.auth.audit import ANY, LOST, UNKNOWN, AuditLog
+from tiflow.master.auth.authentication import Authenticator
+from tiflow.master.auth.gate import GrpcGate
+from tiflow.rpc.metadata import AUTHORIZATION
 from tiflow.sched.machine import Machine
 from tiflow.security.principal import STRANGER, TASK, USER, Principal
+from tiflow.security.task_tokens_and_tickets import task_token
 
 OPS = Principal(USER, "ops")
 
@@ -120,6 +127,37 @@ async def test_a_flood_of_functions_or_tasks_does_not_hide_its_caller(log: Log, 
 
     assert (len(lines), sum(line["count"] for line in lines)) == (14, 200)
     assert {line["principal"] for line in lines if line["method"] == "StartCall"} == {"ops"}
+
+
+@pytest.mark.parametrize("kind", [USER, TASK])
+async def test_the_routine_calls_of_one_caller_leave_room_for_other_callers(log: Log, kind: str):
+    eve, bob = Principal(kind, "eve", projects=("shop",)), Principal(kind, "bob", projects=("bank",))
+    async with recording() as record:
+        for number in range(module.ROUTINE_MAX):
+            record(eve, "::1", "StartCall", "OK", f"app/f{number}", f"p{number % 7}", counted_as=f"app/f{number}")
+        record(bob, "::1", "SendSignal", "OK", "payout", "bank", counted_as=ANY)
+
+    assert [line["object"] for line in log.records() if line["method"] == "SendSignal"] == ["payout"]
+
+
+def test_failed_starts_are_not_counted_under_the_names_that_the_caller_chose():
+    starts = Mock(_starts=[Mock(request=Mock(function="app/invented"), outcome=NotFound("no such function"))])
+
+    _Batch.audit(starts)
+
+    assert starts._context.audit.record.call_args.kwargs == {"counted_as": ANY}
+
+
+async def test_a_forged_task_token_is_recorded_when_it_renews_pins():
+    authenticator = Authenticator(Mock(is_insecure=False), Machine(), lambda: 0)
+    authenticator.key_of = lambda _: b"genuine"
+    audit, context = Mock(), Mock(peer=lambda: "ipv4:10.0.0.1:1")
+    context.invocation_metadata = lambda: [(AUTHORIZATION, f"Bearer {task_token(b'forged', 1, 0, 1)}")]
+
+    with pytest.raises(Unauthenticated):
+        await GrpcGate(Mock(), authenticator, audit, None).caller("RenewPins", context)
+
+    audit.record.assert_called_once_with(STRANGER, "10.0.0.1", "RenewPins", "UNAUTHENTICATED")
 
 
 async def test_records_wait_for_a_blocked_log_and_a_loss_is_recorded(log: Log, monkeypatch: pytest.MonkeyPatch):

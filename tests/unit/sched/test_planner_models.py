@@ -52,7 +52,7 @@ def test_every_queue_that_is_not_blocked_is_visited_and_no_other_queue_is_served
             elif channel_of[path] in active:
                 tree.set_aside(path, channel_of[path])
             else:
-                tree.send_back(path)
+                tree.send_back(path, lambda _: 0, wall_ms=0)
                 return path
         raise AssertionError("blocked queues are visited again and again")
 

@@ -9,6 +9,8 @@ import pytest
 from tests.unit.sched.planning import Site, keys, limit
 from tiflow.sched.plan.fair_queuing import COMPARED_MAX, DEBT_MS_MAX, RoundRobinTree
 from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.options import CallOptions
 
 LONG_MS, SHORT_MS = 3_000, 600
 
@@ -83,6 +85,54 @@ def test_keys_get_equal_time() -> None:
     assert shop.shares(6 * LONG_MS) == evenly("a", "mail")
 
 
+def test_the_empty_key_is_charged() -> None:
+    shop = Shop(1)
+    shop.function("sync", limits=(limit("account", 9, key="account"),))
+    shop.backlog("a", "sync", limit_keys=keys(account=""))
+    shop.backlog("mail", "sync", limit_keys=keys(account="mail"))
+
+    assert shop.shares(6 * LONG_MS) == evenly("a", "mail")
+
+
+@pytest.mark.parametrize("is_workflow", [False, True])
+def test_keys_are_charged_although_a_grant_sets_the_version(is_workflow: bool) -> None:
+    shop = Shop(1)
+    options = CallOptions(limits=(limit("account", 9, key="account"),))
+    shop.deploy("v1", Template("app/sync", "v1", options, is_workflow=is_workflow))
+    for tenant in ("a", "mail"):
+        shop.backlog(tenant, "app/sync", limit_keys=keys(account=tenant))
+
+    assert shop.shares(6 * LONG_MS) == evenly("a", "mail")
+
+
+@pytest.mark.parametrize("level", ["project", "function", "key"])
+def test_an_endless_call_does_not_disturb_the_shares_of_the_other_slot(level: str) -> None:
+    shop = Shop(2)
+    shop.durations_ms = {"endless": 1_000 * DEBT_MS_MAX, "a": DEBT_MS_MAX // 2, "mail": DEBT_MS_MAX // 10}
+    shop.function("sync", limits=(limit("account", 9, key="account"),))
+    tenants: dict[str, dict[str, Any]] = {tenant: {} for tenant in shop.durations_ms}
+    for tenant, fields in tenants.items():
+        if level == "project":
+            shop.project(tenant, weight=2 if tenant == "endless" else 1)
+            fields.update(function=shop.function(tenant, project=tenant), project=tenant)
+        elif level == "key":
+            fields.update(function="sync", limit_keys=keys(account=tenant))
+        shop.backlog(tenant, waiting=1 if tenant == "endless" else 3, **fields)
+    shop.backlog("endless", waiting=1, **tenants["endless"])
+    shop.shares(2 * DEBT_MS_MAX)
+
+    assert shop.shares(3 * DEBT_MS_MAX) == evenly("a", "mail")
+
+
+def test_short_calls_get_the_largest_debt_for_each_round_of_longer_calls() -> None:
+    shop = Shop(1)
+    shop.durations_ms = {"a": 6 * DEBT_MS_MAX, "b": 6 * DEBT_MS_MAX, "mail": DEBT_MS_MAX // 10}
+    for tenant in shop.durations_ms:
+        shop.backlog(tenant)
+
+    assert shop.shares(26 * DEBT_MS_MAX)["mail"] == pytest.approx(1 / 13, rel=0.3)
+
+
 def test_projects_get_time_in_proportion_to_their_weights() -> None:
     shop = Shop(1)
     for tenant, weight in (("a", 2), ("mail", 1)):
@@ -138,13 +188,13 @@ def test_a_call_that_hung_delays_its_function_only_for_a_bounded_time() -> None:
 def test_endless_newcomers_neither_starve_a_debtor_nor_fill_the_memory() -> None:
     tree = RoundRobinTree(fixed_levels=0)
     tree.add(("debtor",))
-    tree.charge(("debtor",), DEBT_MS_MAX)
+    tree.charge(("debtor",), DEBT_MS_MAX, wall_ms=0)
 
     served = []
     for number in range(COMPARED_MAX + 1):
         tree.add((number,))
         served.append(tree.first((), lambda _: 0))
         tree.remove((number,))
-        tree.charge((number,), 1)
+        tree.charge((number,), 1, wall_ms=0)
 
     assert served.index(("debtor",)) == COMPARED_MAX

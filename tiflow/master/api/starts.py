@@ -152,7 +152,8 @@ class _Batch:
             if isinstance(request, SubmitJob):
                 subject, project, counted_as = request.spec.id, request.spec.project, ANY
             else:
-                subject = counted_as = request.function
+                subject = request.function
+                counted_as = subject if code == "OK" else ANY  # a failed start can have any name
                 project = names.project_in(subject)
                 if code not in ("OK", PermissionDenied.code):  # a job that has started names its caller itself
                     subject = f"{request.new_id} from {subject}"

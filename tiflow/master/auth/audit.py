@@ -27,9 +27,9 @@ BATCH_MAX = 500  #: records that are written without yielding to the event loop
 OFFERED_MAX = 100  #: records that the log takes at once; even the longest ones leave it room for other lines
 STOP_S_MAX = 5.0
 WINDOW_S = 60.0  #: identical records within this time are counted instead of repeated
-#: Distinct routine records per window, for all callers together, and for one caller with one method in one project.
-#: Further calls are only counted.
-ROUTINE_MAX, ROUTINE_PER_CALLER_MAX = 1_000, 10
+#: Distinct routine records per window, for all callers together and for one caller. Further calls lose their details.
+ROUTINE_MAX, ROUTINE_PER_CALLER_MAX = 1_000, 200
+LISTED_MAX = 10  #: routine calls per window that keep their subject, for one caller with one method in one project
 #: Distinct failures per window, for all strangers together and for one caller. Further failures lose their details.
 FAILURES_MAX, FAILURES_PER_CALLER_MAX = 2_000, 200
 QUEUE_MAX = 20_000
@@ -66,6 +66,7 @@ class AuditLog:
         self._repeats: dict[QueuedLine, int] = {}
         self._failures: Counter[tuple[str, str]] = Counter()
         self._routine: dict[tuple[str, str, str, str], int] = {}  #: listed records by caller, method and project
+        self._routine_by_caller: Counter[tuple[str, str]] = Counter()
         self._routine_total = 0
         self._loop: asyncio.AbstractEventLoop | None = None  #: while `run` is active
         self._timer: asyncio.TimerHandle | None = None  #: for the next batch
@@ -133,17 +134,20 @@ class AuditLog:
     def _bounded_routine(self, entry: QueuedLine, counted_as: str) -> QueuedLine:
         """Return the record of a routine call, or the summary in which the call is counted."""
         who, peer = entry.principal, entry.peer
-        if who.kind == TASK:
-            who, peer = _ANY_TASK, ANY
+        caller = who.kind, who.name
+        if who.kind == TASK:  # the tasks of one project must not use up the share of the other projects' tasks
+            who, peer, caller = _ANY_TASK, ANY, (TASK, who.account)
         source = who.kind, who.name, entry.method, entry.project
         listed = self._routine.get(source, 0)
-        if listed >= ROUTINE_PER_CALLER_MAX:
+        if listed >= LISTED_MAX:
             entry = QueuedLine(who, peer, entry.method, entry.outcome, counted_as, entry.project)
             if entry in self._repeats:
                 return entry
-        if self._routine_total >= ROUTINE_MAX:  # the caller stays, or it could hide behind a flood of its own
+        if self._routine_total >= ROUTINE_MAX or self._routine_by_caller[caller] >= ROUTINE_PER_CALLER_MAX:
+            # The caller stays, or it could hide behind a flood of its own.
             return QueuedLine(who, ANY, entry.method, entry.outcome, ANY)
         self._routine[source] = listed + 1
+        self._routine_by_caller[caller] += 1
         self._routine_total += 1
         return entry
 
@@ -172,7 +176,7 @@ class AuditLog:
 
     def _end_window(self) -> None:
         repeats, self._repeats, self._failures = self._repeats, {}, Counter()
-        self._routine, self._routine_total = {}, 0
+        self._routine, self._routine_by_caller, self._routine_total = {}, Counter(), 0
         for entry, count in repeats.items():
             if count:
                 self._add(replace(entry, count=count))

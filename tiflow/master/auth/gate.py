@@ -12,7 +12,6 @@ from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unaut
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
 from tiflow.rpc.api.access import IssueCertificate
-from tiflow.rpc.api.blobs import RenewPins
 from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.metadata import (
     AUTHORIZATION,
@@ -25,7 +24,7 @@ from tiflow.rpc.metadata import (
     printable,
 )
 from tiflow.rpc.server import Connections, host_of
-from tiflow.security import rights, task_tokens_and_tickets, tokens
+from tiflow.security import rights, tokens
 from tiflow.security.local_key import MARK
 from tiflow.security.principal import EXECUTOR, MASTER, RENEWAL, STRANGER, UNVERIFIED, Caller, Principal
 from tiflow.security.tls import Tls
@@ -94,8 +93,7 @@ class GrpcGate:
                 self.authenticator.check(connected := principal)  # the follower may not know of a revocation yet
         except (Unauthenticated, PermissionDenied, Throttled) as error:
             refused = error.principal if isinstance(error, EndedToken) else connected or STRANGER
-            if not _is_late_pin_renewal(method, header or ""):
-                self.audit.record(refused, peer, method, error.code)
+            self.audit.record(refused, peer, method, error.code)
             raise
         return principal, peer, forwarded
 
@@ -120,14 +118,6 @@ class GrpcGate:
                 "insecure = false: the masters run with --insecure, so this executor would refuse their calls; "
                 "start the executor with --insecure, too"
             )
-
-
-def _is_late_pin_renewal(method: str, header: str) -> bool:
-    """Whether a refused call comes from a worker's thread that renews and ends pins. That thread routinely outlives
-    the attempt whose token it has, and the pins then simply expire."""
-    if method != RenewPins.__name__:
-        return False
-    return task_tokens_and_tickets.claim_of(header.removeprefix("Bearer ")) is not None
 
 
 def _renewing_executor(tls: Tls, proof: bytes) -> Principal:

@@ -5,9 +5,9 @@ children of a node, the one that holds the fewest slots goes first. So a functio
 slots than a function with one.
 
 Of the children that hold equally many slots, the one with the smallest **debt** goes first. A debt is the time for
-which a child has held slots, beyond the time of the least served child that waits. So a function with short calls
-gets many turns for each turn of a function with long calls. This is start-time fair queuing (Goyal, Vin and Cheng,
-1996), which needs to know the length of a call only afterwards. Children with equal debts keep their order.
+which a child has held slots, beyond the time of its least served competitor. So a function with short calls gets many
+turns for each turn of a function with long calls. This is start-time fair queuing (Goyal, Vin and Cheng, 1996), which
+needs to know the length of a call only afterwards. Children with equal debts keep their order.
 
 A blocked child is set aside in a line of its parent, under a wait channel that names what the child waits for. Waking
 the channel only opens that line. The planner then tries the children of the line, and the first child that is still
@@ -20,7 +20,7 @@ of their project, and so do a thousand classes that each have one key.
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Hashable, Iterator
-from itertools import chain, islice, repeat
+from itertools import chain, islice
 from typing import Any, TypeAlias
 
 Path: TypeAlias = tuple[Any, ...]  #: the names of the nodes from the root down
@@ -39,7 +39,7 @@ _EXHAUSTED: WaitChannel = ("exhausted", None)  #: the line of the nodes that hav
 class _Node:
     """Each child is in exactly one line. No line is empty, and no node except the root is without children."""
 
-    __slots__ = ("debts_ms", "line_of", "lines", "open", "parent", "path")
+    __slots__ = ("charged_at_ms", "debts_ms", "line_of", "lines", "open", "parent", "path")
 
     def __init__(self, parent: "_Node | None", path: Path) -> None:
         self.parent = parent
@@ -47,9 +47,11 @@ class _Node:
         self.line_of: dict[Any, WaitChannel] = {}  #: by the name of the child
         self.lines: dict[WaitChannel, OrderedDict[Any, None]] = {}
         self.open: OrderedDict[WaitChannel, None] = OrderedDict()  #: the open lines, which take turns too
-        #: By name, in the order of the latest charges. No entry means no debt, so a child gains no credit while it is
-        #: blocked or absent. A debt outlasts its child, whose queue may be empty only while its call runs.
+        #: By name. No entry means no debt, so a child gains no credit while it is blocked or absent. A debt outlasts
+        #: its child, whose queue may be empty only while its call runs.
         self.debts_ms: dict[Any, float] = {}
+        #: By name, in the order of the latest charges, the wall clock of the latest charge or grant.
+        self.charged_at_ms: dict[Any, int] = {}
 
     def compared_names(self) -> Iterator[Any]:
         """Return the first children in open lines."""
@@ -66,12 +68,23 @@ class _Node:
                 return path
         return min(ranks, key=ranks.__getitem__)
 
-    def settle_debts(self, served: Any) -> None:
-        """Reduce all debts by the smallest debt among the children that have just competed for a slot."""
-        names = chain([served], self.compared_names())
-        least_ms = min(map(self.debts_ms.get, names, repeat(0)))
-        if least_ms:
-            self.debts_ms = {name: ms - least_ms for name, ms in self.debts_ms.items() if ms > least_ms}
+    def settle_debts(self, served: Any, slots_at: Callable[[Path], int], wall_ms: int) -> None:
+        """Reduce all debts by the smallest debt among the children that have just competed for a slot.
+
+        A child that holds slots also owes the time since its latest charge or grant. Otherwise, a call that runs
+        for hours would keep the smallest debt at zero, and all other debts would rise to their bound and tie.
+        """
+        least_ms = self.debts_ms[served]
+        for name in self.compared_names():
+            debt_ms = self.debts_ms.get(name, 0)
+            if debt_ms >= least_ms:
+                continue
+            if slots_at((*self.path, name)):
+                debt_ms += max(wall_ms - self.charged_at_ms.get(name, 0), 0)
+            least_ms = min(least_ms, debt_ms)
+            if not least_ms:
+                return
+        self.debts_ms = {name: ms - least_ms for name, ms in self.debts_ms.items() if ms > least_ms}
 
 
 class RoundRobinTree:
@@ -188,25 +201,31 @@ class RoundRobinTree:
         """Return the debt of a node or a queue of the tree."""
         return self._nodes[path[:-1]].debts_ms.get(path[-1], 0)
 
-    def charge(self, path: Path, time_ms: float) -> None:
+    def charge(self, path: Path, time_ms: float, wall_ms: int) -> None:
         """Add to the debt of a node or a queue, unless nothing waits below its parent."""
         parent, name = self._nodes.get(path[:-1]), path[-1]
         if parent is None:
             return
-        debts_ms = parent.debts_ms
-        debts_ms[name] = min(debts_ms.pop(name, 0) + time_ms, DEBT_MS_MAX)
+        debts_ms, charged_at_ms = parent.debts_ms, parent.charged_at_ms
+        debts_ms[name] = min(debts_ms.get(name, 0) + time_ms, DEBT_MS_MAX)
+        charged_at_ms.pop(name, None)
+        charged_at_ms[name] = wall_ms
         # This bounds the memory, and also the wait of a debtor behind an endless stream of new names.
-        if len(debts_ms) > COMPARED_MAX:
-            del debts_ms[next(iter(debts_ms))]
+        if len(charged_at_ms) > COMPARED_MAX:
+            oldest = next(iter(charged_at_ms))
+            del charged_at_ms[oldest]
+            debts_ms.pop(oldest, None)
 
-    def send_back(self, path: Path) -> None:
-        """Move a queue that was served, and each node above it, behind its siblings."""
+    def send_back(self, path: Path, slots_at: Callable[[Path], int], wall_ms: int) -> None:
+        """Move a queue that was served, and each node above it, behind its siblings, and settle their debts."""
         for depth, name in enumerate(path):
             node = self._nodes.get(path[:depth])
             if node is None:
                 return
-            if node.debts_ms:
-                node.settle_debts(name)
+            if name in node.charged_at_ms:
+                node.charged_at_ms[name] = wall_ms
+            if name in node.debts_ms:
+                node.settle_debts(name, slots_at, wall_ms)
             line = node.line_of.get(name)
             if line is None or line not in node.open:
                 continue

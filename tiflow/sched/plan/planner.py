@@ -42,7 +42,8 @@ class Planner:
 
     Attributes:
         is_behind: Whether the last plan has left work undone, so that another plan should follow at once.
-        is_idle: Whether the last plan has left no queue and no alarm, so that the planner remembers nothing.
+        is_idle: Whether the last plan has left no queue and no alarm, so that the planner need not follow the writes.
+        remembers_leases: Whether a later plan must forget some leases, even if the planner is idle.
         next_alarm_ms: The log time at which an obstacle ends by itself; None if there is no such obstacle.
         visits: How often the planner has tried to serve a queue, which is the measure of its cost.
     """
@@ -50,6 +51,7 @@ class Planner:
     def __init__(self, state: State, conditions: Conditions) -> None:
         self.is_behind = True
         self.is_idle = False
+        self.remembers_leases = False
         self.next_alarm_ms: Millis | None = None
         self.visits = 0
         self._state = state
@@ -125,6 +127,9 @@ class Planner:
         if state.index.woken:
             self.next_alarm_ms = self._spares.earliest_ms(self.next_alarm_ms)
         self.is_idle = not (state.index.sched_classes or waker.alarms or self.is_behind)
+        if self._meter.keyed_queues:
+            self._meter.forget_ended_leases()
+            self.remembers_leases = bool(self._meter.keyed_queues)
         if self.is_idle:
             self._meter.charged_until_ms.clear()
 
@@ -146,10 +151,13 @@ class Planner:
             if len(queues) > 1:
                 return
             (keys,) = queues
+            first_uid = self._state.next_uid
             self.visits += 1
             reply = transaction.run(placing.serve, self._conditions, sched_class, keys, self._contenders.want_slot)
             if reply.error is not None or reply.value is not None:
                 return
+            if keys:
+                self._meter.note_grants(_path_of(sched_class, keys), first_uid)
 
     def _visit_next(self, transaction: Transaction) -> bool:
         """Visit the next queue. Return False if all queues are set aside."""
@@ -199,13 +207,15 @@ class Planner:
         return self._slots_at(path), self._tree.debt_ms(path)
 
     def _slots_at(self, path: Path) -> int:
-        """Return how many slots a function or a queue holds. The scheduling classes of a function count as equal."""
-        match path[2:]:
-            case (function,):
+        """Return how many slots a node or a queue holds. The scheduling classes of a function count as equal."""
+        match path[1:]:
+            case (project,):
+                return self._state.index.usage[project].slots
+            case (_, function):
                 return slots_of(self._state, function)
-            case (_, _, ()):  # items that are not sorted by their keys yet; each visit costs rows
+            case (_, _, _, ()):  # items that are not sorted by their keys yet; each visit costs rows
                 return 0 if path == self._tree.first(path[:-1]) else UNLIMITED
-            case (function, _, keys):
+            case (_, function, _, keys):
                 return slots_of(self._state, (function, keys))
         return 0
 
@@ -254,6 +264,7 @@ class Planner:
     def _visit(self, transaction: Transaction, path: Path) -> bool:
         """Serve a queue or set it aside. Return whether it was served."""
         sched_class, keys = path[-2:]
+        first_uid = self._state.next_uid
         self.visits += 1
         reply = transaction.run(placing.serve, self._conditions, sched_class, keys, self._contenders.want_slot)
         if reply.error is not None:
@@ -266,8 +277,10 @@ class Planner:
             self._stop_waiting(sched_class)
         if self._reservations.by_class and self._state.projects:  # the shares have changed, on which `binds` depends
             self._waker.wake_groups(Awaited.ROOM)
+        if keys:
+            self._meter.note_grants(path, first_uid)
         self._follow_writes()
-        self._tree.send_back(path)
+        self._tree.send_back(path, self._slots_at, self._state.clock.wall_ms)
         return True
 
     def _handle_obstacle(self, transaction: Transaction, path: Path, blocked: Blocked) -> None:

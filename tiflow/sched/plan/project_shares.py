@@ -7,14 +7,12 @@ slots and measures their time, and `fair_queuing` keeps the debts and chooses.
 """
 
 from collections.abc import Iterable
-from operator import itemgetter
 
-from msgspec.structs import replace
-
-from tiflow.sched.plan.fair_queuing import RoundRobinTree
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.sched.plan.fair_queuing import Path, RoundRobinTree
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.index import Sharer
-from tiflow.sched.state.queues import SchedulingClass, sched_class_of
+from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 
@@ -56,7 +54,7 @@ class SlotMeter:
     """Measures how long each allocation holds its slot, and charges that time to the debts in the tree.
 
     An allocation is charged whenever one of its calls changes, so the meter needs no timer and no estimate. A new
-    leader begins without debts, and charges the running calls from their grants.
+    leader begins without debts, and charges the projects and functions of the running calls from their grants.
     """
 
     def __init__(self, state: State, tree: RoundRobinTree) -> None:
@@ -64,7 +62,22 @@ class SlotMeter:
         self._tree = tree
         #: By the id of a live allocation, in wall clock. Clear it before the meter misses any change of a lease.
         self.charged_until_ms: dict[int, Millis] = {}
+        #: By the fence of a lease, the queue with keys in which its call has waited. The row of the call cannot
+        #: tell, because a grant changes many fields of the scheduling class.
+        self.keyed_queues: dict[int, Path] = {}
         self.idle_until_ms: Millis = 0  #: wall clock until which no call has waited; earlier time is not charged
+
+    def note_grants(self, queue: Path, first_uid: int) -> None:
+        """Remember that the leases whose fences are `first_uid` or higher have gone to a queue with keys."""
+        for fence in range(first_uid, self._state.next_uid):
+            if call_with_fence(self._state, fence) is not None:
+                self.keyed_queues[fence] = queue
+
+    def forget_ended_leases(self) -> None:
+        """Drop the queues of ended leases once they are the majority. An idle planner does not see leases end."""
+        fences = self._state.index.fences
+        if len(self.keyed_queues) > 2 * len(fences):
+            self.keyed_queues = {fence: queue for fence, queue in self.keyed_queues.items() if fence in fences}
 
     def charge(self, calls: Iterable[Call]) -> None:
         """Charge the allocations of some calls, given the rows that the calls had before they changed."""
@@ -82,15 +95,13 @@ class SlotMeter:
                 self.charged_until_ms[allocation.id] = state.clock.wall_ms
             has_held_slot = not allocation.is_spare and lease.blocked != lease.left
             if has_held_slot and since_ms < state.clock.wall_ms:
-                self._charge_sharers(call, state.clock.wall_ms - since_ms)
+                self._charge_sharers(call, self.keyed_queues.get(lease.fence), state.clock.wall_ms - since_ms)
 
-    def _charge_sharers(self, call: Call, time_ms: Millis) -> None:
-        request = call.request
+    def _charge_sharers(self, call: Call, queue: Path | None, time_ms: Millis) -> None:
+        request, wall_ms = call.request, self._state.clock.wall_ms
         project = (call.priority, request.project)
         function = (*project, request.function)
-        self._tree.charge(project, time_ms / weight_of(self._state, request.project))
-        self._tree.charge(function, time_ms)
-        keys = tuple(map(itemgetter(1), call.holds))
-        if any(keys):
-            queued_class = sched_class_of(replace(call, holds=()))
-            self._tree.charge((*function, queued_class, keys), time_ms)
+        self._tree.charge(project, time_ms / weight_of(self._state, request.project), wall_ms)
+        self._tree.charge(function, time_ms, wall_ms)
+        if queue is not None:
+            self._tree.charge(queue, time_ms, wall_ms)
