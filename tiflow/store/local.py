@@ -156,9 +156,11 @@ class Store:
         self.changed |= dict.fromkeys(list(self._checked)[-ANNOUNCED_MAX:], True)
 
     async def announce(self, keys: Sequence[Key]) -> None:
-        """Let the next report name those of the blobs that are here."""
+        """Let the next report say which of the blobs are here, and which are not."""
         with self._protecting(keys) as protected:
             found = await self._run(lambda: list(filter(self._files.has, protected)))
+        # a blob may have arrived during the search
+        self._note({key: self.has(key) or self.changed.get(key, False) for key in protected})
         self._note(dict.fromkeys(found, True))
 
     @contextmanager

@@ -35,7 +35,7 @@ async def test_blobs_are_overdue_after_a_minute_without_their_copies_unless_they
 
     async def overdue(now_s: float, *unsafe: Key) -> dict[str, set[Key]]:
         groups = [catalog.entries[key].group for key in unsafe]
-        risks = await census.count(groups, lambda key: False, {"e1"}, now_s)
+        risks = await census.count(groups, lambda key: False, lambda key: True, {"e1"}, now_s)
         await census.name_jobs(risks, Machine().state, {})
         return {risk.state: risk.keys for risk in census.overdue}
 

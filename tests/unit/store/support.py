@@ -1,6 +1,7 @@
 """A leader with one holder, for tests of blobs without processes."""
 
 import asyncio
+import math
 from hashlib import sha256
 from pathlib import Path
 from unittest.mock import Mock
@@ -109,3 +110,28 @@ class World:
 
     def stored(self) -> set[Key]:
         return set(self.files.scan())
+
+
+def old_store(directory: Path, count: int) -> tuple[World, set[Key]]:
+    """Return a new leader whose holder has just started with blobs of 10 bytes."""
+    world, keys = World(directory), set()
+    world.replicator._began_s = -math.inf
+    world.files.open(["a"])
+    world.files.make_directory("p")
+    for data in (b"%10d" % number for number in range(count)):
+        path_of(world, key_of(data)).write_bytes(data)
+        keys.add(key_of(data))
+    return world, keys
+
+
+def path_of(world: World, key: Key) -> Path:
+    return Path(world.files.path(key))
+
+
+def report(world: World, holder: str, *added: Key, **fields: object) -> Orders:
+    return world.replicator.take_report(ReportBlobs(holder, "a", "series", machine=holder, added=added, **fields))
+
+
+def add_executor(world: World, uid: str) -> None:
+    world.replicator._sessions[uid] = Mock(machine=uid, draining=False)
+    report(world, uid, is_first=True)

@@ -11,11 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.unit.store.support import KEEP_MS, NOW_MS, World, key_of
+from tests.unit.store.support import KEEP_MS, NOW_MS, World, add_executor, key_of, old_store, path_of, report
 from tiflow.errors import NotFound
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.pace import Pace
-from tiflow.rpc.api.blobs import ReadBlobs, ReportBlobs
+from tiflow.rpc.api.blobs import ReadBlobs
 from tiflow.spec.data.blobs import Key, Use
 
 PAGE = 4
@@ -32,31 +32,6 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiflow.master.blobs.replicator.BLOBS_PER_REQUEST", PAGE)
     monkeypatch.setattr("tiflow.master.blobs.pace.EARLY_BLOBS", PAGE)
     monkeypatch.setattr("tiflow.master.blobs.pace.PAGE_S", 0)
-
-
-def old_store(directory: Path, count: int) -> tuple[World, set[Key]]:
-    """Return a new leader whose holder has just started with blobs of 10 bytes."""
-    world, keys = World(directory), set()
-    world.replicator._began_s = -math.inf
-    world.files.open(["a"])
-    world.files.make_directory("p")
-    for data in (b"%10d" % number for number in range(count)):
-        path_of(world, key_of(data)).write_bytes(data)
-        keys.add(key_of(data))
-    return world, keys
-
-
-def path_of(world: World, key: Key) -> Path:
-    return Path(world.files.path(key))
-
-
-def report(world: World, holder: str, *added: Key, **fields: object) -> None:
-    world.replicator.take_report(ReportBlobs(holder, "a", "series", machine=holder, added=added, **fields))
-
-
-def add_executor(world: World, uid: str) -> None:
-    world.replicator._sessions[uid] = Mock(machine=uid, draining=False)
-    report(world, uid, is_first=True)
 
 
 # ---- holders

@@ -50,6 +50,7 @@ T = TypeVar("T")
 
 WAIT_S_MAX = 0.7  #: how long one request waits for copies; a client tries another master after 2 s
 EXPECT_S_MAX = 1.0
+LOCATE_S_MAX = 1.5  #: how long a read waits for the holders to say whether they have a blob
 SOURCES_MAX = 3
 LARGE_BYTES = 32 << 20
 #: How many executors may fetch a large blob at once, per copy. The other executors wait and then have more sources,
@@ -178,8 +179,6 @@ class BlobService:
             raise PermissionDenied(f"{caller.principal} may not read exceptions; the role {SUBMITTER} is required")
         with suppress(NotFound):
             return await self.read_part(Key(job.request.project, outcome.blobs[0]), request.offset)
-        if not self._replicator.knows_holders:
-            raise Unavailable("the new leader does not know yet where the result is")
         return b""
 
     async def renew_pins(self, request: RenewPins, caller: Caller) -> Sequence[str]:
@@ -245,17 +244,21 @@ class BlobService:
 
     async def read_part(self, key: Key, offset: int = 0) -> bytes:
         """Return a part of a blob from any holder. Raises NotFound if no running holder has it, or Unavailable."""
-        replicator = self._replicator
+        replicator, until_s = self._replicator, monotonic() + LOCATE_S_MAX
+        while not (holders := replicator.sources(key, replicator.places().live)):
+            if replicator.locate(key) or monotonic() >= until_s:
+                break
+            await replicator.wait(LOCATE_S_MAX / 10)
         failure: TiflowError = NotFound("no executor or master has the data")
-        if not replicator.knows_holders:
-            failure = Unavailable("the leader does not know yet where the data is")
-        for holder in replicator.sources(key, replicator.places().live):
+        for holder in holders:
             try:
                 request = ReadBlobs(holder, key.project, (key.blob,), offset)
                 for part in await first(self._relay(request), replicator.fail_when_down(holder)):
                     return part.data
             except (NotFound, Unavailable) as error:
                 failure = error
+        if isinstance(failure, NotFound) and not replicator.locate(key):
+            raise Unavailable("the leader does not know yet where the data is")
         raise failure
 
     # ---- on any master

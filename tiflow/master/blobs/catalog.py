@@ -22,10 +22,12 @@ from tiflow.master.blobs.uses import UseCounts
 from tiflow.sched.actions.quotas import QuotaExceeded, data_quota
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.sched.state.state import State
-from tiflow.spec.data.blobs import Key, Use
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key, Use
 from tiflow.spec.model import Blob, Millis
 
 PINNED_MAX = 200_000  #: blobs in all pins of a project, which need memory here
+#: The leader stops waiting for a listing that has both lasted this long and begun again this often.
+LISTING_S_MAX, RESTARTS_MAX = 600.0, 10
 
 #: Equals a `Key`, but consists of plain tuples. The garbage collector stops visiting such tuples, whereas a million
 #: named tuples would make each full collection block the event loop for a second.
@@ -48,12 +50,25 @@ class Inventory(Struct, eq=False):
     #: Since when the holder has been listing its blobs, including earlier series that it has not finished; None once
     #: the leader knows all its blobs.
     listing_since_s: float | None
+    restarts: int = 0  #: how many of those earlier series there were
     blobs: int = 0
     size_bytes: int = 0
     is_leaving: bool = False
     is_forgotten: bool = False
     to_remove: set[BlobId] = field(default_factory=set)
     wanted: set[Key] = field(default_factory=set)  #: see `Orders.wanted`
+    absent: set[Key] = field(default_factory=set)  #: the blobs that the holder has denied having during its listing
+
+    def is_listing(self, now_s: float) -> bool:
+        """Whether the holder may still list more blobs. A listing that is only slow or paused has no time limit."""
+        if self.listing_since_s is None:
+            return False
+        return self.restarts < RESTARTS_MAX or now_s < self.listing_since_s + LISTING_S_MAX
+
+    def end_listing(self) -> None:
+        self.listing_since_s = None
+        self.wanted.clear()
+        self.absent.clear()
 
 
 class _Traits(NamedTuple):
@@ -281,15 +296,28 @@ class Catalog:
         entry = self.entries.get(Key(project, blob))
         return entry.holders if entry else ()
 
+    def unanswered(self, key: Key, listings: Iterable[Inventory]) -> Iterator[Inventory]:
+        """Yield the holders among `listings` that have not said yet whether they have a blob."""
+        holders = self.holders(*key)
+        return (one for one in listings if one.holder not in holders and key not in one.absent)
+
+    def ask(self, key: Key, listings: Iterable[Inventory]) -> bool:
+        """Return whether all `listings` have said whether they have a blob. Ask the others, if they have room."""
+        unanswered = list(self.unanswered(key, listings))
+        for inventory in unanswered:
+            if len(inventory.wanted) < BLOBS_PER_REQUEST:
+                inventory.wanted.add(key)
+        return not unanswered
+
     def groups_of(self, holder: str) -> list[BlobGroup]:
         return [group for group in self.groups.values() if holder in group.holders]
 
     def begin_inventory(self, holder: str, series: str, machine: str, now_s: float) -> Inventory:
-        old, listing_since_s = self.inventories.get(holder), now_s
+        old, inventory = self.inventories.get(holder), Inventory(holder, series, machine, now_s, now_s, now_s)
         if old is not None and old.listing_since_s is not None:
-            listing_since_s = old.listing_since_s
+            inventory.listing_since_s, inventory.restarts = old.listing_since_s, old.restarts + 1
         self.forget_inventory(holder)
-        inventory = self.inventories[holder] = Inventory(holder, series, machine, now_s, now_s, listing_since_s)
+        self.inventories[holder] = inventory
         return inventory
 
     def forget_inventory(self, holder: str) -> None:

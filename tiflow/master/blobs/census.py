@@ -62,16 +62,22 @@ class Census:
         self,
         unsafe: Iterable[BlobGroup],
         is_used: Callable[[Key], bool],
+        is_located: Callable[[Key], bool],
         live: Collection[str],
         now_s: float,
     ) -> list[Risk]:
         """Count the active blobs in the groups that lack copies, and return the overdue ones for `name_jobs`.
-        `is_used`: whether a job or a schedule needs a blob."""
+        `is_used`: whether a job or a schedule needs a blob. `is_located`: whether all copies of a blob are known.
+
+        To a new leader, all blobs seem lost at first, so it begins to count a blob only when it has located the blob.
+        """
         since_s: dict[Key, float] = {}
         counts, overdue = Counter(dict.fromkeys(RISKS, 0)), dict[tuple[str, str], set[Key]]()
         keys = [key for group in unsafe if group.use is Use.ACTIVE for key in group.keys]
         async for entry in in_slices(filter(None, map(self._catalog.entries.get, keys))):
             key = entry.key
+            if not (self.knows_copies or key in self._since_s or is_located(key)):
+                continue
             if entry.was_stored or is_used(key):  # otherwise a client is still sending it
                 state = "lost" if entry.holders.isdisjoint(live) else "degraded"
                 counts[state] += 1

@@ -30,7 +30,7 @@ async def first_lost(replicator: BlobReplicator, uses: Mapping[Key, Use]) -> Key
     """Return a needed blob that no holder has. Return None if there is none, or if the leader does not know yet."""
     async for key, use in in_slices(uses.items()):
         if use >= Use.RESULT and not replicator.catalog.holders(*key):
-            return key if replicator.knows_holders else None
+            return key if replicator.locate(key) else None
     return None
 
 
@@ -42,7 +42,7 @@ async def from_cluster(
     while not download.is_complete:
         blobs = replicator()
         holders = set(blobs.sources(key, blobs.places().live)) - failed
-        if not holders and blobs.knows_holders:
+        if not holders and blobs.locate(key):
             raise NotFound(describe_missing(key))
         if not holders:
             await asyncio.sleep(HOLDERS_WAIT_S)

@@ -14,6 +14,7 @@ EARLY_BLOBS = 2_000  #: so many blobs cost too little to be put off
 PAGE_S = 0.1  #: the time between two pages of listings, of all holders together
 STARVED_PAGE_S = 1.0  #: replaces PAGE_S while the leader gets too little CPU time
 ARCHIVE_PAGES = 5  #: for each sweep
+QUESTIONS_PER_SWEEP = 500  #: about blobs that seem to lack copies, to all holders that are listing together
 
 
 class Pace:

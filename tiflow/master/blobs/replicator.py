@@ -3,10 +3,10 @@
 import asyncio
 import math
 import random
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from time import monotonic
 from typing import NoReturn
 
@@ -21,11 +21,11 @@ from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs import deletion
-from tiflow.master.blobs.catalog import BlobGroup, Catalog, Inventory, key_of
+from tiflow.master.blobs.catalog import RESTARTS_MAX, BlobGroup, BlobId, Catalog, Inventory, key_of
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import CopyTarget, Places, UnsafeGroups
 from tiflow.master.blobs.needs import BlobNeeds
-from tiflow.master.blobs.pace import PAGE_S, RECOVERY_S, Pace
+from tiflow.master.blobs.pace import PAGE_S, QUESTIONS_PER_SWEEP, RECOVERY_S, Pace
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
@@ -45,7 +45,6 @@ WATCH_S = 0.5  #: how often a call in flight checks whether its holders are down
 FORGET_S = 60.0
 INVENTORY_MAX = 1_000_000  #: blobs of one holder
 START_S = 2.0  #: how long executors take to find a new leader
-LISTING_S_MAX = 600.0  #: how long the leader waits for a holder to list all its blobs
 BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 NO_SPACE_S = 1.0  #: the backoff after a holder has run out of space
 FAILING_S = 10.0  #: copies count as failing for this long after the end of a backoff
@@ -119,26 +118,24 @@ class BlobReplicator:
     @property
     def knows_holders(self) -> bool:
         """Whether all holders that are running have had the time to list their blobs for this leader."""
-        return self._has_met_holders and not self._listing_holders()
+        return self._has_met_holders and not self._listings()
 
-    def _listing_holders(self) -> list[str]:
+    def _listings(self) -> list[Inventory]:
+        """Return the running holders that may have blobs that they have not reported yet."""
         now_s = monotonic()
-        return [
-            holder
-            for holder, inventory in self.catalog.inventories.items()
-            if inventory.listing_since_s is not None
-            and inventory.listing_since_s > now_s - LISTING_S_MAX
-            and inventory.seen_s > now_s - self._interval_s - SILENT_S
-        ]
+        since_s = now_s - self._interval_s - SILENT_S
+        return [one for one in self.catalog.inventories.values() if one.seen_s > since_s and one.is_listing(now_s)]
+
+    def locate(self, key: Key) -> bool:
+        """Return whether the catalog has all copies of a blob. If it may not, ask the holders that are still listing
+        their blobs, so that a caller who tries again need not wait for the end of these listings."""
+        return self.catalog.ask(key, self._listings()) and self._has_met_holders
 
     def sources(self, key: Key, live: Collection[str]) -> list[str]:
-        """Return the live holders of a blob. If none is known, ask the holders that are still listing their blobs, so
-        that a reader who tries again need not wait for the end of these listings."""
+        """Return the live holders of a blob. If none is known, `locate` the blob."""
         holders = [holder for holder in self.catalog.holders(*key) if holder in live]
         if not holders:
-            for inventory in self.catalog.inventories.values():
-                if inventory.listing_since_s is not None and len(inventory.wanted) < BLOBS_PER_REQUEST:
-                    inventory.wanted.add(key)
+            self.locate(key)
         return holders
 
     @property
@@ -216,7 +213,9 @@ class BlobReplicator:
             return Orders(is_known=False)
         inventory.seen_s, inventory.is_leaving = now_s, report.is_leaving
         if len(report.added) + len(report.removed) < BLOBS_PER_REQUEST and not report.has_paused_listing:
-            inventory.listing_since_s = None
+            inventory.end_listing()
+        elif inventory.listing_since_s is not None and len(inventory.absent) < INVENTORY_MAX:
+            inventory.absent.update(report.removed)
         if inventory.blobs < INVENTORY_MAX:
             for key in report.added:
                 catalog.add_copy(holder, key, now_s)
@@ -235,10 +234,12 @@ class BlobReplicator:
 
     def _with_listing(self, orders: Orders, inventory: Inventory, now_s: float) -> Orders:
         wanted, inventory.wanted = tuple(inventory.wanted), set()
+        if inventory.is_leaving:  # the holder has only a few seconds to hand its blobs over
+            return replace(orders, wanted=wanted)
         orders = replace(orders, wanted=wanted, pauses_listing=not self._pace.take_page(now_s))
         if self._pace.is_deferring(now_s):
             return orders
-        turn_ms = int(PAGE_S * 1e3) * max(1, len(self._listing_holders()))
+        turn_ms = int(PAGE_S * 1e3) * max(1, len(self._listings()))
         return replace(orders, interval_ms=min(orders.interval_ms, turn_ms))
 
     def awaited_copies(self, holder: str) -> int:
@@ -364,7 +365,7 @@ class BlobReplicator:
                 self.catalog.keep(entry, Use.RETRY, monotonic())
             else:
                 gone.append(key)
-        if gone and self.knows_holders:
+        if any(map(self.locate, gone)):
             remedy = "submit the job again"
             if job.kind is Kind.WORKFLOW:
                 remedy = (
@@ -451,7 +452,7 @@ class BlobReplicator:
         leased = (state.calls[uid] for one in self._returning for uid in state.index.leased_on(one))
         awaited = {call.request.project for call in leased if call.count == 1}  # see `_note_returns`
         knows_pins = began_s > self._settled_s
-        if not self._listing_holders():  # a holder that lists its blobs again moves most of them by itself
+        if not self._listings():  # a holder that lists its blobs again moves most of them by itself
             async for _ in in_slices(self.catalog.tidy()):
                 pass
         await needs.update(began_s, self._copying, awaited, knows_pins=knows_pins)
@@ -465,16 +466,38 @@ class BlobReplicator:
             return
         places, rows = self.places(), self.needs.rows
         unsafe = await self._unsafe.find(places)
-        if self._listing_holders():  # most of the copies that seem to be missing are just not listed yet
-            unsafe = [group for group in unsafe if group.use is Use.ACTIVE]
-        else:
-            overdue = await self.census.count(unsafe, rows.is_active, places.live, began_s)
-            await self.census.name_jobs(overdue, self._replica.state, rows.jobs)
+        # a holder whose listing keeps failing may never answer, and a needless copy or warning does little harm
+        listings = [one for one in self._listings() if one.restarts < RESTARTS_MAX]
+
+        def is_located(key: Key) -> bool:
+            return self._has_met_holders and not any(self.catalog.unanswered(key, listings))
+
+        overdue = await self.census.count(unsafe, rows.is_active, is_located, places.live, began_s)
+        await self.census.name_jobs(overdue, self._replica.state, rows.jobs)
 
         if not self._has_met_holders or len(self._calls) >= REPAIRS_MAX:
             return
-        keys = chain.from_iterable(group.keys for group in unsafe if not group.holders.isdisjoint(places.live))
-        first_keys = list(map(key_of, islice(keys, REPAIRS_MAX * BLOBS_PER_REQUEST)))
-        if first_keys:
+        places = self.places()
+        lacking = self._to_repair(unsafe, places, listings)
+        keys = list(map(key_of, islice(lacking, REPAIRS_MAX * BLOBS_PER_REQUEST)))
+        if keys:
             with suppress(TiflowError):  # the failures of the holders were logged
-                self.replicate(self.places(), first_keys)
+                self.replicate(places, keys)
+
+    def _to_repair(self, unsafe: Iterable[BlobGroup], places: Places, listings: list[Inventory]) -> Iterator[BlobId]:
+        """Yield the blobs to copy. A copy that seems to be missing may just not be listed yet, so the holders that
+        are listing are asked first, unless a holder of the blob is about to leave."""
+        questions = math.ceil(QUESTIONS_PER_SWEEP / max(1, len(listings)))
+        for group in unsafe:
+            live = {holder for holder in group.holders if holder in places.live}
+            is_leaving = len(places.of(live)) < len(live)
+            if is_leaving or not listings:
+                yield from group.keys if live else ()
+            elif live or group.use is Use.ACTIVE:  # the census needs the answers for active blobs that seem lost
+                for key in group.keys:
+                    if not questions:
+                        break
+                    if not self.catalog.ask(key_of(key), listings):
+                        questions -= 1
+                    elif live:
+                        yield key

@@ -91,4 +91,4 @@ class Orders(Struct, frozen=True):
     #: If true, the next report must not continue the listing of the store. A holder of 0.2.0 ignores this field and
     #: the next one.
     pauses_listing: bool = False
-    wanted: tuple[Key, ...] = ()  #: blobs that the holder must report at once if it has them, ahead of its listing
+    wanted: tuple[Key, ...] = ()  #: blobs that the holder must report as added or as removed, ahead of its listing
