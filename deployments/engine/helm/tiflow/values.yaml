@@ -77,6 +77,7 @@ serverMaster:
   image: {}
   imagePullSecrets: []
   resources:
+    # Request 1Gi for some hundred thousand waiting jobs or large results (docs/operate/systemd.md).
     requests: {cpu: 250m, memory: 256Mi}
     # Three times [metadata] memory-max, so that a master can install a snapshot while the quotas are full.
     limits: {memory: 12Gi}
