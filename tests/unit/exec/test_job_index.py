@@ -182,6 +182,23 @@ async def test_a_listing_that_fails_begins_again(opened: Opener, tmp_path, monke
     assert await index.jobs_after(0, 10) == [1]
 
 
+async def test_a_scan_passes_an_unreadable_directory(opened: Opener, tmp_path, monkeypatch):
+    for uid in (1, 2):
+        leave_old_log(tmp_path, uid)
+    index, scandir = await opened(), os.scandir
+
+    def fail_for_one_job(path: str) -> object:
+        if path.endswith("logs/1"):
+            raise OSError(errno.EIO, "Input/output error")
+        return scandir(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", fail_for_one_job)
+        await complete(index)
+
+    assert await index.remove_oldest_logs(1 << 30, {}, NEVER_MS, only_files=False) == 1
+
+
 async def test_logs_that_the_previous_release_adds_to_a_known_job_can_be_read(opened: Opener, tmp_path):
     index = await opened()
     await complete(index)

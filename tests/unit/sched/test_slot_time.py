@@ -76,6 +76,15 @@ def test_long_calls_are_charged_although_their_queue_is_empty_while_they_run() -
     assert shop.shares(9 * LONG_MS) == evenly("a", "b", "mail")
 
 
+def test_a_running_call_is_not_counted_twice() -> None:
+    shop = Shop(2)
+    shop.durations_ms |= {"a": 6_000, "b": 5_000}
+    for tenant in ("a", "b", "mail"):
+        shop.backlog(tenant)
+
+    assert shop.shares(100_000) == pytest.approx(dict.fromkeys(("a", "b", "mail"), 1 / 3), rel=0.12)
+
+
 def test_keys_get_equal_time() -> None:
     shop = Shop(1)
     shop.function("sync", limits=(limit("account", 9, key="account"),))

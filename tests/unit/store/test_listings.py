@@ -48,6 +48,18 @@ async def test_results_are_handed_over_while_another_holder_lists(world: World):
     assert copied(world) == {KEY}
 
 
+async def test_a_drained_holder_causes_no_copies_while_another_holder_has_the_blob(world: World):
+    world.archive.add(KEY, Use.RESULT)
+    begin_listing(world, "c")
+    for holder in "ab":
+        report(world, holder, KEY)
+    world.replicator._sessions["a"].draining = True
+
+    await world.replicator.sweep()
+
+    assert not copied(world)
+
+
 @pytest.mark.parametrize("is_leaving", [False, True])
 def test_the_listing_of_a_holder_that_leaves_is_not_paused(world: World, is_leaving: bool):
     world.replicator._pace.take_page = lambda now_s: False

@@ -486,11 +486,12 @@ class BlobReplicator:
 
     def _to_repair(self, unsafe: Iterable[BlobGroup], places: Places, listings: list[Inventory]) -> Iterator[BlobId]:
         """Yield the blobs to copy. A copy that seems to be missing may just not be listed yet, so the holders that
-        are listing are asked first, unless a holder of the blob is about to leave."""
+        are listing are asked first, unless a holder of the blob is stopping, or all its holders are drained."""
         questions = math.ceil(QUESTIONS_PER_SWEEP / max(1, len(listings)))
+        inventories = self.catalog.inventories
         for group in unsafe:
             live = {holder for holder in group.holders if holder in places.live}
-            is_leaving = len(places.of(live)) < len(live)
+            is_leaving = any(inventories[holder].is_leaving for holder in live) or (live and not places.of(live))
             if is_leaving or not listings:
                 yield from group.keys if live else ()
             elif live or group.use is Use.ACTIVE:  # the census needs the answers for active blobs that seem lost

@@ -30,6 +30,7 @@ WaitChannel: TypeAlias = tuple[ChannelGroup, Hashable]
 COMPARED_MAX = 64
 #: Longer use is forgiven, so that one call that hung for a day does not cost its function another day.
 DEBT_MS_MAX = 600_000
+LONG_CALL_MS = DEBT_MS_MAX // 2  #: see `_Node.settle_debts`
 _READY: WaitChannel = ("ready", None)  #: the line of the children that are not known to be blocked; it is always open
 #: The line of the exhausted nodes in which a line has opened; it is always open.
 _WOKEN: WaitChannel = ("woken", None)
@@ -71,8 +72,9 @@ class _Node:
     def settle_debts(self, served: Any, slots_at: Callable[[Path], int], wall_ms: int) -> None:
         """Reduce all debts by the smallest debt among the children that have just competed for a slot.
 
-        A child that holds slots also owes the time since its latest charge or grant. Otherwise, a call that runs
-        for hours would keep the smallest debt at zero, and all other debts would rise to their bound and tie.
+        A child that holds slots also owes the time since its latest charge or grant, beyond LONG_CALL_MS. Otherwise,
+        a call that runs for hours would keep the smallest debt at zero, and all other debts would rise to their bound
+        and tie. Shorter calls must not count here, because their time is charged when they end.
         """
         least_ms = self.debts_ms[served]
         for name in self.compared_names():
@@ -80,7 +82,7 @@ class _Node:
             if debt_ms >= least_ms:
                 continue
             if slots_at((*self.path, name)):
-                debt_ms += max(wall_ms - self.charged_at_ms.get(name, 0), 0)
+                debt_ms += max(wall_ms - self.charged_at_ms.get(name, 0) - LONG_CALL_MS, 0)
             least_ms = min(least_ms, debt_ms)
             if not least_ms:
                 return

@@ -5,6 +5,7 @@ scan first lists the directories of all jobs, and then looks into those that are
 The files stay where they are. The functions block.
 """
 
+import errno
 import heapq
 import os
 from array import array
@@ -56,12 +57,12 @@ def scan_job(db: Connection, data_dir: str, job: int, history: int) -> None:
 
 
 def _log_files(directory: str) -> Iterator[tuple[int, int, str, int, int]]:
-    for entry in layout.entries_in(directory):
-        log = logs.log_of_file(entry.name)
-        if log is None:
-            continue
-        try:
-            status = entry.stat(follow_symlinks=False)
-        except (FileNotFoundError, PermissionError):
-            continue
-        yield *log, status.st_mtime_ns // 1_000_000, status.st_size
+    try:
+        for entry in layout.entries_in(directory):
+            if log := logs.log_of_file(entry.name):
+                with suppress(FileNotFoundError):
+                    status = entry.stat(follow_symlinks=False)
+                    yield *log, status.st_mtime_ns // 1_000_000, status.st_size
+    except OSError as error:  # one unreadable directory must not stop the scan for good
+        if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+            raise
