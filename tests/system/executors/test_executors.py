@@ -108,6 +108,7 @@ def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_
 
     assert recent.stdout == "early\nbetween\n"
     assert nothing.stdout == ""
+    assert "leave out --since" in nothing.stderr
     assert followed.stdout == "early\nbetween\nlate\n"
     assert cluster.cli("job", "logs", job.id, "--since", "soon").returncode == 2
 

@@ -44,7 +44,11 @@ class LogPrinter:
         self._names_tasks = False
         for chunk in self._chunks(task, attempt, follow):
             self._print(task, chunk)
-        if not self._has_printed:
+        if self._has_printed:
+            return
+        if self._filters.get("since"):
+            note(f"task {task} wrote nothing in that time; leave out --since to see its whole log")
+        else:
             note(f"task {task} wrote nothing in this attempt, or its log has expired; --attempt N shows another one")
 
     def print_tasks(self, tasks: Iterable[TaskInfo], attempt: int, previous: bool) -> int:

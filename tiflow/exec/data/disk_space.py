@@ -129,13 +129,14 @@ class DiskSpace:
             return False
         has_room = disk.f_favail >= max(spare // 10, INODES_RECOVERED)
         before_ms = _removable_before_ms(has_room=has_room)
-        return await self._remove_oldest(math.inf, before_ms, before_ms, only_files=True)
+        return await self._remove_oldest("few free inodes", math.inf, before_ms, before_ms, only_files=True)
 
     async def _limit_logs(self) -> bool:
         excess_bytes = self._index.usage.log_bytes - self._log_bytes_max
         if excess_bytes <= 0:
             return False
-        return await self._remove_oldest(excess_bytes + STEP * self._log_bytes_max, NEVER_MS, 0)
+        wanted_bytes = excess_bytes + STEP * self._log_bytes_max
+        return await self._remove_oldest("retention.logs-size", wanted_bytes, NEVER_MS, 0)
 
     async def _free_bytes(self, room: int) -> bool:
         log_bytes, allowed_bytes = self._index.usage.log_bytes, SHARE * max(0, room)
@@ -147,27 +148,29 @@ class DiskSpace:
             return False
         # each removed byte also adds to the room, and so allows SHARE more
         wanted_bytes = max(0, -room) + excess_bytes / (1 + SHARE) + STEP * allowed_bytes
-        return await self._remove_oldest(min(wanted_bytes, log_bytes - LOG_BYTES_MIN), NEVER_MS, before_ms)
+        wanted_bytes = min(wanted_bytes, log_bytes - LOG_BYTES_MIN)
+        return await self._remove_oldest("little free disk space", wanted_bytes, NEVER_MS, before_ms)
 
     async def _remove_oldest(
-        self, log_bytes: float, logs_before_ms: int, caches_before_ms: int, *, only_files: bool = False
+        self, reason: str, log_bytes: float, logs_before_ms: int, caches_before_ms: int, *, only_files: bool = False
     ) -> bool:
         """Remove up to `log_bytes` of the oldest logs, or one cache if that is older. Return False if nothing can go.
 
-        Logs and caches that were used since their given time (ms since 1970) stay."""
+        Logs and caches that were used since their given time (ms since 1970) stay. `reason` is logged."""
         is_scanning = await self._scan()
         before_ms = min([logs_before_ms, *(one.used_ms for one in self._unused_caches(caches_before_ms))])
         if log_bytes > 0:
             with suppress(Unavailable):
                 running = self._running()
                 if await self._index.remove_oldest_logs(log_bytes, running, before_ms, only_files=only_files):
-                    log.info("logs_pruned", throttle="logs_pruned")
+                    log.info("logs_pruned", throttle=reason, reason=reason, kept_bytes=self._index.usage.log_bytes)
                     return True
         if is_scanning:  # older logs may still be found
             return True
         caches = self._unused_caches(caches_before_ms)  # a task may have begun to use one meanwhile
         if caches:
             oldest = min(caches, key=lambda one: one.used_ms)
+            log.info("cache_removed", reason=reason, size_bytes=oldest.size_bytes)
             await asyncio.shield(asyncio.wrap_future(oldest.remove()))
         return bool(caches)
 

@@ -24,6 +24,7 @@ from tiflow.master.views.naming import restore_name, with_keys
 from tiflow.master.work import admission
 from tiflow.master.work.admission import Admitted
 from tiflow.master.work.input_jobs import find_sources
+from tiflow.master.work.payloads import is_deployed
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start, StartCall, SubmitJob
 from tiflow.sched.actions.duplicates.repeated_starts import Token
@@ -157,6 +158,8 @@ class _Batch:
                 project = names.project_in(subject)
                 if code not in ("OK", PermissionDenied.code):  # a job that has started names its caller itself
                     subject = f"{request.new_id} from {subject}"
+                elif isinstance(outcome, Receipt) and not is_deployed(subject):  # the name is only a digest
+                    subject, counted_as = outcome.job_id, ANY
             method = type(request).__name__
             audit.record(caller.principal, caller.peer, method, code, subject, project, counted_as=counted_as)
 
