@@ -220,12 +220,13 @@ def test_a_project_that_fills_an_executor_stops_only_itself(small_executor: Path
     client = cluster.client()
     client.projects.set("greedy")
     talk = ["sh", "-c", "head -c 1000000 /dev/zero; sleep 0.2"]
+    write = ["sh", "-c", "head -c 1000000 /dev/zero >report; sleep 0.2"]  # logs would be removed to make room
     batch = start_map(client, bytes, [4 * MIB] * 9, project="greedy")
     batch.wait(timeout=LONG_S)
-    waiting = start_command(client, talk, count=40, project="greedy")
+    waiting = start_command(client, write, count=40, project="greedy", outputs=["report"])
 
     def waits(job: tiflow.Job[Any]) -> bool:
-        return any("logs of project greedy" in one.reason for one in client.job(job.id).info().explanations)
+        return any("output files of project greedy" in one.reason for one in client.job(job.id).info().explanations)
 
     eventually(lambda: waits(waiting) and "delete ended jobs" in cluster.cli("status").stdout, LONG_S)
     assert start_command(client, talk).wait(timeout=LONG_S).state == "succeeded"

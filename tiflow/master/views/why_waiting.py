@@ -493,7 +493,7 @@ def _conditions(
         labels = sorted(one.subject for one in found.executors if one.reason is Reason.DEDICATED_LABEL)
         yield "dedicated", _NOT_DEDICATED + " or ".join(labels[:NAMES_MAX]), Reason.DEDICATED_LABEL, None
     if Reason.DISK in obstacles:
-        wants = f"room for more results, output files and logs of project {call.request.project}"
+        wants = f"room for more results and output files of project {call.request.project}"
         yield "disk", wants, Reason.DISK, None
     if Reason.SHUNNED in obstacles:
         yield "lost", "no task was lost on it", Reason.SHUNNED, None
