@@ -85,15 +85,6 @@ def test_a_running_call_is_not_counted_twice() -> None:
     assert shop.shares(100_000) == pytest.approx(dict.fromkeys(("a", "b", "mail"), 1 / 3), rel=0.12)
 
 
-def test_a_new_name_does_not_overtake_a_waiting_debtor() -> None:
-    tree = RoundRobinTree(fixed_levels=0)
-    tree.add(("workflow", "queue"))
-    tree.charge(("workflow",), 1_000, 0)
-    tree.add(("its step", "queue"))
-
-    assert tree.first((), lambda _: 0) == ("workflow", "queue")
-
-
 def test_keys_get_equal_time() -> None:
     shop = Shop(1)
     shop.function("sync", limits=(limit("account", 9, key="account"),))

@@ -60,22 +60,14 @@ class _Node:
         return islice(names, COMPARED_MAX)
 
     def poorest_child(self, slots_at: Callable[[Path], int]) -> Path:
-        """Return the first of the children in open lines that have the fewest slots, and then the smallest debt.
-
-        A name that was never charged counts as equal to the least served of the others, and so waits for its turn.
-        Every step or command may have a new name, and these would otherwise always overtake a function with a debt.
-        """
-        slots: dict[Any, int] = {}
+        """Return the first of the children in open lines that have the fewest slots, and then the smallest debt."""
+        ranks: dict[Path, tuple[int, float]] = {}
         for name in self.compared_names():
-            count = slots_at((*self.path, name))
-            if not (count or self.debts_ms.get(name) or 0 in slots.values()):
-                return (*self.path, name)
-            slots[name] = count
-        fewest = min(slots.values())
-        tied = [name for name, count in slots.items() if count == fewest]
-        debts_ms = {name: self.debts_ms.get(name, 0) for name in tied if name in self.charged_at_ms}
-        least_ms = min(debts_ms.values(), default=0)
-        return (*self.path, min(tied, key=lambda name: debts_ms.get(name, least_ms)))
+            path = (*self.path, name)
+            ranks[path] = slots_at(path), self.debts_ms.get(name, 0)
+            if ranks[path] == (0, 0):
+                return path
+        return min(ranks, key=ranks.__getitem__)
 
     def settle_debts(self, served: Any, slots_at: Callable[[Path], int], wall_ms: int) -> None:
         """Reduce all debts by the smallest debt among the children that have just competed for a slot.
@@ -225,6 +217,15 @@ class RoundRobinTree:
             oldest = next(iter(charged_at_ms))
             del charged_at_ms[oldest]
             debts_ms.pop(oldest, None)
+
+    def inherit_debt(self, path: Path, sibling: Any, wall_ms: int) -> None:
+        """Raise the debt of a node to the debt of a sibling."""
+        parent = self._nodes.get(path[:-1])
+        if parent is None:
+            return
+        lacks_ms = parent.debts_ms.get(sibling, 0) - parent.debts_ms.get(path[-1], 0)
+        if lacks_ms > 0:
+            self.charge(path, lacks_ms, wall_ms)
 
     def send_back(self, path: Path, slots_at: Callable[[Path], int], wall_ms: int) -> None:
         """Move a queue that was served, and each node above it, behind its siblings, and settle their debts."""

@@ -325,10 +325,13 @@ class Planner:
     def _follow_writes(self) -> None:
         """Add and remove queues, wake channels and charge slots, as the new writes of the transaction require."""
         state = self._state
-        leased = []
+        leased, steps = [], []
         for table, key, old in state.undo_log[self._followed_writes :]:
             if table is state.calls:
-                self._follow_call(old, table.get(key))
+                new = table.get(key)
+                self._follow_call(old, new)
+                if old is None and new is not None and new.owner:
+                    steps.append(new)
                 if old is not None and old.lease is not None:
                     leased.append(old)
             elif table is state.apps or (table is state.cluster and old is not None and old.is_paused):
@@ -344,6 +347,8 @@ class Planner:
                 self._spares.wake_all()
         if leased:
             self._meter.charge(leased)
+        if steps:
+            self._meter.note_steps(steps)
         self._followed_writes = len(state.undo_log)
 
     def _follow_call(self, old: Call | None, new: Call | None) -> None:

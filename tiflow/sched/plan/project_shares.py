@@ -97,6 +97,19 @@ class SlotMeter:
             if has_held_slot and since_ms < state.clock.wall_ms:
                 self._charge_sharers(call, self.keyed_queues.get(lease.fence), state.clock.wall_ms - since_ms)
 
+    def note_steps(self, steps: Iterable[Call]) -> None:
+        """Let the functions of new steps owe at least as much as their workflows.
+
+        Otherwise, the step of a workflow that has just given up its slot would always take that slot, and the other
+        runs of the workflow would never begin.
+        """
+        state = self._state
+        for step in steps:
+            owner = state.calls.get(step.owner)
+            if owner is not None:
+                function = (step.priority, step.request.project, step.request.function)
+                self._tree.inherit_debt(function, owner.request.function, state.clock.wall_ms)
+
     def _charge_sharers(self, call: Call, queue: Path | None, time_ms: Millis) -> None:
         request, wall_ms = call.request, self._state.clock.wall_ms
         project = (call.priority, request.project)
