@@ -124,7 +124,7 @@ class Master:
         self.config, self.archive, self.audit = SimpleNamespace(name="m"), None, Mock()
         self.channels, self.proposer, self.counts = Channels(None), Proposer(masters), ServerCounts()
         self.authenticator = self.machine = self
-        self.is_revoked = False
+        self.is_revoked = self.reads_before_refusal = False
         self._leader = self._new_leader()
 
     def _new_leader(self) -> Any:
@@ -169,6 +169,8 @@ class Master:
 
     async def caller(self, method: str, context: Any) -> Caller:
         if self.is_revoked:
+            if self.reads_before_refusal:
+                await context.read()
             raise Unauthenticated("the token was revoked")
         return Caller(ADA, "host", forwarded=dict(context.invocation_metadata()).get(FORWARDED, ""))
 
@@ -511,7 +513,8 @@ def test_large_arguments_are_divided_among_messages(servers: Servers, client: Cl
 
 
 def test_a_refused_token_leaves_no_doubt_about_a_batch(servers: Servers, client: Client):
-    servers.leader.is_revoked = True
+    # If a refusal overtakes the follower's write, grpc.aio replaces it with an internal error, which leaves a doubt.
+    servers.leader.is_revoked = servers.leader.reads_before_refusal = True
 
     with pytest.raises(Unauthenticated):
         client.function("shop/total").start_many([1, 2])
