@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import grpc.aio
 import structlog
-from msgspec.structs import replace
 
 from tiflow import __version__
 from tiflow.config.executor import ExecutorConfig
@@ -42,7 +41,7 @@ from tiflow.exec.run.usage_sampler import Sampler
 from tiflow.exec.sandboxes.confinement import Confinement
 from tiflow.exec.sandboxes.pool import SandboxPool
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
-from tiflow.exec.worker.protocol.settings import ForkSupport, Settings
+from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.options import RESERVED_ADDRESS, SERVER_OPTIONS
@@ -294,13 +293,12 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         credentials = LocalKey.load(EXECUTOR, config.name)
     channels = Channels(credentials)
     sandboxes = SandboxPool(data_dir, key, startup.tls, confinement.policy, confinement.uids, config.env)
-    forks = ForkSupport(sandboxes.fork_obstacle(), confinement.policy.mounts)
     agent = Agent(startup.slots, startup.gpus.devices)
     index = JobIndex(data_dir)
     return ExecutorContext(
         config=config,
         uid=startup.uid,
-        settings=replace(startup.settings, forks=forks),
+        settings=startup.settings,
         credentials=credentials,
         agent=agent,
         gpus=startup.gpus,

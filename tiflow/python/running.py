@@ -196,8 +196,8 @@ workflow_loop: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any] | None] = Co
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
 attempt_pid = 0  #: the process that has called the function of the newest attempt, as opposed to its children
 is_importing = False  #: whether this is a worker process that is importing a user's modules
-#: in the process that checks a new version: returns why its workers cannot be forked, or ""
-fork_obstacle: Callable[[], str] | None = None
+#: in the process that checks a new version: returns a warning about the forks of its workers, or ""
+fork_warning: Callable[[], str] | None = None
 task_spec: TaskSpec | None = None  #: in a worker process: the spec of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None

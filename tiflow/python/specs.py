@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.python import running
 from tiflow.python.pickling import versions
+from tiflow.spec.deployed.apps import inherited_env
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.model import Command, Files, Python, TaskSpec, Work
@@ -85,7 +86,7 @@ def dependent_task_spec(owner: TaskSpec, work: Work, options: Mapping[str, Any])
         directory="" if task.outputs else owner.directory,
         packages=packages,
         secrets=owner.secrets | task.secrets,
-        env=owner.env | task.env,
+        env=inherited_env(owner.env, task.env),
         show_values=options.get("show_values", owner.show_values),
         attachments=tuple(one for one in owner.attachments if not one.stop and one.role in roles),
     )

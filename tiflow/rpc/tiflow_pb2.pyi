@@ -112,7 +112,7 @@ class Hello(_message.Message):
     def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ..., has_lapsed: bool = ..., installation: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage", "certificate_due_ms")
+    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage", "apps", "certificate_due_ms")
     class PreparingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +129,7 @@ class Heartbeat(_message.Message):
     PREPARING_FIELD_NUMBER: _ClassVar[int]
     FULL_PROJECTS_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
+    APPS_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_DUE_MS_FIELD_NUMBER: _ClassVar[int]
     seq: int
     unhealthy: str
@@ -139,8 +140,17 @@ class Heartbeat(_message.Message):
     preparing: _containers.ScalarMap[int, str]
     full_projects: _containers.RepeatedScalarFieldContainer[str]
     usage: Usage
+    apps: _containers.RepeatedCompositeFieldContainer[AppInUse]
     certificate_due_ms: int
-    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., certificate_due_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., apps: _Optional[_Iterable[_Union[AppInUse, _Mapping]]] = ..., certificate_due_ms: _Optional[int] = ...) -> None: ...
+
+class AppInUse(_message.Message):
+    __slots__ = ("app", "functions")
+    APP_FIELD_NUMBER: _ClassVar[int]
+    FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
+    app: str
+    functions: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, app: _Optional[str] = ..., functions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Usage(_message.Message):
     __slots__ = ("cpu_cores", "memory_bytes", "attempts", "gpus")
@@ -539,22 +549,22 @@ class Deleted(_message.Message):
     def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., secrets: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[_Union[FetchRequest, _Mapping]]] = ..., lists_store: bool = ...) -> None: ...
 
 class Ended(_message.Message):
-    __slots__ = ("job_uids", "programs")
+    __slots__ = ("job_uids",)
     JOB_UIDS_FIELD_NUMBER: _ClassVar[int]
-    PROGRAMS_FIELD_NUMBER: _ClassVar[int]
     job_uids: _containers.RepeatedScalarFieldContainer[int]
-    programs: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., programs: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, job_uids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WarmUp(_message.Message):
-    __slots__ = ("term", "assignment", "old_versions")
+    __slots__ = ("term", "app", "version", "assignments")
     TERM_FIELD_NUMBER: _ClassVar[int]
-    ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
-    OLD_VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    APP_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     term: int
-    assignment: Assignment
-    old_versions: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, term: _Optional[int] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., old_versions: _Optional[_Iterable[str]] = ...) -> None: ...
+    app: str
+    version: str
+    assignments: _containers.RepeatedCompositeFieldContainer[Assignment]
+    def __init__(self, term: _Optional[int] = ..., app: _Optional[str] = ..., version: _Optional[str] = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ...) -> None: ...
 
 class Expired(_message.Message):
     __slots__ = ()

@@ -178,8 +178,8 @@ RULES_0_2 = 2  #: the `unique` keys of decorators have placeholders, and steps m
 CURRENT_RULES = RULES_0_2
 
 
-#: With "auto", workers are forked where each can have its own copy of the app's files at the path of the import.
-#: "shared" also accepts a read-only copy there.
+#: "never" is `fork = false`. Only executors of release 0.2 tell the other two apart, of which "shared" is
+#: `fork = true`. See `deployed.apps.SHARING_VARIABLE` for the rest of this setting.
 ForkMode: TypeAlias = Literal["never", "auto", "shared"]
 
 

@@ -31,7 +31,8 @@ def idle_runner() -> Any:
     return SimpleNamespace(
         workers=SimpleNamespace(step_calls=StepCalls(), busy={}),
         preparer=SimpleNamespace(activities=dict, blobs=Mock()),
-        gpu_gate=SimpleNamespace(activities=dict),
+        start_gate=SimpleNamespace(activities=dict),
+        ready_apps=Mock(take_report=list),
         perform=lambda _: None,
         sandboxes=list,
         on_change=None,

@@ -19,20 +19,23 @@ from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import (
+    ALWAYS_FORK_VARIABLE,
     APP_VARIABLE,
     DEFAULTS_VARIABLE,
     MIDDLEWARE_VARIABLE,
     MODULES_VARIABLE,
     QUALIFIED_VARIABLE,
+    SHARING_VARIABLE,
     VERSION_ID_CHARS,
     AppVersion,
 )
 from tiflow.spec.deployed.description import Description
-from tiflow.spec.model import CURRENT_RULES, Attachment, Files, Python, TaskSpec
+from tiflow.spec.model import CURRENT_RULES, Attachment, Files, ForkMode, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 
 #: replaces the app's directory, so that the version does not depend on where the app is deployed from
 _ROOT = "/app"
+_FORK_MODES: dict[object, ForkMode] = {False: "never", True: "shared"}
 _MODULES_CHARS_MAX = 8_000  #: every task spec has this list; workers import the modules beyond it themselves
 
 
@@ -70,7 +73,10 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
         env[DEFAULTS_VARIABLE] = _as_variable(settings.defaults)
     if settings.celery is not None:
         env[CELERY_VARIABLE] = _as_variable(settings.celery)
-    if settings.fork != "never":
+    if settings.always_forks:
+        env[ALWAYS_FORK_VARIABLE] = "1"
+    if settings.fork is not False:
+        env[SHARING_VARIABLE] = settings.name
         modules = " ".join(chain(*find_modules(settings, sources).values()))
         env[MODULES_VARIABLE] = textwrap.shorten(modules, _MODULES_CHARS_MAX, placeholder="")
     options["env"] = dict(sorted(env.items()))
@@ -78,7 +84,9 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     with explaining_errors():
         packer.add_shared(sources, f"app {settings.name}")
     has_src = _has_src(sources)
-    work = Python("", (".", "src") if has_src else (".",), rules=CURRENT_RULES, fork=settings.fork)
+    work = Python(
+        "", (".", "src") if has_src else (".",), rules=CURRENT_RULES, fork=_FORK_MODES.get(settings.fork, "auto")
+    )
     task = with_call_options(TaskSpec(work), options, str(settings.root))
     task = replace(
         with_packages(task, settings, upload, copied_members(settings)),

@@ -3,7 +3,7 @@
 import os
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from tiflow.base.arguments import check_type
 from tiflow.base.toml import read_toml
@@ -11,7 +11,7 @@ from tiflow.base.values import show, suggest
 from tiflow.client.apps.celery_settings import CELERY_KEYS, CELERY_MODULE, CelerySettings, parse_celery
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name
-from tiflow.spec.model import SECRET_FILE, ForkMode
+from tiflow.spec.model import SECRET_FILE
 from tiflow.spec.options import DEPLOY_KINDS, SCHEDULE_KINDS, START, TASK, check_options
 
 FILE_NAME = "pyproject.toml"
@@ -36,8 +36,13 @@ class AppSettings:
     modules: tuple[str, ...]
     options: dict[str, Any]  #: as `check_options` returns them
     defaults: dict[str, Any]  #: the options for all tasks, likewise
-    fork: ForkMode = "auto"  #: whether workers may be forked after the imports
+    fork: bool | Literal["always"] | None = None  #: None if it is not set
     celery: CelerySettings | None = None
+
+    @property
+    def always_forks(self) -> bool:
+        """Whether the app is written for forks, as each application for Celery's default pool is."""
+        return self.fork == "always" or (self.celery is not None and self.fork is not False)
 
 
 def find_root(directory: str | os.PathLike[str]) -> Path | None:
@@ -152,10 +157,9 @@ def _parse(root: Path, table: dict[str, Any]) -> AppSettings:
             )
     check_type("inputs", table.get("inputs", []), list[str])
     options = check_options({key: table.get(key) for key in _OPTIONS}, START)
-    fork: ForkMode = "auto"
-    if "fork" in table:
-        check_type("fork", table["fork"], bool)
-        fork = "shared" if table["fork"] else "never"
+    fork = table.get("fork")
+    if fork not in (None, "always") and not isinstance(fork, bool):
+        raise InvalidArgument(f'fork = {show(fork)}: must be true, false or "always"')
     modules = sorted(set(table["modules"]))
     if celery is not None:
         modules.insert(0, CELERY_MODULE)  # Celery sets Django up, which the other modules may need

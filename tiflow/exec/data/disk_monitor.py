@@ -19,6 +19,7 @@ CHECK_S = 0.5
 PROBE_S = 5.0
 HANG_S = 60.0  #: a disk may stall for this long, for example for a snapshot, before its tasks move to other executors
 RECOVERED = 1.25  #: multiple of the reserve that must be free before an unhealthy executor accepts tasks again
+FULL = "disk full"  #: begins the problem of a disk that lacks space or inodes
 INODES_MIN, INODES_RECOVERED = 1_000, 2_000  #: the same two thresholds for free inodes
 
 log = structlog.get_logger()
@@ -36,9 +37,9 @@ def disk_problem(data_dir: str, reserve_bytes: int, *, unhealthy: bool) -> str:
     if unhealthy:
         bytes_min, files_min = reserve_bytes * RECOVERED, INODES_RECOVERED
     if free < bytes_min:
-        return "disk full"
+        return FULL
     if disk.f_files and disk.f_favail < files_min:
-        return "disk full: no more files"
+        return f"{FULL}: no more files"
     return ""
 
 

@@ -4,9 +4,9 @@ Logs are limited by `retention.logs-size`. Together with unused caches, they may
 room that is still free. So they shrink as the disk fills, and are gone before the executor refuses a task. The oldest
 go first, whether they are logs or caches. Results and output files never go, because a guarantee may depend on them.
 
-For results and output files, the same rule applies to each project. A project is *full* on an executor while its
-files take more than SHARE times the space that is free or can be freed. The leader then places its tasks elsewhere,
-so the rest of the disk remains for other projects.
+For results, output files and the shared directories of apps, the same rule applies to each project. A project is
+*full* on an executor while its files take more than SHARE times the space that is free or can be freed. The leader
+then places its tasks elsewhere, so the rest of the disk remains for other projects.
 
 The rule is the dynamic threshold of Choudhury and Hahne (1998) for shared buffers: it needs no setting, and reserves
 nothing for idle projects.
@@ -16,6 +16,7 @@ import asyncio
 import math
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -71,6 +72,7 @@ class DiskSpace:
     ) -> None:
         self.caches: list[Cache] = []  #: each cache adds itself
         self.full_projects: list[str] = []
+        self.shared_bytes: Mapping[str, int] = {}  #: by project, what the shared directories of its apps take
         self._data_dir = data_dir
         self._log_bytes_max = retention.logs_size.bytes
         self._reserve_bytes = retention.disk_reserve.bytes
@@ -111,6 +113,12 @@ class DiskSpace:
         if missing_bytes(self._data_dir, 2 * self._reserve_bytes):
             await self.make_room(needed_bytes=1)
         return not missing_bytes(self._data_dir, 2 * self._reserve_bytes)
+
+    def may_have_full_projects(self) -> bool:
+        """Whether the disk is so full that a project could exceed its share. Raises OSError."""
+        disk = os.statvfs(self._data_dir)
+        used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+        return used_bytes > SHARE * (disk.f_bavail * disk.f_frsize - self._reserve_bytes)
 
     def _room_bytes(self) -> int:
         return room_bytes(os.statvfs(self._data_dir), self._reserve_bytes)
@@ -191,7 +199,8 @@ class DiskSpace:
         return self._index.usage.log_bytes + sum(one.size_bytes for one in self._unused_caches())
 
     def _find_full_projects(self) -> list[str]:
-        disk, sizes = os.statvfs(self._data_dir), self._index.usage.project_bytes
+        disk, sizes = os.statvfs(self._data_dir), Counter(self._index.usage.project_bytes)
+        sizes.update(self.shared_bytes)
         free_bytes = max(0, disk.f_bavail * disk.f_frsize - self._reserve_bytes)
         largest_bytes = max(sizes.values(), default=0)
         if largest_bytes <= SHARE * free_bytes:

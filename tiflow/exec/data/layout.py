@@ -16,7 +16,11 @@
     work/<sandbox>/result.…, files.…                     its result and output files, until `persist` moves them
     work/<sandbox>/container/                            its changes to its image; see `isolation.container`
     work/<sandbox>.batch                                 see `salvage`
-    work/<sandbox>.forks/<sandbox>/                      the sandboxes of the workers of a fork server
+    work/<group>/                                        the directory that all processes of a `SandboxGroup` can use
+    work/<group>/w<number>/, tmp/                        a shared copy of an app's version; the app's temporary files
+    work/<group>/<member>.token, <member>.result.…       what other sandboxes have in their own directories
+    work/<group>.<member>.batch, .container/             the same, where no other member can change it
+    apps.json                                            see `ready_apps`
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/masters                                       the addresses of the masters; see `base.task_variables`
     public/blobs/…                                       see `store.files`
@@ -43,10 +47,7 @@ from tiflow.exec.linux.trees import remove_tree
 
 KINDS = ("results", "files", "logs")
 UID_END = 2**53  #: all uids of jobs are less than this; they begin at the clock in microseconds
-FORKS_SUFFIX = ".forks"
-#: Of the working directories of a fork server and of its workers. `pickling.digests` recognizes them by this form.
-FORKED_NAME = "w0"
-WORK_DIR_PATTERN = r"work/\d+(?:\.forks/\d+)?/\w+"  #: matches the working directory of any process
+WORK_DIR_PATTERN = r"work/\d+/\w+"  #: matches the working directory of any process; see also `pickling.digests`
 
 
 def sandboxes_dir(data_dir: str) -> str:
@@ -73,62 +74,88 @@ def index_dir(data_dir: str) -> str:
     return f"{data_dir}/index"
 
 
-def data_dir_of(sandbox: str) -> str:
-    parent = sandbox.rpartition("/")[0]
-    if parent.endswith(FORKS_SUFFIX):
-        sandbox = parent
-    return sandbox.rsplit("/", 2)[0]
-
-
-def forks_dir(sandbox: str) -> str:
-    return sandbox + FORKS_SUFFIX
-
-
-def server_work_dir(sandbox: str) -> str:
-    return f"{sandbox}/{FORKED_NAME}"
-
-
-def tmp_dir(sandbox: str) -> str:
-    return f"{sandbox}/tmp"
-
-
-def container_dir(sandbox: str) -> str:
-    return f"{sandbox}/container"
-
-
-def token_path(sandbox: str) -> str:
-    return f"{sandbox}/token"
+def ready_apps_path(data_dir: str) -> str:
+    return f"{data_dir}/apps.json"
 
 
 def probe_path(data_dir: str) -> str:
     return f"{data_dir}/probe"
 
 
+def member_path(group: str, number: int) -> str:
+    """Return the path that identifies a sandbox in a group. It is no directory, but the beginning of its files'
+    names.
+
+    The other members could replace a directory with a link, which the agent would then follow. This way, tasks
+    control only the last part of each path, as in any other sandbox."""
+    return f"{group}/{number}."
+
+
+def is_member(sandbox: str) -> bool:
+    return sandbox[-1] == "."
+
+
+def root_of(sandbox: str) -> str:
+    """Return the directory that the process of a sandbox can use."""
+    if sandbox[-1] == ".":
+        return sandbox.rpartition("/")[0]
+    return sandbox
+
+
+def data_dir_of(sandbox: str) -> str:
+    return root_of(sandbox).rsplit("/", 2)[0]
+
+
+def _inside(sandbox: str, name: str) -> str:
+    if sandbox[-1] == ".":
+        return sandbox + name
+    return f"{sandbox}/{name}"
+
+
+def beside(sandbox: str, name: str) -> str:
+    """Return a path that belongs to a sandbox, but that no task can reach."""
+    if sandbox[-1] == ".":
+        group, _, member = sandbox.rpartition("/")
+        return f"{group}.{member}{name}"
+    return f"{sandbox}.{name}"
+
+
+def tmp_dir(sandbox: str) -> str:
+    return _inside(sandbox, "tmp")
+
+
+def container_dir(sandbox: str) -> str:
+    """A privileged process fills this directory, so no running task may be able to change it."""
+    if is_member(sandbox):
+        return beside(sandbox, "container")
+    return f"{sandbox}/container"
+
+
+def token_path(sandbox: str) -> str:
+    return _inside(sandbox, "token")
+
+
 def progress_path(sandbox: str) -> str:
-    return f"{sandbox}/progress"
+    return _inside(sandbox, "progress")
 
 
 def stop_path(sandbox: str) -> str:
-    return f"{sandbox}/stop"
+    return _inside(sandbox, "stop")
 
 
 def batch_path(sandbox: str) -> str:
-    """The file is never in `forks_dir`, where a fork server may be able to write."""
-    parent, _, name = sandbox.rpartition("/")
-    if parent.endswith(FORKS_SUFFIX):
-        return f"{parent}.{name}.batch"
-    return f"{sandbox}.batch"
+    return beside(sandbox, "batch")
 
 
 def new_result(sandbox: str, index: int, attempt: int, fence: int = 0) -> str:
     """Return the path of a new result. `fence` is only for calls that share a sandbox with other jobs' calls."""
     if fence:
-        return f"{sandbox}/result.{index}.{attempt}.{fence}"
-    return f"{sandbox}/result.{index}.{attempt}"
+        return _inside(sandbox, f"result.{index}.{attempt}.{fence}")
+    return _inside(sandbox, f"result.{index}.{attempt}")
 
 
 def new_files(sandbox: str, index: int, attempt: int) -> str:
-    return f"{sandbox}/files.{index}.{attempt}"
+    return _inside(sandbox, f"files.{index}.{attempt}")
 
 
 def result_path(data_dir: str, job_uid: int, index: int, attempt: int, exception: str = "") -> str:

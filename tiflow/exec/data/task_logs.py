@@ -77,6 +77,13 @@ class TaskLogs:
         self._kept: deque[tuple[LogKey, BoundedLog | None, int]] = deque()  #: oldest first, with files and sizes
         self._kept_bytes = 0
 
+    def output_of(self, task: Assignment, index: int) -> "AttemptOutput":
+        """Return the output of an attempt. Another process may have written to it, before the attempt has begun."""
+        output = self.unended.get((task.job_uid, index, task.attempt))
+        if output is None or output.fence != task.fence:
+            return AttemptOutput(self, task, index)
+        return output
+
     def end_of(self, task: Assignment, index: int) -> list[LogEnd]:
         """Return the end of the log of an attempt that has not ended, or no end if the task has printed nothing."""
         output = self.unended.get((task.job_uid, index, task.attempt))
@@ -183,6 +190,7 @@ class AttemptOutput:
 
     def __init__(self, logs: TaskLogs, task: Assignment, index: int) -> None:
         self.key = task.job_uid, index, task.attempt
+        self.fence = task.fence
         self.streams: dict[str, _Stream] = {}  #: each is added by its first write
         self.has_printed = False  #: whether there is more than the traceback, which the masters keep anyway
         self.traceback = ""  #: kept only for the feed, which shows it together with the failure

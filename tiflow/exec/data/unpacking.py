@@ -11,7 +11,7 @@ import os
 import time
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from itertools import groupby
 from typing import TypeAlias
 
@@ -56,13 +56,6 @@ def unpack(files: Sequence[Packed], directory: str, reserve_bytes: int) -> None:
         room = _Room(directory, sum(map(_disk_bytes, files)), reserve_bytes)
         with room.claimed(files[0][0]):
             _unpack(files, directory, room)
-
-
-def room_for(files: Sequence[Packed], directory: str, reserve_bytes: int) -> AbstractContextManager[None]:
-    """Claim the disk space for a copy of unpacked files, which the block makes. Raises OSError."""
-    if not files:
-        return nullcontext()
-    return _Room(directory, sum(map(_disk_bytes, files)), reserve_bytes).claimed(files[0][0])
 
 
 def lack_of_room(needed_bytes: int, free_bytes: int) -> str:
@@ -147,6 +140,11 @@ def _unpack(files: Sequence[Packed], directory: str, room: _Room) -> None:
 def mark_end(directory: str) -> None:
     """Record that unpacking is over, so any later change in the directory comes from a task. Raises OSError."""
     _touch_at_next_tick(f"{directory}.unpacked")
+
+
+def unmark_end(directory: str) -> None:
+    """Undo `mark_end`. Raises OSError."""
+    os.unlink(f"{directory}.unpacked")
 
 
 def end_ns(directory: str) -> int | None:

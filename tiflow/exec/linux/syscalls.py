@@ -10,7 +10,6 @@ from tiflow.exec.linux.recipes import Instruction, instruction
 _PR_SET_NO_NEW_PRIVS = 38
 _CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)  #: version 3, this process
 CAP_SYS_ADMIN = 21
-FOR_SETNS = 1 << CAP_SYS_ADMIN | 1 << 18  #: entering a mount namespace also needs CAP_SYS_CHROOT
 #: capabilities that can bypass the sandbox: DAC_READ_SEARCH, SYS_MODULE, SYS_RAWIO, SYS_PTRACE, SYS_ADMIN, SYS_BOOT,
 #: MKNOD, MAC_OVERRIDE, MAC_ADMIN, PERFMON, BPF, CHECKPOINT_RESTORE
 ESCAPING = sum(1 << bit for bit in (2, 16, 17, 19, CAP_SYS_ADMIN, 22, 27, 32, 33, 38, 39, 40))
@@ -34,10 +33,9 @@ def capabilities() -> int:
     return int(procs.read("/proc/self/status").partition(b"CapEff:")[2].split()[0], 16)
 
 
-def only_capabilities(bits: int, *, dormant: int = 0) -> Instruction:
+def only_capabilities(bits: int) -> Instruction:
     """Return the instruction that drops all other capabilities. With NO_NEW_PRIVILEGES, not even a program that root
-    executes gets them back. The `dormant` ones have no effect until the process raises them again."""
+    executes gets them back."""
     high, low = divmod(bits, 1 << 32)
-    permitted_high, permitted_low = divmod(bits | dormant, 1 << 32)
-    sets = struct.pack("6I", low, permitted_low, 0, high, permitted_high, 0)
+    sets = struct.pack("6I", low, low, 0, high, high, 0)
     return instruction(recipes.capset, _CAPABILITY_HEADER, sets)

@@ -357,6 +357,7 @@ class LeaderSession:
         self._context.progress.resend_all()
         self._context.usage.resend()
         self._step_calls.resend_all()
+        self._runner.ready_apps.report_all()
         if is_new:
             self._spool.begin(self._last_hello())
         self._context.supervisor.set_final_report(
@@ -511,7 +512,8 @@ class LeaderSession:
         beat.lease_left_ms = math.ceil(self._lease_left_s() * 1_000)
         beat.certificate_due_ms = self._certificate_due_ms
         beat.full_projects.extend(self._context.disk_space.full_projects)
-        preparing = self._runner.preparer.activities() | self._runner.gpu_gate.activities()
+        beat.apps.extend(self._runner.ready_apps.take_report())
+        preparing = self._runner.preparer.activities() | self._runner.start_gate.activities()
         if preparing:
             beat.preparing.update(preparing)
         usage = self._context.usage.take()
@@ -604,7 +606,7 @@ class LeaderSession:
                 self._on_change()
             case "deleted" if message.deleted.secrets:
                 self._runner.workers.end_with_secrets(set(message.deleted.secrets))
-                self._runner.warm_ups.cancel_with_secrets(message.deleted.secrets)
+                self._runner.ready_apps.cancel_with_secrets(message.deleted.secrets)
             case "deleted":
                 self._job_data.remove(list(message.deleted.job_uids))
                 if message.deleted.lists_store:
@@ -612,8 +614,6 @@ class LeaderSession:
                 self._job_data.remove_results(list(message.deleted.results))
             case "ended":
                 self._runner.workers.end_jobs(list(message.ended.job_uids))
-                self._runner.workers.supersede(set(message.ended.programs))
-                self._runner.warm_ups.cancel_versions(message.ended.programs)
             case "warm_up":
                 self._warm_up(message.warm_up)
             case "expired":
@@ -655,12 +655,13 @@ class LeaderSession:
 
     def _warm_up(self, message: pb.WarmUp) -> None:
         self._check_term(message.term)
-        try:
-            assignment = convert.assignment(message.assignment, self._secret_files)
-        except errors.InvalidArgument as error:
-            log.info("warm_up_failed", function=message.assignment.job_id, reason=str(error))
-            return
-        self._runner.warm_ups.begin(assignment, message.old_versions)
+        assignments = []
+        for one in message.assignments:
+            try:
+                assignments.append(convert.assignment(one, self._secret_files))
+            except errors.InvalidArgument as error:
+                log.info("warm_up_failed", function=one.job_id, reason=str(error))
+        self._runner.ready_apps.follow(message.app, message.version, assignments)
 
     def _check_term(self, term: int) -> None:
         """Disconnect from a stale leader: a newer one may have made other decisions."""

@@ -10,7 +10,8 @@ from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, unpacking
 from tiflow.spec.data.packs import Pack
-from tiflow.spec.model import Command
+from tiflow.spec.deployed.apps import sharing_app
+from tiflow.spec.model import Blob, Command
 
 
 class TaskFiles:
@@ -57,15 +58,17 @@ class TaskFiles:
 
 
 def _can_reuse_copy(assignment: Assignment, other: Assignment) -> bool:
-    """A workflow keeps its own copy while its steps run, so a step needs another one."""
+    """A workflow keeps its own copy while its steps run, so a step needs another one, unless they share it."""
+    if sharing_app(assignment.spec) and sharing_app(other.spec):
+        return _common_packs(assignment) == _common_packs(other)
     if not other.packs or other.job_uid != assignment.job_uid:
         return False
     return other.spec.is_workflow == assignment.spec.is_workflow
 
 
+def _common_packs(assignment: Assignment) -> list[Blob]:
+    return [one.blob for one in assignment.spec.attachments if one.role == "pack" and not one.stop]
+
+
 def _common_bytes(assignment: Assignment) -> int:
-    size_bytes = 0
-    for attachment in assignment.spec.attachments:
-        if attachment.role == "pack" and not attachment.stop:
-            size_bytes += attachment.blob.size_bytes
-    return size_bytes
+    return sum(blob.size_bytes for blob in _common_packs(assignment))

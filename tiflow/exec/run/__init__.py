@@ -13,9 +13,9 @@ routes the supervisor's events to the driver that owns the child. Drivers tell t
     fork_servers        starts and ends the processes that import a program once for all its workers
     worker_process      the agent's end of one worker process: its socket, shared memory and output
     inherited_variables chooses the environment variables that tasks get from the executor
-    gpu_gate            frees the devices of a batch before it starts, and reports tasks that find no device
+    start_gate          holds a batch back until its GPUs are free, or until a process is warm
     process_leases      tells the supervisor which processes have long leases
-    warm_ups            starts the fork server of an app's new version before its first call
+    ready_apps          keeps a fork server for the current version of each app that runs here
     pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader
     durable_results     copies a durable result to two machines before its task is reported

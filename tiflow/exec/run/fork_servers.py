@@ -1,8 +1,10 @@
 """The agent's end of the fork servers (`tiflow.exec.worker.fork_server`), which import a program only once.
 
 A fork server is only a cache. No call runs in it, and a worker that gets no fork imports the program itself. A server
-is asked to exit only after its last worker, because its exit functions may remove what the workers need. Its sandbox
-stays that long even if it dies, because the workers' modules were imported from there.
+is asked to exit only after its last worker, because its exit functions may remove what the workers need.
+
+A server without workers exits after `keep_warm`, unless it is *kept* for the current version of an app
+(`ready_apps`).
 """
 
 import asyncio
@@ -11,7 +13,7 @@ import math
 import os
 import signal
 import socket
-from collections.abc import Callable, Collection, Set
+from collections.abc import Callable, Collection, Iterable, Set
 from contextlib import suppress
 
 import structlog
@@ -28,11 +30,13 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import batch_variables, identity_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
+from tiflow.exec.sandboxes.pool import Sandbox, SandboxGroup, SandboxPool
 from tiflow.exec.supervisor.protocol import StartForkServer
 from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
 from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
-from tiflow.spec.deployed.apps import DESCRIBE_APP
+from tiflow.spec import names
+from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, sharing_app
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Python
 
@@ -40,7 +44,7 @@ RETRY_S = 60.0  #: how long workers import a program themselves after its server
 FORK_S_MAX = 30.0  #: a server is taken to hang if a worker has not started after this time
 START_S_MAX = 120.0  #: a worker that has not started this long after the end of its server hangs, too
 REFUSALS_MAX = 256
-UNUSED_MAX = 8  #: servers without workers
+UNUSED_MAX = 8  #: servers without workers that are not kept
 NOT_FORKED = (
     "tiflow: each new worker process must import your code again, because the imports or `setup` have left {}; "
     "create it on first use instead"
@@ -58,13 +62,16 @@ class ServerProcess:
         self.token = token
         self.assignment = replace(run.assignment, items=())
         self.key: object = _key(run.assignment)  #: None once it must fork no further workers
-        self.sandbox = context.sandboxes.take_for_server()
+        sandboxes = context.sandboxes
+        self.sandbox = shared_sandbox(sandboxes, run.assignment) or sandboxes.take_for_server(run.assignment.project)
         #: With the time since which each could have started; oldest first. Some may wait for the imports.
         self.workers: dict[WorkerProcess, float] = {}
         self.started_s = now()
         self.idle_until_s = 0.0  #: when it exits if it has no workers
         self.keep_warm_s_max = math.inf
         self.kill_at_s = math.inf  #: finite once it was asked to exit
+        self.is_kept = False  #: whether it stays without workers, and is replaced if it ends unexpectedly
+        self.has_had_workers = False
         self.is_loading = True
         self.has_exited = False
         self.resident_bytes = 0
@@ -98,6 +105,11 @@ class ServerProcess:
         if self.is_loading:
             return now() > self.started_s + LOAD_S_MAX
         return bool(self.late_workers(FORK_S_MAX))
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a new worker would be forked at once."""
+        return self.key is not None and not self.is_loading
 
     def late_workers(self, limit_s: float) -> list[WorkerProcess]:
         return [
@@ -165,9 +177,33 @@ class ForkServers:
 
     def __init__(self, context: ExecutorContext) -> None:
         self.by_token: dict[str, ServerProcess] = {}  #: including the dead servers that still have workers
+        self.on_lost: Callable[[str], None] = lambda app: None  #: called when a kept server has ended
         self._context = context
         self._numbers = itertools.count(1)
         self._refusals: list[tuple[object, float]] = []  #: the keys that get no server, and until when
+
+    def can_fork(self, assignment: Assignment) -> bool:
+        """Whether the workers of an assignment come from a fork server, as far as is known before its imports."""
+        return _wants_forks(assignment) and not self._obstacle(assignment)
+
+    def _obstacle(self, assignment: Assignment) -> str:
+        """Return why a fork could not have the sandbox that an ordinary worker has, or ""."""
+        spec, sandboxes = assignment.spec, self._context.sandboxes
+        if spec.image:
+            return "the tasks run in an image"
+        if spec.resources.get("gpu"):
+            return "the tasks use GPUs"
+        if not sandboxes.has_groups:
+            return "sandbox.task-uids or the level strict isolates each worker"
+        if sandboxes.policy.pids:
+            return "before Linux 6.12, the level basic gives each worker its own pid namespace"
+        if sharing_app(spec):
+            return ""
+        if spec.files is not None:
+            return "each worker needs its own copy of the files; an app of release 0.2 must be deployed again"
+        if sandboxes.policy.has_own_tmp:
+            return "each worker has its own /tmp"
+        return ""
 
     def server_for(self, run: Run) -> ServerProcess | None:
         """Return the server for the worker of a batch, and start it if necessary. None: the worker must import."""
@@ -179,7 +215,7 @@ class ForkServers:
             return None
         server = next((one for one in self.by_token.values() if one.key == key), None)
         if server is None:
-            obstacle = self._context.settings.forks.obstacle_for(assignment.spec)
+            obstacle = self._obstacle(assignment)
             if obstacle:
                 self._refuse(assignment, obstacle, math.inf)
                 return None
@@ -188,12 +224,26 @@ class ForkServers:
         server.keep_warm(assignment.spec.keep_warm_ms / 1_000)
         return server
 
-    def warm(self, run: Run) -> None:
-        """Start or keep the server of a version that has become current."""
-        server = self.server_for(run)
+    def keep(self, assignment: Assignment) -> ServerProcess | None:
+        """Start or keep the server of a prepared assignment that has no call. Raises OSError."""
+        server = self.server_for(Run(0, 0, assignment, assignment.start, assignment.stop, ()))
         if server is not None:
+            server.is_kept = True
             server.keep_warm_s_max = math.inf  # a rollback may find the server of a superseded version
-            server.keep_warm(run.assignment.spec.keep_warm_ms / 1_000)
+        return server
+
+    def keep_only(self, app: str, assignments: Iterable[Assignment]) -> list[Assignment]:
+        """Keep the running servers of these assignments, and no others of the app. Return the other assignments."""
+        own = [server for server in self.by_token.values() if app_of(server.assignment) == app]
+        for server in own:
+            server.is_kept = False
+        missing = []
+        for assignment in assignments:
+            if any(server.key == _key(assignment) for server in own):
+                self.keep(assignment)
+            else:
+                missing.append(assignment)
+        return missing
 
     def _refuse(self, assignment: Assignment, reason: str, for_s: float) -> None:
         log.info("workers_import_separately", job=assignment.job_id, reason=cut(reason))
@@ -202,7 +252,7 @@ class ForkServers:
 
     def _give_up(self, server: ServerProcess, reason: str, for_s: float = RETRY_S) -> None:
         if server.key is not None:
-            server.key = None
+            server.key, server.is_kept = None, False
             self._refuse(server.assignment, reason, for_s)
 
     def _on_report(self, server: ServerProcess, report: LoadReport) -> None:
@@ -210,7 +260,8 @@ class ForkServers:
             self._give_up(server, f"the imports have left {report.obstacle}", math.inf)
             server.end()
         elif report.error:
-            self._give_up(server, report.error)
+            # Without a call, the imports have had no token. So they may well succeed for the first call.
+            self._give_up(server, report.error, RETRY_S if server.has_had_workers else 0.0)
             server.end()
 
     # ---- ends of workers
@@ -236,15 +287,28 @@ class ForkServers:
     def running(self) -> list[ServerProcess]:
         return [server for server in self.by_token.values() if server.kill_at_s == math.inf and not server.has_exited]
 
-    def unused(self) -> list[ServerProcess]:
-        """Return the servers that have no workers and are not exiting, in the order in which they would expire."""
-        return sorted((one for one in self.running() if not one.workers), key=lambda one: one.idle_until_s)
+    def unused(self, *, are_kept: bool) -> list[ServerProcess]:
+        """Return the servers that have no workers and are not exiting, the least recently used one first."""
+        found = [server for server in self.running() if not server.workers and server.is_kept == are_kept]
+        return sorted(found, key=lambda server: server.idle_until_s)
 
-    def supersede(self, versions: Set[str], keep_warm_s: float) -> None:
+    def evict(self, server: ServerProcess) -> None:
+        """End a server whose memory is needed. The next call of its app starts a new one."""
+        log.info("fork_server_evicted", throttle="fork_server_evicted", app=app_of(server.assignment))
+        server.is_kept = False
+        server.end()
+
+    def supersede(self, app: str, version: str, keep_warm_s: float) -> None:
         for server in self.by_token.values():
-            if _work(server.assignment).program.id in versions:
+            if app_of(server.assignment) == app and work_of(server.assignment).program.id != version:
+                server.is_kept = False
                 server.keep_warm_s_max = keep_warm_s
                 server.keep_warm(0.0)
+
+    def retire_with_group(self, group: SandboxGroup) -> None:
+        for server in self.by_token.values():
+            if server.sandbox.group is group:
+                server.key, server.is_kept = None, False
 
     def retire_with_secrets(self, names: Set[str]) -> None:
         for server in self.by_token.values():
@@ -253,20 +317,23 @@ class ForkServers:
 
     def retire_with_jobs(self, uids: Collection[int]) -> None:
         for server in self.by_token.values():
-            if server.assignment.job_uid in uids and not _work(server.assignment).program.id:
+            if server.assignment.job_uid in uids and not work_of(server.assignment).program.id:
                 server.key = None
 
     def trim(self) -> None:
         """End the servers that are no longer needed, or that hang. Call this periodically."""
-        unused = self.unused()
+        unused = self.unused(are_kept=False)
         for server in unused:
             if server.key is None or server.idle_until_s <= now() or server in unused[:-UNUSED_MAX]:
+                server.end()
+        for server in self.unused(are_kept=True):
+            if server.key is None:
                 server.end()
         for server in list(self.by_token.values()):
             if server.has_exited:
                 for worker in server.late_workers(START_S_MAX):
                     self._context.supervisor.signal(worker.token, signal.SIGKILL)  # see `has_failed_to_fork`
-                if not server.sandbox.fork_count:  # the output files of a dead worker may still be collected
+                if not server.workers:
                     self._remove(server)
             elif server.kill_at_s <= now():
                 self._context.supervisor.release_child(server.token)
@@ -276,8 +343,9 @@ class ForkServers:
 
     async def end_unused(self) -> None:
         """Let the servers without workers exit, and wait until they have exited or their grace period has passed."""
-        for server in self.unused():
-            server.end()
+        for server in self.running():
+            if not server.workers:
+                server.end()
         for server in list(self.by_token.values()):
             while not server.has_exited and now() < server.kill_at_s < math.inf:  # noqa: ASYNC110  once, at the end
                 await asyncio.sleep(0.01)
@@ -286,7 +354,11 @@ class ForkServers:
         server = self.by_token[token]
         if server.is_loading:
             self._give_up(server, "the fork server ended during the imports")
+        # a server that exits by itself soon after its imports would be started again and again
+        is_unstable = server.key is not None and not server.has_had_workers and now() < server.started_s + RETRY_S
         server.note_exit()
+        if server.is_kept and not is_unstable:
+            self.on_lost(app_of(server.assignment))
 
     def _remove(self, server: ServerProcess) -> None:
         del self.by_token[server.token]
@@ -299,26 +371,51 @@ class ForkServers:
             server.workers.clear()
             server.note_exit()
             self._remove(server)
+            if server.is_kept:
+                self.on_lost(app_of(server.assignment))
 
 
-def _work(assignment: Assignment) -> Python:
+def work_of(assignment: Assignment) -> Python:
     work = assignment.spec.work
     assert type(work) is Python
     return work
 
 
+def app_of(assignment: Assignment) -> str:
+    """Return the key of the app whose code an assignment runs or checks; "" if there is none."""
+    work, app = assignment.spec.work, assignment.spec.env.get(APP_VARIABLE)
+    if not (app and type(work) is Python and work.program.is_deployed):
+        return ""
+    return names.key_of(assignment.project, sharing_app(assignment.spec) or app)
+
+
+def is_check(assignment: Assignment) -> bool:
+    """Whether an assignment checks a new version of an app."""
+    work = assignment.spec.work
+    return type(work) is Python and work.function == DESCRIBE_APP
+
+
+def shared_sandbox(sandboxes: SandboxPool, assignment: Assignment) -> Sandbox | None:
+    """Return a sandbox in the shared directories of an app, or None if the tasks need private directories."""
+    app = sharing_app(assignment.spec)
+    if not (app and sandboxes.has_groups):
+        return None
+    content = work_of(assignment).program.id, assignment.packs
+    return sandboxes.take_for_app(assignment.project, app, content, has_image=assignment.container is not None)
+
+
 def _wants_forks(assignment: Assignment) -> bool:
-    spec, work = assignment.spec, _work(assignment)
+    spec, work = assignment.spec, work_of(assignment)
     if spec.gang or any(pack.stop for pack in assignment.packs):  # the imports may read a task's rank or its inputs
         return False
     if work.program.is_deployed:
-        return work.fork != "never" and work.function != DESCRIBE_APP  # the check of a deploy observes the imports
+        return work.fork != "never" and not is_check(assignment)  # the check of a deploy observes the imports
     return bool(spec.recycle_after)
 
 
 def _key(assignment: Assignment) -> object:
     """Return everything that affects the imports. Equal keys share a server."""
-    spec, work = assignment.spec, _work(assignment)
+    spec, work = assignment.spec, work_of(assignment)
     script = None
     if not work.program.is_deployed:  # only an app lists the modules of all its functions
         code = work.function if work.functions else work.function.partition(":")[0]

@@ -73,8 +73,9 @@ class PythonDriver(Driver[WorkerProcess]):
     def poll(self, *, blocks: bool = False) -> list[Action]:
         actions: list[Action] = []
         for slot, worker in list(self.busy.items()):
-            worker.announce_step()
-            actions += self._read_ends(slot, blocks=blocks)
+            if slot in self.busy:  # its batch may have been withdrawn
+                worker.announce_step()
+                actions += self._read_ends(slot, blocks=blocks)
         return actions
 
     def count_ended(self, slot: int, number: int) -> int:
@@ -101,6 +102,16 @@ class PythonDriver(Driver[WorkerProcess]):
         """Handle a notification that tasks of a worker process may have ended."""
         if worker.run is not None and self.busy.get(worker.run.slot) is worker:
             self._perform(self._read_ends(worker.run.slot))
+        elif worker in self.workers.warming and worker.memory.is_done:
+            self.workers.put_back(worker)
+            self._perform(self._spare_an_import(worker))
+
+    def _spare_an_import(self, idle: WorkerProcess) -> list[Action]:
+        """Let a batch that waits for an import start again, so that it gets the idle process."""
+        run = self.workers.withdraw_for(idle)
+        if run is None:
+            return []
+        return self._agent.batch_ended(run.slot, run.number, now())
 
     def _read_ends(self, slot: int, *, blocks: bool = False, has_exited: bool = False) -> list[Action]:
         """Pass the outcomes in the shared memory of a worker process to the agent."""
@@ -125,6 +136,8 @@ class PythonDriver(Driver[WorkerProcess]):
             agent.moved_on(slot, run.number)
         if done and not worker.holds_back_ends:
             self.workers.put_back(self.busy.pop(slot))
+            if self.workers.importing and not has_exited:  # first, because that batch is older than the next one
+                actions += self._spare_an_import(worker)
             actions += agent.batch_ended(slot, run.number, now())
         return actions
 
@@ -223,7 +236,7 @@ class PythonDriver(Driver[WorkerProcess]):
             isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.memory.has_started
         )
         error = kill_reason or self._describe_death(end)
-        if kill_reason:
+        if kill_reason and not worker.sandbox.group:
             await asyncio.to_thread(clear, worker.sandbox.work_dir)  # its files are not kept
         write_log = log.debug if worker.stopping else log.warning
         write_log("worker_died", slot=run.slot, error=error, job=run.assignment.job_id, task=running)

@@ -28,11 +28,11 @@ from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
 from tiflow.exec.run.driver import Driver, Position, Process, RunningTasks
 from tiflow.exec.run.durable_results import ResultCopies
-from tiflow.exec.run.gpu_gate import DeviceGate
 from tiflow.exec.run.process_leases import ProcessLeases
 from tiflow.exec.run.python import PythonDriver
+from tiflow.exec.run.ready_apps import ReadyApps
 from tiflow.exec.run.shared_driver import SharedDriver
-from tiflow.exec.run.warm_ups import WarmUps
+from tiflow.exec.run.start_gate import StartGate
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.supervisor.protocol import (
     ChildEnded,
@@ -76,9 +76,9 @@ class AgentRunner:
         self._agent.probes.read_step = self._python_driver.timed_step
         self._agent.probes.read_log_end = context.task_logs.end_of
         self._agent.probes.hold_prefetched = self._python_driver.hold_prefetched
-        self.gpu_gate = DeviceGate(context, self.workers, self._started_slots)
-        self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.gpu_gate.secure)
-        self.warm_ups = WarmUps(context, self.preparer, self.workers)
+        self.start_gate = StartGate(context, self.workers, self._started_slots)
+        self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.start_gate.secure)
+        self.ready_apps = ReadyApps(context, self.preparer, self.workers)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
         self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed
@@ -115,7 +115,7 @@ class AgentRunner:
             self._is_warm = True
             for driver in self._drivers:
                 driver.warm_up()
-        gate = self.gpu_gate
+        gate = self.start_gate
         waiting = deque(actions)
         if gate.held and not agent.executor_lease.is_killing:
             waiting.extendleft(reversed(gate.retry()))
@@ -127,7 +127,7 @@ class AgentRunner:
                     driver = self._driver_for(run.assignment)
                     if run.slot >= 0:
                         self._slot_drivers[run.slot] = driver
-                    if run.devices and not gate.admit(run):
+                    if (run.devices or self.workers.warming) and not gate.admit(run):
                         continue
                     waiting += driver.start(run)
                     if "memory" in run.assignment.spec.resources:
@@ -223,7 +223,7 @@ class AgentRunner:
         self.perform(self._agent.all_killed(now()))
 
     async def _kill_children(self) -> None:
-        self.warm_ups.cancel(lambda _: True)
+        self.ready_apps.cancel_all()
         await self._supervisor.kill_all()
         self._is_warm = False
         for driver in self._drivers:
@@ -339,4 +339,4 @@ class AgentRunner:
 
     def _assignments_in_use(self) -> list[Assignment]:
         """Return the assignments whose files a task or a worker process may use."""
-        return self._agent.leases.assignments() + self.workers.assignments() + list(self.warm_ups.preparing.values())
+        return self._agent.leases.assignments() + self.workers.assignments() + self.ready_apps.preparing()

@@ -6,6 +6,10 @@ Clean processes are forked in advance, so that the first task of a program start
 the modules of its program, and runs the program's next batch in any slot.
 The workers of apps, and of tasks with `recycle_after`, come from `fork_servers` instead of the clean processes.
 
+A batch does not wait for the imports of a new process once another process of its program has become idle. The new
+process then gives up the batch, and is *warming* until its imports have ended. It takes no slot meanwhile, so
+`start_gate` holds back as many later batches as there are warming processes, instead of starting further imports.
+
 A process is bound to a single job, and exits when that job ends, if the job has no program id or if its tasks have
 left child processes or threads running.
 
@@ -18,19 +22,29 @@ import contextlib
 import os
 import socket
 from collections.abc import Callable, Collection, Set
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import structlog
 from msgspec.structs import replace
 
-from tiflow.exec.agent.actions import Assignment, Perform, Run, Stage
+from tiflow.exec.agent.actions import Assignment, Perform, Run
+from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.agent.gpu_choice import Share, Warm
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux import capacity
 from tiflow.exec.linux.procs import now
-from tiflow.exec.run.fork_servers import ForkServers, ServerProcess, import_settings
+from tiflow.exec.run.fork_servers import (
+    ForkServers,
+    ServerProcess,
+    app_of,
+    import_settings,
+    is_check,
+    shared_sandbox,
+    work_of,
+)
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.sandboxes.pool import Sandbox, SandboxGroup
 from tiflow.exec.supervisor.protocol import StartFork, StartWorker
 from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.model import Python
@@ -51,6 +65,11 @@ class _KillTimer(NamedTuple):
     handle: asyncio.Handle
 
 
+class UseListener(Protocol):
+    def __call__(self, assignment: Assignment, *, is_first_fork: bool) -> None:
+        """Called for each new process of an app. `is_first_fork` means that its fork server has had no worker yet."""
+
+
 class WorkerPool:
     """The worker processes of an executor. `on_ends` is called when a process may have new Ends to read."""
 
@@ -59,6 +78,11 @@ class WorkerPool:
         self.servers = ForkServers(context)
         self.processes: dict[str, WorkerProcess] = {}  #: the processes in all states, by token
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
+        #: The processes with a batch that may still be importing their program, oldest first. The values mean
+        #: nothing.
+        self.importing: dict[WorkerProcess, None] = {}
+        self.warming: dict[WorkerProcess, float] = {}  #: with the time at which each is taken to hang
+        self.on_use: UseListener = lambda assignment, is_first_fork: None
         self._context = context
         self._supervisor = context.supervisor
         self._slots = context.agent.slots.count
@@ -88,10 +112,27 @@ class WorkerPool:
         process.may_park = assignment.attempt > 1 and self._has_room_to_park(assignment)
         return process
 
-    def warm(self, assignment: Assignment) -> None:
-        """Start the fork server of a prepared assignment that has no call, if its workers can be forked."""
-        if now() < self._context.agent.executor_lease.until and not self._context.agent.executor_lease.is_killing:
-            self.servers.warm(Run(0, 0, assignment, assignment.start, assignment.stop, ()))
+    def withdraw_for(self, idle: WorkerProcess) -> Run | None:
+        """Take the oldest batch that an idle process could run from an importing process, and return that batch."""
+        for process in list(self.importing):
+            run = process.run
+            if run is None or process.memory.has_loaded:
+                del self.importing[process]
+            elif process.key == idle.key and idle in self._idle_for(run.assignment, idle.key) and process.withdraw():
+                del self.importing[process], self.busy[run.slot]
+                self.warming[process] = now() + LOAD_S_MAX
+                return run
+        return None
+
+    def warming_for(self, assignment: Assignment) -> set[WorkerProcess]:
+        """Return the warming processes that could run an assignment, or none if an idle process can run it now."""
+        key = _key(assignment)
+        if assignment.spec.gang or is_check(assignment) or self._idle_for(assignment, key):
+            return set()
+        found = {process for process in self.warming if process.key == key and not process.is_retired}
+        if work_of(assignment).program.id:
+            return found
+        return {process for process in found if process.job_uid == assignment.job_uid}
 
     def _has_room_to_park(self, assignment: Assignment) -> bool:
         spec = assignment.spec
@@ -109,13 +150,13 @@ class WorkerPool:
 
     def can_run(self, process: WorkerProcess, assignment: Assignment) -> bool:
         """Whether a process that is running calls can also accept the calls of another assignment."""
-        is_current = not (process.has_old_secret or process.stopping)
+        is_current = not (process.is_retired or process.stopping)
         return is_current and process.key == _key(assignment) and assignment.gid in (0, process.sandbox.gid)
 
     def _idle_for(self, assignment: Assignment, key: object) -> list[WorkerProcess]:
         """Return the idle processes that can run the tasks of an assignment, the most recently used one first."""
         # The check of a deploy must observe the imports, without the threads and connections of earlier calls.
-        work = assignment.spec.work
+        work = assignment.spec.work  # `is_check` is written out, because each call passes here
         if assignment.spec.gang or (type(work) is Python and work.function == DESCRIBE_APP):
             return []
         now_s, found = now(), []
@@ -159,14 +200,22 @@ class WorkerPool:
                 self._kill_later(token, EVICTION_S, "a task needed its GPU")
 
     def _take_new(self, run: Run) -> WorkerProcess:
+        assignment, sandboxes = run.assignment, self._context.sandboxes
         server = self.servers.server_for(run)
-        if server is None:
-            process = self._take_clean(run.assignment)
+        if app_of(assignment):
+            self.on_use(assignment, is_first_fork=server is not None and not server.has_had_workers)
+        sandbox = sandboxes.take_for_fork(server.sandbox) if server else shared_sandbox(sandboxes, assignment)
+        if sandbox is None:
+            process = self._take_clean(assignment)
             self.refill()
-            return process
-        if self._clean:  # an executor that only runs apps does not need them
-            self._end(self._clean.pop())
-        return self._fork(server=server)
+        else:
+            if self._clean:  # an executor that only runs apps does not need them
+                self._end(self._clean.pop())
+            process = self._fork(assignment, sandbox, server)
+        # A process keeps its GPUs, and the leader names the process of calls that run side by side.
+        if not (run.devices or assignment.worker or (server is not None and server.is_ready)):
+            self.importing[process] = None
+        return process
 
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
         while self._clean and not self._clean[0].sandbox.exists:  # it was forked while the disk was full
@@ -186,17 +235,23 @@ class WorkerPool:
         while len(self._clean) < self._slots:
             self._clean.append(self._fork())
 
-    def _fork(self, assignment: Assignment | None = None, server: ServerProcess | None = None) -> WorkerProcess:
+    def _fork(
+        self,
+        assignment: Assignment | None = None,
+        sandbox: Sandbox | None = None,
+        server: ServerProcess | None = None,
+    ) -> WorkerProcess:
         self.forked += 1
-        token, sandboxes = f"w{self.forked}", self._context.sandboxes
-        sandbox = sandboxes.take(token) if server is None else sandboxes.take_for_fork(server.sandbox)
+        token = f"w{self.forked}"
+        sandbox = sandbox or self._context.sandboxes.take(token)
         process = WorkerProcess(self._context, token, self._on_ends, self.step_calls, self._perform, sandbox)
         self.processes[token] = process
         start, fds = self._supervisor.start_worker, process.child_fds
         if server is not None:
             process.server = server.token
             server.workers[process] = now()
-            start(StartFork(token, sandbox.spec, server.token, server.sandbox.path), [*fds, server.orders.fileno()])
+            server.has_had_workers = True
+            start(StartFork(token, sandbox.spec, server.token), [*fds, server.orders.fileno()])
         elif assignment is None:
             start(StartWorker(token, sandbox.spec), fds)
         else:
@@ -209,10 +264,13 @@ class WorkerPool:
     def put_back(self, process: WorkerProcess) -> None:
         """Let a process become idle, or exit if it must be recycled."""
         process.end_batch()
+        if self.importing or self.warming:
+            self.importing.pop(process, None)
+            self.warming.pop(process, None)
         if process.parked_job:  # an earlier attempt may have been parked too, if this one did not get its process
             self._end_idle(lambda other: other.parked_job == process.parked_job)
         if process.must_recycle or (process.bound_job and (process.has_job_ended or process.ends_job)):
-            if process.server and process.memory.stage < Stage.RUNNING and not process.stopping:
+            if process.server and not process.memory.has_loaded and not process.stopping:
                 self.servers.note_outdated(process)
             self._end(process)
             return
@@ -231,24 +289,42 @@ class WorkerPool:
             if process.job_uid in uids:
                 process.has_job_ended = True
 
-    def supersede(self, versions: Set[str]) -> None:
-        """Let the worker processes of these versions of apps exit soon after their last call."""
-        if not versions:
-            return
-        self.servers.supersede(versions, SUPERSEDED_S)
+    def supersede(self, app: str, version: str, *, includes_checks: bool) -> None:
+        """Let the processes of all versions of an app except this one exit soon after their last call.
+
+        Without `includes_checks`, spare the processes that have checked a version, which may soon become current."""
+        self.servers.supersede(app, version, SUPERSEDED_S)
         for process in self.processes.values():
-            work = process.assignment and process.assignment.spec.work
-            if isinstance(work, Python) and work.program.id in versions:
+            first = process.assignment
+            if first is None or app_of(first) != app or work_of(first).program.id == version:
+                continue
+            if includes_checks or not is_check(first):
                 process.is_superseded = True
                 process.idle_until_s = min(process.idle_until_s, now() + SUPERSEDED_S)
 
     def end_with_secrets(self, names: Set[str]) -> None:
         """End the worker processes that have one of these secrets. Busy processes complete their batch first."""
-        for process in self.processes.values():
-            if process.assignment is not None and not names.isdisjoint(process.assignment.spec.secrets.values()):
-                process.has_old_secret = True
         self.servers.retire_with_secrets(names)
-        self._end_idle(lambda process: process.has_old_secret)
+        self._retire(lambda process, first: not names.isdisjoint(first.spec.secrets.values()))
+
+    def end_group(self, group: SandboxGroup) -> None:
+        """End the processes of a group, so that its files are removed. Busy processes complete their batch first."""
+        self._context.sandboxes.retire(group)
+        self.servers.retire_with_group(group)
+        self._retire(lambda process, first: process.sandbox.group is group)
+
+    def _retire_checks(self) -> None:
+        """The process that has checked a deploy serves calls only until a fork server has the same version."""
+        forked = {_version_of(server.assignment) for server in self.servers.by_token.values() if server.is_ready}
+        if forked:
+            self._retire(lambda process, first: is_check(first) and _version_of(first) in forked)
+
+    def _retire(self, condition: Callable[[WorkerProcess, Assignment], bool]) -> None:
+        """`condition` receives each process that has had a batch, and the assignment of its first batch."""
+        for process in self.processes.values():
+            if process.assignment is not None and condition(process, process.assignment):
+                process.is_retired = True
+        self._end_idle(lambda process: process.is_retired)
 
     def make_room(self) -> None:
         """End the least recently used idle processes until the rest fit beside the `memory` of the running tasks."""
@@ -266,10 +342,14 @@ class WorkerPool:
         return size_bytes
 
     def _evict_one(self) -> bool:
-        """End a fork server without workers, or else an idle process. Return whether there was any."""
-        unused = self.servers.unused()
+        """End the unused process that is missed least. Return whether there was any.
+
+        The fork servers of current versions go last, because they replace idle workers within milliseconds."""
+        unused = self.servers.unused(are_kept=False)
+        if not (unused or self._idle):
+            unused = self.servers.unused(are_kept=True)
         if unused:
-            unused[0].end()
+            self.servers.evict(unused[0])
         elif self._idle:
             self._end(self._idle.pop(0))
         else:
@@ -279,6 +359,10 @@ class WorkerPool:
     def trim(self) -> None:
         """End the idle processes whose `keep_warm` has passed or whose memory is needed. Call this periodically."""
         self._end_idle(lambda process: process.idle_until_s <= now())
+        self._retire_checks()
+        for process, hangs_at_s in self.warming.items():
+            if hangs_at_s <= now():
+                self._supervisor.release_child(process.token)
         self.servers.trim()
         used = [process for process in self.processes.values() if process.memory.resident_bytes]
         is_short = bool(used or self._idle or self.servers.by_token) and capacity.is_memory_short()
@@ -340,6 +424,8 @@ class WorkerPool:
         """Remove a process that has exited or could not be started. If it has a batch, the caller must close it."""
         token = process.token
         del self.processes[token]
+        self.importing.pop(process, None)
+        self.warming.pop(process, None)
         if process.server:
             self.servers.remove_worker(process)
         if token in self._ending:
@@ -369,10 +455,16 @@ class WorkerPool:
         self._refilling = None
         self.processes.clear()
         self.busy.clear()
+        self.importing.clear()
+        self.warming.clear()
         self._idle.clear()
         self._clean.clear()
         self._ending.clear()
         self._kill_timers.clear()
+
+
+def _version_of(assignment: Assignment) -> tuple[str, str]:
+    return assignment.project, work_of(assignment).program.id
 
 
 def _key(assignment: Assignment) -> object:

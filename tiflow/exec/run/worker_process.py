@@ -110,7 +110,9 @@ class WorkerProcess:
         self.parked_job = 0  #: uid of the workflow whose stack it has kept after its last batch, or 0
         self.has_job_ended = False  #: whether the job of its current batch has ended
         self.ends_job = False  #: whether that job ends with the batch
-        self.has_old_secret = False  #: whether one of its secrets was deleted or changed
+        self.is_retired = (
+            False  #: whether it gets no further batch, for example because one of its secrets has changed
+        )
         self.is_superseded = False  #: whether its app has another version now
         self.idle_until_s = 0.0  #: when it exits if it is still idle
         self.job_uid = 0  #: the job of its last batch
@@ -164,6 +166,18 @@ class WorkerProcess:
         if run.prefetched:
             parts += [tasks_of(one, identity_variables(one), self.sandbox.token_of(one)) for one in run.prefetched]
         self._send(_encode((template, parts)))
+
+    def withdraw(self) -> bool:
+        """Give up the batch, unless the process has loaded its first task. Return whether the batch was given up.
+
+        The process goes on loading, and then finishes its message."""
+        if self.stopping or not self.memory.withdraw_first_task():
+            return False
+        self._pipes.drain()
+        self._close_logs()
+        self._logs.clear()
+        self.run, self._prefetched = None, []
+        return True
 
     def move_on(self) -> bool:
         """Make the next prefetched call the current batch, if the process has ended this batch and moved on."""
@@ -269,7 +283,7 @@ class WorkerProcess:
     @property
     def must_recycle(self) -> bool:
         """Whether the process must be replaced after its batch."""
-        return self.has_old_secret or self.stopping or self.memory.must_recycle
+        return self.is_retired or self.stopping or self.memory.must_recycle
 
     @property
     def has_failed_to_fork(self) -> bool:
@@ -452,7 +466,7 @@ class WorkerProcess:
     def _output_of(self, run: Run, index: int) -> AttemptOutput:
         key = run.number, index
         if key not in self._logs:
-            self._logs[key] = AttemptOutput(self._context.task_logs, run.assignment, index)
+            self._logs[key] = self._context.task_logs.output_of(run.assignment, index)
         return self._logs[key]
 
     def _log_steps(self, run: Run, request: bytes) -> bytes:

@@ -5,7 +5,7 @@ time, and asks the supervisor to start a child in that sandbox. The supervisor l
 of all its descendants. The caller then moves the results out of the sandbox and releases it.
 
     confinement         at startup: turns the `[sandbox]` settings into a policy and a range of uids
-    pool                creates, reuses and removes sandboxes
+    pool                creates, reuses and removes sandboxes, and the groups in which the workers of an app run
     supervisor_client   starts the supervisor, sends it requests, and receives its events
 
 `SupervisorClient` also passes each renewal of the executor's lease to the supervisor, and kills a supervisor that

@@ -3,13 +3,18 @@
 The process cannot use any other part of the data directory. A sandbox holds one process at a time. If that process
 leaves the sandbox unchanged, and all tasks share a uid, the sandbox is reused, which saves building its mounts and
 rules again.
+
+The workers of an app can change each other's calls anyway, because each of them serves many calls. So their sandboxes
+are the *members* of one `SandboxGroup`, and share its directory. A fork server and its forks always form a group,
+because a fork cannot leave the restrictions of its server without privileges.
 """
 
 import asyncio
 import itertools
 import os
 import re
-from collections.abc import Collection, Sequence
+import stat
+from collections.abc import Collection, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -35,30 +40,48 @@ FREE_MAX = 48
 PUBLISH_S = 1.0  #: interval at which the tasks' copies of the CA and of the masters' addresses are updated
 #: removes files in the background; there may be millions, and removing them must not delay other work
 REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
-_SQLITE_CANNOT_WRITE = re.compile("unable to open database file|readonly database")  #: these errors name no path
+#: The names of groups are random. Landlock does not keep a task from listing a directory whose path it can guess.
+_GROUP_NUMBERS = range(10**11, 10**12)
 _OF_ANOTHER_USER = re.compile(
     "Permission denied|not permitted|uid not found|No user exists|name for user ID|safe.directory"
 )
 
 
-class Sandbox:
-    """If the disk is full, a sandbox may lack its directory or its token. A process can still run in it."""
+class SandboxGroup:
+    """A directory that several processes use at once. It is removed after its last member.
 
-    def __init__(self, path: str, uid: int, variables: dict[str, str], key: bytes, *, has_tmp: bool) -> None:
+    `app` is the name of the app whose directories it holds, or "" for the forks of a script."""
+
+    def __init__(self, path: str, uid: int, project: str, app: str) -> None:
+        self.path, self.uid, self.project, self.app = path, uid, project, app
+        self.members: set[Sandbox] = set()
+        self.copies: dict[Hashable, str] = {}  #: the working directories that members share, by what they contain
+        self.size_bytes = 0  #: as last measured; see `tiflow.exec.run.thread_disk_limits`
+        self.is_retired = False  #: whether the app's later processes get a new group
+        self.exists = False
+        with suppress(OSError):
+            task_user.make_shared_dir(path, uid)
+            self.exists = True
+
+
+class Sandbox:
+    """If the disk is full, a sandbox may lack its directory or its token. A process can still run in it.
+
+    `directories` are created for the sandbox, and must be unchanged for it to be reused."""
+
+    def __init__(self, path: str, uid: int, variables: dict[str, str], key: bytes, directories: list[str]) -> None:
         self.path, self.uid, self.variables = path, uid, variables
         self.work_dir = ""  #: working directory of the current process
+        self.shares_work_dir = False
         self.gid = 0  #: supplementary group of the current process; 0: none
         self.is_reused = False
-        self.has_forks = False  #: whether its process is a fork server
-        self.fork_count = 0  #: the sandboxes of that server's workers that were not released yet
-        self.server_sandbox: Sandbox | None = None  #: the sandbox of the fork server of its process, if there is one
-        self.read_only_dir = ""  #: the files of that server, unless the process sees its own copy there
+        self.group: SandboxGroup | None = None
         self._key = key
         self._token_fd = -1
-        self._directories = [path, layout.tmp_dir(path)] if has_tmp else [path]
+        self._directories = directories
         self._when_new: object = None
         with suppress(OSError):
-            for directory in self._directories:
+            for directory in directories:
                 task_user.make_shared_dir(directory, uid)
             self._when_new = self._state()
 
@@ -67,25 +90,30 @@ class Sandbox:
         return self._when_new is not None
 
     @property
+    def private_dirs(self) -> list[str]:
+        """The directories with the files that only its own process has written."""
+        if self.group is None:
+            return [self.path]
+        if self.shares_work_dir:
+            return [layout.container_dir(self.path)]
+        return [self.work_dir, layout.tmp_dir(self.path)]
+
+    @property
     def has_own_tmp(self) -> bool:
         return "TIFLOW_OWN_TMP" in self.variables
 
     @property
     def spec(self) -> SandboxSpec:
         """What the supervisor must know."""
-        return SandboxSpec(self.path, self.uid, self.gid, self.is_reused, self.has_forks)
+        return SandboxSpec(self.path, self.uid, self.gid, self.is_reused, self.work_dir, self.shares_work_dir)
 
     def explain(self, error: str, directory: str) -> str:
         """Add to an error how the sandbox may have caused it. `directory` is the task's intended start directory."""
-        if self.read_only_dir and (self.read_only_dir in error or _SQLITE_CANNOT_WRITE.search(error)):
-            reason = (
-                "workers share the directory from which the app was imported, and cannot write there; use a path "
-                "relative to the current directory, or set fork = false in [tool.tiflow]"
-            )
-        elif self.has_own_tmp and f"{directory}/".startswith("/tmp/"):
-            reason = "the directory of the job is in /tmp, but each task has its own /tmp"
+        owner = "app" if self.shares_work_dir else "task"
+        if self.has_own_tmp and f"{directory}/".startswith("/tmp/"):
+            reason = f"the directory of the job is in /tmp, but each {owner} has its own /tmp"
         elif self.has_own_tmp and re.search(r"(?<![\w./-])/tmp/", error):
-            reason = "each task has its own /tmp"
+            reason = f"each {owner} has its own /tmp"
         elif task_user.is_set_up() and _OF_ANOTHER_USER.search(error):
             reason = "tasks run as a different user than their executor"
         else:
@@ -112,8 +140,8 @@ class Sandbox:
     def token_of(self, run: Run) -> str:
         return task_token(self._key, run.assignment.fence, run.start, run.stop)
 
-    def open(self, name: str) -> None:
-        self.work_dir = f"{self.path}/{name}"
+    def open(self, work_dir: str) -> None:
+        self.work_dir = work_dir
         with suppress(OSError):
             self._token_fd = os.open(layout.token_path(self.path), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             task_user.give(self._token_fd, self.uid)
@@ -124,6 +152,8 @@ class Sandbox:
         if fd < 0:
             return False
         os.close(fd)
+        if self.group is not None:
+            return False
         try:
             os.unlink(layout.token_path(self.path))
             with suppress(FileNotFoundError):
@@ -159,6 +189,10 @@ class SandboxPool:
     ) -> None:
         self._data_dir, self._key, self._tls = data_dir, key, tls
         self.policy, self.uids, self._fixed = policy, uids, fixed
+        #: Whether processes may share a group. These two settings isolate all tasks from each other on purpose.
+        self.has_groups = len(uids) == 1 and policy.level != "strict"
+        self.groups: set[SandboxGroup] = set()  #: those with members
+        self._groups_of_apps: dict[tuple[str, str], SandboxGroup] = {}  #: by project and app
         self._free: list[Sandbox] = []
         self._numbers = itertools.count(1)
         self._used_uids: set[int] = set()
@@ -167,7 +201,7 @@ class SandboxPool:
         self._masters: list[str] = []  #: the lines of the file that MASTERS_FILE names
         self._published: dict[str, bytes] = {}  #: the content of the public files, by path
         top = Path(layout.sandboxes_dir(data_dir))
-        for old in (*top.glob(f"*{layout.FORKS_SUFFIX}/*"), *top.glob("*"), top):
+        for old in (*top.glob("*.forks/*"), *top.glob("*"), top):  # release 0.2 had sandboxes in the first place
             clear(str(old))
         for directory in (layout.sandboxes_dir(data_dir), layout.public_dir(data_dir)):
             with suppress(OSError):  # with a full disk, the executor must start so that jobs can be deleted
@@ -176,70 +210,113 @@ class SandboxPool:
 
     def take(self, name: str, gid: int = 0) -> Sandbox:
         """Return a sandbox for a new process. `name` is its working directory, which is not created here."""
-        sandbox = self._free.pop() if self._free else self._new_sandbox(layout.sandboxes_dir(self._data_dir))
-        sandbox.open(name)
+        sandbox = self._free.pop() if self._free else self._new_sandbox()
+        sandbox.open(f"{sandbox.path}/{name}")
         sandbox.gid = gid
         return sandbox
 
-    def fork_obstacle(self) -> str:
-        """Return why a fork could not leave the sandbox of its fork server for a sandbox of its own, or ""."""
-        policy = self.policy
-        if not policy.landlock:
-            return "the sandbox does not use Landlock"
-        if len(self.uids) > 1:
-            return "each worker has its own uid"
-        if policy.pids:
-            return "each worker has its own pid namespace"
-        if policy.mounts and (task_user.is_set_up() or not policy.seccomp):
-            return "entering a worker's mount namespace needs privileges that tasks must not have"
-        if not (policy.mounts or any(map(Path(self._data_dir).resolve().is_relative_to, policy.hidden))):
-            return "the sandbox cannot hide the data directory"
-        return ""
+    def take_for_app(self, project: str, app: str, content: Hashable, *, has_image: bool = False) -> Sandbox:
+        """Return a member of an app's group. The members with equal `content` share their working directory."""
+        group = self._groups_of_apps.get((project, app))
+        if group is None or not group.exists:
+            group = self._groups_of_apps[project, app] = self._new_group(project, app)
+        if content not in group.copies:
+            group.copies[content] = f"{group.path}/w{next(self._numbers)}"
+        return self._take_sharing(group, group.copies[content], has_image=has_image)
 
-    def take_for_server(self) -> Sandbox:
-        """Return a sandbox for a fork server. Release it after the sandboxes of its workers."""
-        sandbox = self._new_sandbox(layout.sandboxes_dir(self._data_dir))
-        sandbox.open(layout.FORKED_NAME)
-        sandbox.has_forks = True
-        with suppress(OSError):
-            os.mkdir(layout.forks_dir(sandbox.path))
-            os.chmod(layout.forks_dir(sandbox.path), 0o711)
-        return sandbox
+    def take_for_server(self, project: str) -> Sandbox:
+        """Return the first member of a new group, for the fork server of a script."""
+        return self._take_private(self._new_group(project, ""))
 
     def take_for_fork(self, server: Sandbox) -> Sandbox:
         """Return a sandbox for a worker of a fork server."""
-        sandbox = self._new_sandbox(layout.forks_dir(server.path))
-        sandbox.open(layout.FORKED_NAME)
-        sandbox.server_sandbox = server
-        server.fork_count += 1
-        if not self.policy.mounts:
-            sandbox.read_only_dir = server.work_dir
-        return sandbox
+        assert server.group is not None
+        if server.shares_work_dir:
+            return self._take_sharing(server.group, server.work_dir)
+        return self._take_private(server.group)
+
+    def retire(self, group: SandboxGroup) -> None:
+        """Give the later processes of an app a new group, so that this group is removed when its members are gone."""
+        group.is_retired = True
+        if self._groups_of_apps.get((group.project, group.app)) is group:
+            del self._groups_of_apps[group.project, group.app]
 
     def release(self, sandbox: Sandbox, *, may_run: bool = False) -> None:
         """Take a sandbox back. `may_run` means that a killed process may still be hanging in it."""
-        if sandbox.server_sandbox is not None:
-            sandbox.server_sandbox.fork_count -= 1
-        is_reusable = not (may_run or sandbox.has_forks or sandbox.server_sandbox)
         # with the same uid, the next task would own the files that this task left outside the sandbox
-        if sandbox.close() and is_reusable and len(self.uids) == 1 and len(self._free) < FREE_MAX:
+        if sandbox.close() and not may_run and len(self.uids) == 1 and len(self._free) < FREE_MAX:
             sandbox.is_reused = True
             self._free.append(sandbox)
-            return
-        removal = asyncio.get_running_loop().run_in_executor(REMOVER, _remove_sandbox, sandbox.path)
-        removal.add_done_callback(lambda _: self._used_uids.discard(sandbox.uid))
+        elif sandbox.group is not None:
+            self._leave_group(sandbox, sandbox.group)
+        else:
+            removal = asyncio.get_running_loop().run_in_executor(REMOVER, _remove_sandbox, sandbox.path)
+            removal.add_done_callback(lambda _: self._used_uids.discard(sandbox.uid))
 
-    def _new_sandbox(self, parent: str) -> Sandbox:
-        while os.path.isdir(path := f"{parent}/{next(self._numbers)}"):
+    def _new_sandbox(self) -> Sandbox:
+        while os.path.isdir(path := f"{layout.sandboxes_dir(self._data_dir)}/{next(self._numbers)}"):
             pass  # it could not be removed at the start, and may have the files of another task
-        variables = self._temporary(path) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
+        with suppress(OSError):
+            os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
+        tmp = layout.tmp_dir(path)
+        directories = [path, tmp] if self.policy.has_tmp else [path]
+        return Sandbox(path, self._next_uid(), self._variables(path, tmp), self._key, directories)
+
+    def _variables(self, path: str, tmp: str) -> dict[str, str]:
+        variables = self._temporary(tmp) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
         variables[MASTERS_FILE] = layout.masters_path(self._data_dir)
         if self.policy.no_network:
             variables[NO_NETWORK] = "1"
         variables[progress.FILE_VARIABLE] = layout.progress_path(path)
+        return variables
+
+    # ---- groups
+
+    def _new_group(self, project: str, app: str) -> SandboxGroup:
+        parent = layout.sandboxes_dir(self._data_dir)
         with suppress(OSError):
-            os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
-        return Sandbox(path, self._next_uid(), variables, self._key, has_tmp=self.policy.has_tmp)
+            os.makedirs(parent, 0o711, exist_ok=True)
+        group = SandboxGroup(f"{parent}/{SystemRandom().choice(_GROUP_NUMBERS)}", self.uids[0], project, app)
+        self.groups.add(group)
+        return group
+
+    def _take_sharing(self, group: SandboxGroup, work_dir: str, *, has_image: bool = False) -> Sandbox:
+        tmp = layout.tmp_dir(group.path)
+        sandbox = self._new_member(group, layout.member_path(group.path, next(self._numbers)), work_dir, tmp)
+        sandbox.shares_work_dir = True
+        if has_image and "TMPDIR" not in self._fixed:  # the /tmp of a container belongs to its image
+            sandbox.variables["TMPDIR"] = tmp
+        return sandbox
+
+    def _take_private(self, group: SandboxGroup) -> Sandbox:
+        number = next(self._numbers)
+        path = layout.member_path(group.path, number)
+        return self._new_member(group, path, f"{group.path}/w{number}", layout.tmp_dir(path))
+
+    def _new_member(self, group: SandboxGroup, path: str, work_dir: str, tmp: str) -> Sandbox:
+        # Other members can put a link at any path, so the agent must not change the owner of what it has created.
+        with suppress(OSError), task_user.file_access(group.uid):
+            os.mkdir(tmp, 0o700)
+        sandbox = Sandbox(path, group.uid, self._variables(path, tmp), self._key, [])
+        sandbox.group = group
+        sandbox.open(work_dir)
+        group.members.add(sandbox)
+        return sandbox
+
+    def _leave_group(self, sandbox: Sandbox, group: SandboxGroup) -> None:
+        group.members.discard(sandbox)
+        if not group.members:
+            self.retire(group)
+            self.groups.discard(group)
+            REMOVER.submit(_remove_group, sandbox.path)
+            return
+        unused_dir = ""
+        if all(member.work_dir != sandbox.work_dir for member in group.members):
+            unused_dir = sandbox.work_dir
+            group.copies = {content: path for content, path in group.copies.items() if path != unused_dir}
+        REMOVER.submit(_remove_member, sandbox.path, unused_dir)
+
+    # ---- uids and variables
 
     def _next_uid(self) -> int:
         for _ in self.uids:
@@ -250,8 +327,8 @@ class SandboxPool:
         self._used_uids.add(uid)
         return uid
 
-    def _temporary(self, path: str) -> dict[str, str]:
-        directory = "/tmp" if self.policy.mounts else layout.tmp_dir(path)
+    def _temporary(self, tmp: str) -> dict[str, str]:
+        directory = "/tmp" if self.policy.mounts else tmp
         names = []
         if self.policy.has_tmp:
             names.append("TMPDIR")
@@ -315,12 +392,43 @@ def clear(path: str) -> None:
 
 def _remove_sandbox(path: str) -> None:
     clear(path)
-    forks = Path(layout.forks_dir(path))
-    if forks.exists():
-        for one in (*forks.glob("*"), forks):
-            clear(str(one))
     with suppress(OSError):
         os.unlink(layout.batch_path(path))
+
+
+def _remove_group(last_member: str) -> None:
+    clear(layout.root_of(last_member))
+    _remove_member(last_member, "")
+
+
+def _remove_member(member: str, unused_dir: str) -> None:
+    """Remove the files of a member, and a working directory that no other member uses, with the files beside it."""
+    group = layout.root_of(member)
+    prefixes = (member, f"{unused_dir}.") if unused_dir else (member,)
+    with suppress(OSError):  # the group has been removed
+        for path in [entry.path for entry in layout.entries_in(group)]:
+            if path == unused_dir or path.startswith(prefixes):
+                _remove_from_group(path, layout.beside(member, "removed"))
+    clear(layout.container_dir(member))
+    with suppress(OSError):
+        os.unlink(layout.batch_path(member))
+
+
+def _remove_from_group(path: str, outside: str) -> None:
+    """The other members are still running, and could swap a directory for a link while the agent removes it. So the
+    agent first moves the directory out of their reach."""
+    with suppress(OSError):  # the file then stays until its group is removed
+        try:
+            os.unlink(path)
+        except IsADirectoryError:
+            owner = os.lstat(path).st_uid
+            os.lchown(path, os.geteuid(), -1)  # only its owner can move a directory
+            os.rename(path, outside)
+            if not stat.S_ISDIR(os.lstat(outside).st_mode):
+                os.unlink(outside)
+                return
+            os.lchown(outside, owner, -1)
+            clear(outside)
 
 
 def _attributes(path: str) -> list[str]:

@@ -7,10 +7,12 @@ supervisor starts an ordinary child, the *stand-in*, which can be stopped and ki
    stand-in becomes an ordinary worker.
 2. The server forks twice, so the fork becomes a child of the supervisor. It stays in the server's process group,
    which the supervisor spares as long as the server lives.
-3. The stand-in passes the fork's pid to the supervisor, builds the worker's sandbox, and sends the fork a recipe to
-   enter it. When the fork has done so, the stand-in exits with 0.
+3. The stand-in passes the fork's pid to the supervisor, and sends the fork the worker's descriptors, with a recipe
+   to enter the worker's cgroup. When the fork has followed it, the stand-in exits with 0.
 4. The supervisor gives the stand-in's token to the fork, and signals the fork to begin. After any other end of the
    stand-in, the supervisor kills the fork, which has not read a batch yet.
+
+A fork keeps the restrictions of its server, which belongs to the same `SandboxGroup`. So it needs no privileges.
 """
 
 import os
@@ -78,12 +80,12 @@ def order(orders_fd: int, pipe: int) -> socket.socket | None:
     return None
 
 
-def hand_over(fork: socket.socket, enter_sandbox: Recipe, fds: list[int], settings: Settings) -> Never:
+def hand_over(fork: socket.socket, enter_cgroup: Recipe, fds: list[int], settings: Settings) -> Never:
     """Give a fork the place of this process, and exit. `fds` are the worker's socket and shared memory."""
     streams = [instruction(os.dup2, number, fd=number) for number in (1, 2)]
-    recipe, used = recipes.encode([*streams, *enter_sandbox, instruction(recipes.die_with_parent, os.getppid())])
+    recipe, used = recipes.encode([*streams, *enter_cgroup, instruction(recipes.die_with_parent, os.getppid())])
     kept = [*fds, *settings.lent]
-    handover = Handover(recipe, len(kept), settings.sandbox, settings.cgroup)
+    handover = Handover(recipe, len(kept), settings.sandbox, settings.work_dir, settings.cgroup)
     socket.send_fds(fork, [msgpack.encode(handover)], [*kept, *used])
     has_entered = fork.recv(1)
     os._exit(0 if has_entered else 1)

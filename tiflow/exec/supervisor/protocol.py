@@ -78,7 +78,6 @@ class StartFork(SupervisorMessage, frozen=True):
     token: str
     sandbox: SandboxSpec
     server: str  #: its token
-    server_sandbox: str
 
 
 class Unpack(Struct, frozen=True):

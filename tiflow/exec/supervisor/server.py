@@ -33,7 +33,6 @@ from msgspec.structs import replace
 from tiflow.base import stderr
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Container
-from tiflow.exec.data import layout
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.supervisor import forks, helpers, program, protocol
@@ -257,7 +256,7 @@ class Supervisor:
         server = self._pids.get(request.server, 0)
         pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         try:
-            pid = self._start_worker(request, fds, partial(self._run_stand_in, request, fds, server, pipe))
+            pid = self._start_worker(request, fds, partial(self._run_stand_in, request, fds, pipe))
         except OSError:
             os.close(pipe[0])
             raise
@@ -398,13 +397,14 @@ class Supervisor:
         self._isolator.close()
         helpers.run(request.call, fds[0])
 
-    def _prepare_python(self, request: protocol.Start, name: str, outputs: list[int]) -> Settings:
-        """Prepare a child for the Python code of users. `name` is its working directory."""
+    def _prepare_python(self, request: protocol.Start, outputs: list[int]) -> Settings:
+        """Prepare a child for the Python code of users."""
         assert self._settings is not None
         procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
         self._replace_files(outputs)
         gc.enable()
-        return replace(self._settings, sandbox=request.sandbox.path, work_dir=f"{request.sandbox.path}/{name}")
+        own = request.sandbox
+        return replace(self._settings, sandbox=own.path, work_dir=own.work_dir, shares_work_dir=own.shares_work_dir)
 
     def _with_cgroup(self, settings: Settings, token: str) -> Settings:
         """Let a child limit its memory later, when it knows the limit."""
@@ -423,15 +423,15 @@ class Supervisor:
     def _run_fork_server(self, request: protocol.StartForkServer, fds: list[int]) -> None:
         from tiflow.exec.worker.fork_server import ForkServer  # late, because it needs asyncio
 
-        settings = self._prepare_python(request, layout.FORKED_NAME, fds[3:])
+        settings = self._prepare_python(request, fds[3:])
         settings = self._with_cgroup(settings, request.token)
         self._enter_sandbox(request.sandbox)
         fork = ForkServer(fds, settings).serve()
         worker.serve(*fork)
 
-    def _run_stand_in(self, request: protocol.StartFork, fds: list[int], server: int, pipe: tuple[int, int]) -> None:
+    def _run_stand_in(self, request: protocol.StartFork, fds: list[int], pipe: tuple[int, int]) -> None:
         os.close(pipe[0])
-        settings = self._prepare_python(request, layout.FORKED_NAME, fds[2:4])
+        settings = self._prepare_python(request, fds[2:4])
         settings = self._with_cgroup(settings, request.token)
         fork = forks.order(fds[4], pipe[1])
         if fork is None:
@@ -441,11 +441,11 @@ class Supervisor:
         if self._cgroups is not None and settings.lent:  # the fork must leave the cgroup of its server
             members = os.open(f"{self._cgroups.path}/{request.token}/cgroup.procs", os.O_WRONLY)
             recipe.append(recipes.instruction(os.write, b"0", fd=members))
-        recipe += self._isolator.build_for_fork(request.sandbox, request.server_sandbox, server)
+        self._isolator.give_streams(request.sandbox)
         forks.hand_over(fork, recipe, fds[:2], settings)
 
     def _run_worker(self, request: protocol.StartWorker, fds: list[int]) -> None:
-        settings = self._prepare_python(request, request.token, fds[2:])
+        settings = self._prepare_python(request, fds[2:])
         bounded = False
         if request.container is None:
             settings = self._with_cgroup(settings, request.token)

@@ -13,7 +13,7 @@ from tiflow.exec.worker.process import Worker
 from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.exec.worker.stops import exit_within
 from tiflow.exec.worker.surroundings import environment
-from tiflow.exec.worker.tasks import TaskRunner
+from tiflow.exec.worker.tasks import WITHDRAWN, TaskRunner
 from tiflow.spec.idempotency_keys import item_key
 from tiflow.spec.model import KeptResult
 
@@ -64,6 +64,9 @@ class BatchRunner:
             if not self._begin_task(batch, index):
                 return None
             end = self._tasks.run(index)
+            if end is WITHDRAWN:
+                worker.streams.flush()
+                return None
             worker.lifetime.calls_left -= 1
             is_last = index == batch.stop - 1
             notifies = not (is_last and ends_message) and boot_ns() >= self._notify_ns
@@ -119,12 +122,13 @@ class BatchRunner:
     def _finish_files(self, batch: Batch, index: int, end: End, *, is_intact: bool, search: bool) -> End:
         """Flush the open files of a task, store its outputs, and remove the rest. A failure changes the End."""
         worker, workspace = self._worker, self._worker.workspace
-        has_files = not is_intact or workspace.directory.go_back() or bool(batch.spec.outputs)
+        directory = workspace.directory
+        has_files = directory is not None and (not is_intact or directory.go_back() or bool(batch.spec.outputs))
         try:
             workspace.open_files.flush(search=search or has_files, may_have_raised=end.result is None)
         except OSError as error:
             end = worker.outcomes.fail(end, f"a file that this task has left open cannot be written: {error}")
-        if not has_files:
+        if directory is None or not has_files:
             return end
         try:
             for line in workspace.collect_outputs(batch, index):
@@ -133,7 +137,7 @@ class BatchRunner:
             text = f"the executor cannot store the files of this task: {error}"
             end = worker.outcomes.fail(end, text, is_fault=True)
         if is_intact:
-            workspace.directory.clear()
+            directory.clear()
         return end
 
 

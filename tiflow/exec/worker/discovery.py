@@ -135,15 +135,8 @@ def _describe_integration(modules: Iterable[str]) -> Integration:
 
 
 def _fork_warnings() -> list[str]:
-    if running.fork_obstacle is None:
-        return []
-    obstacle = running.fork_obstacle()
-    if not obstacle:
-        return []
-    return [
-        f"the executor that checked the app cannot fork its workers, so each imports the app itself: {obstacle}; "
-        "to accept this, set fork = false in [tool.tiflow]"
-    ]
+    warning = running.fork_warning and running.fork_warning()
+    return [warning] if warning else []
 
 
 def _determinism_warnings(functions: Iterable[Function]) -> list[str]:
@@ -160,7 +153,7 @@ def _lines(texts: Iterable[str], most: int) -> tuple[str, ...]:
 
 
 def _check_django_paths() -> None:
-    """Raise InvalidArgument if Django would store data in the worker's copy of the app, where it would be lost."""
+    """Raise InvalidArgument if Django would store data in the executor's copy of the app, where it would be lost."""
     if not running.has_django():
         return
     copy = running.working_dir

@@ -2,16 +2,14 @@
 
 The server receives a batch from the agent, loads its code, and reports whether it can be forked. It never runs a
 call. Then it forks once for each order. An order is a socket to the stand-in of a new worker, which gives the fork
-its own sandbox and descriptors; see `tiflow.exec.supervisor.forks`. The agent's end is
-`tiflow.exec.run.fork_servers`.
+its own descriptors; see `tiflow.exec.supervisor.forks`. The agent's end is `tiflow.exec.run.fork_servers`.
 
-The imported modules hold paths into the server's sandbox. With mount namespaces, each fork sees its own sandbox at
-that path. Otherwise the server's files are read-only for the forks, whose calls start in their own copies.
+The forks of an app stay in the directory from which the server has imported the app. The forks of a script get empty
+directories of their own, so its imports must not have used the server's directories.
 """
 
 import atexit
 import faulthandler
-import fcntl
 import os
 import select
 import shutil
@@ -27,10 +25,10 @@ from typing import NamedTuple
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.exec.data import layout, unpacking
+from tiflow.exec.data import layout
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.worker import breakpoints, env_entry, shared_worker
-from tiflow.exec.worker.forking.safety import ForkCheck, shared_path
+from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.process import Loaded
 from tiflow.exec.worker.protocol.forks import ADOPTED, FDS_MAX, Handover, LoadReport
@@ -38,7 +36,7 @@ from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings import integrations, unfinished
 from tiflow.exec.worker.surroundings.resources import Meter, WorkDirectory, apply_ulimits
-from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
+from tiflow.exec.worker.surroundings.shared_directory import SharedDirectory
 from tiflow.exec.worker.surroundings.streams import log_at_info
 from tiflow.python import event_loop, exiting, loop_state, previews, running
 from tiflow.spec.failures import cut, describe
@@ -64,14 +62,13 @@ class ForkServer:
             file.seek(0)
             self._batch = msgpack.decode(file.read(), type=Batch)
         self._settings = settings
-        self._has_mounts = settings.forks.has_mounts
-        self._functions = Functions()
-        self._sent: SentDirectory | None = None
+        self._functions = Functions(has_shared_copy=settings.shares_work_dir)
+        self._directory: SharedDirectory | None = None
         self._files: unfinished.OpenFiles
         self._check: ForkCheck
         self._order: socket.socket | None = None  #: set during the fork of a worker, and not during other forks
         self._fork: Fork | None = None  #: set in a new worker
-        # The handlers of libraries run after this one. They may start threads, which a later sandbox would miss.
+        # The handlers of libraries run after this one. They may open connections, which must stay open.
         os.register_at_fork(after_in_child=self._on_fork)
 
     def serve(self) -> Fork:
@@ -123,29 +120,29 @@ class ForkServer:
         apply_ulimits(replace(batch.spec.ulimits, nice=0), settings.cgroup, settings.lent)  # niceness would add up
         env_entry.enter_for_batch(batch, settings.work_dir)
         time.tzset()
-        if batch.spec.files is None:
-            WorkDirectory(settings.work_dir, batch.spec.directory).close()
+        if settings.shares_work_dir:
+            self._directory = SharedDirectory(settings.work_dir, batch.spec.files.start if batch.spec.files else "")
+            self._directory.begin(batch)
         else:
-            self._sent = SentDirectory(settings.work_dir, batch.spec.files.start)
-            self._sent.begin(batch, batch.start)
+            WorkDirectory(settings.work_dir, batch.spec.directory).close()
         if batch.spec.setup:
             event_loop.current(shared_worker.Loop)
         self._files = unfinished.OpenFiles()
-        self._check = ForkCheck()
+        self._check = ForkCheck(batch.spec, self._functions)
 
     def _import(self) -> None:
         self._functions.preload(self._batch)
         integrations.install_for_libraries()
         self._files.flush(search=True, may_have_raised=False)  # or every fork would write the buffers again
-        if self._sent is not None:
-            self._sent.keep_imports()
+        if self._directory is not None:
+            self._directory.keep_imports()
 
     def _obstacle(self) -> str:
         if loop_state.loop is not None and loop_state.loop.is_closed():
             return "a closed event loop"
-        if self._sent is not None and self._sent.is_spent:
-            return "a file that is mapped for writing"
-        return shared_path(self._settings, self._sent) or self._check.obstacle()
+        if self._directory is None:
+            return _private_path(self._settings) or self._check.obstacle()
+        return self._check.obstacle()
 
     def _take_order(self) -> None:
         """If no process can be started, the stand-in finds its socket closed, and imports the program itself."""
@@ -169,55 +166,46 @@ class ForkServer:
             return
         try:
             self._fork = self._become_worker(order)
-        except BaseException:  # noqa: BLE001  Python would ignore it, and go on outside of the worker's sandbox
+        except BaseException:  # noqa: BLE001  Python would ignore it, and go on as a second server
             traceback.print_exc()
         finally:
             if self._fork is None:
                 os._exit(70)
 
     def _become_worker(self, order: socket.socket) -> Fork:
-        origin = os.open(self._settings.sandbox, os.O_PATH)  # the worker's mounts cover this path
-        open_paths = _open_paths(self._settings.sandbox, has_own_tmp="TIFLOW_OWN_TMP" in self._batch.variables)
         handover, fds = _await_adoption(order)
         fd, memory_fd, *lent = fds
-        settings = replace(self._settings, cgroup=handover.cgroup, lent=tuple(lent))
-        if not self._has_mounts:
-            settings = replace(settings, sandbox=handover.sandbox, work_dir=layout.server_work_dir(handover.sandbox))
-        self._copy_files(f"/proc/self/fd/{origin}", settings)
-        os.close(origin)
-        if self._has_mounts:
-            for number, path in open_paths.items():
-                _open_again(number, path)
-        self._check.after_fork()  # before the program's fork handlers open connections and files of their own
+        settings = replace(
+            self._settings,
+            sandbox=handover.sandbox,
+            work_dir=handover.work_dir,
+            cgroup=handover.cgroup,
+            lent=tuple(lent),
+        )
+        self._check.after_fork(kept=fds)  # before the program's fork handlers open connections and files of their own
         _leave_cleanup_to_server()
         for name in self._batch.own_variables:  # they identify the call that has started the server
             os.environ.pop(name, None)
-        return Fork(fd, memory_fd, settings, Loaded(self._functions, self._sent, self._files.of_tasks()))
+        return Fork(fd, memory_fd, settings, Loaded(self._functions, self._directory, self._files.of_tasks()))
 
-    def _copy_files(self, origin: str, settings: Settings) -> None:
-        """Copy the files of the server's sandbox, including those that the imports have created."""
-        directories = [settings.work_dir]
-        if self._has_mounts:
-            directories.append(layout.tmp_dir(settings.sandbox))
-        shared_files = unpacking.read([pack.path for pack in self._batch.packs])
-        with unpacking.room_for(shared_files, settings.sandbox, self._batch.reserve_bytes):
-            for directory in directories:
-                source = f"{origin}/{os.path.basename(directory)}"
-                if os.path.isdir(source):
-                    shutil.copytree(source, directory, symlinks=True, dirs_exist_ok=True)
-        if self._sent is not None:
-            self._sent.move_to(settings.work_dir)
-            assert self._functions.modules is not None
-            self._functions.modules.note_copy(os.path.realpath(settings.work_dir))
+
+def _private_path(settings: Settings) -> str:
+    """Return what the imports of a script have left in the server's directories, which its forks lack, or ""."""
+    tmp_dir = layout.tmp_dir(settings.sandbox)
+    for directory in (tmp_dir, settings.work_dir):
+        for entry in layout.entries_in(directory):
+            return f"the file {entry.name} in a directory that each worker of a script has for itself"
+    tempfile = sys.modules.get("tempfile")
+    if tempfile is not None and tempfile.tempdir == tmp_dir:  # a module may have kept that path
+        return "the path of a temporary directory, which each worker of a script has for itself"
+    return ""
 
 
 def _await_adoption(order: socket.socket) -> tuple[Handover, list[int]]:
-    """Continue in a child of the supervisor, in the sandbox of a worker. Also return the kept descriptors."""
+    """Continue in a child of the supervisor. Also return the kept descriptors."""
     parent = os.getpid()
     if procs.fork_for_exec():  # Python's handlers are already running
         os._exit(0)
-    if len(os.listdir("/proc/self/task")) > 1:
-        raise OSError("a native library has started a thread, which would stay outside of the sandbox")
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [ADOPTED])
     data = b""
     with suppress(ConnectionError):
@@ -251,25 +239,3 @@ def _leave_cleanup_to_server() -> None:
         finalizer.atexit = False
     for remove in (shutil.rmtree, os.remove, os.unlink, os.rmdir):
         atexit.unregister(remove)
-
-
-def _open_paths(sandbox: str, *, has_own_tmp: bool) -> dict[int, str]:
-    """Return the paths of the open files in a sandbox, by descriptor."""
-    inside = [f"{os.path.realpath(sandbox)}/"]
-    if has_own_tmp:
-        inside.append("/tmp/")
-    found = {}
-    for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):  # the descriptor of the directory itself
-            path = os.readlink(f"/proc/self/fd/{name}")
-            if path.startswith(tuple(inside)):
-                found[int(name)] = path
-    return found
-
-
-def _open_again(fd: int, path: str) -> None:
-    """Point a descriptor to the worker's own copy of its file."""
-    own = os.open(path, fcntl.fcntl(fd, fcntl.F_GETFL))
-    os.lseek(own, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
-    os.dup2(own, fd, inheritable=os.get_inheritable(fd))
-    os.close(own)

@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -10,7 +9,7 @@ from msgspec import Struct
 from tiflow.exec.agent.actions import Stage
 from tiflow.exec.worker import env_entry
 from tiflow.exec.worker.connection import AgentConnection
-from tiflow.exec.worker.forking.safety import ForkCheck, obstacle_for_app
+from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.outcomes import Outcomes
 from tiflow.exec.worker.protocol.memory import SharedMemory
@@ -22,7 +21,7 @@ from tiflow.exec.worker.surroundings import integrations
 from tiflow.exec.worker.surroundings.environment import TemplateVariables
 from tiflow.exec.worker.surroundings.leftovers import Leftovers
 from tiflow.exec.worker.surroundings.resources import Meter, apply_ulimits
-from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
+from tiflow.exec.worker.surroundings.shared_directory import SharedDirectory
 from tiflow.exec.worker.surroundings.streams import Streams
 from tiflow.exec.worker.surroundings.workspace import Workspace
 from tiflow.python import loop_state, previews, running
@@ -33,11 +32,15 @@ from tiflow.spec.model import Python, TaskSpec, Ulimits
 _UNLIMITED = Ulimits()
 
 
+class Withdrawn(Exception):
+    """The agent has given the first task of this process to another process, which was ready earlier."""
+
+
 class Loaded(Struct, frozen=True):
     """What a worker process inherits from its fork server."""
 
     functions: Functions
-    sent: SentDirectory | None
+    directory: SharedDirectory | None
     written_files: set[int]  #: the descriptors that the imports have opened for writing
 
 
@@ -56,14 +59,15 @@ class Worker:
         self.workspace = Workspace(settings)
         self.leftovers = Leftovers(memory, self.streams)
         self.outcomes = Outcomes(settings, memory, self.streams)
-        self.functions = Functions()
+        self.functions = Functions(has_shared_copy=settings.shares_work_dir)
         self.lifetime = Lifetime(0)
         self.stops = StopHandler(memory)
         self.has_program = False  #: whether a first batch has dedicated the process to its program
         self._module_count = 0  #: the size of `sys.modules` when the last task was loaded; 0 before the first task
+        self._is_first_task = True
         if loaded is not None:
             self.functions = loaded.functions
-            self.workspace.inherit(loaded.sent, loaded.written_files)
+            self.workspace.inherit(loaded.directory, loaded.written_files)
 
     def start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
         """Give the process the global state that the tasks of a batch expect."""
@@ -94,25 +98,33 @@ class Worker:
             event_loop.current()
         self.workspace.open_files.watch()
         self.lifetime = Lifetime(spec.recycle_after)
-        if spec.work.fork != "never" and spec.work.function == DESCRIBE_APP:
-            running.fork_obstacle = partial(obstacle_for_app, settings, spec, self.workspace.sent, ForkCheck())
+        if spec.work.function == DESCRIBE_APP and settings.shares_work_dir and not spec.image:
+            running.fork_warning = ForkCheck(spec, self.functions).warning
 
     def load(
         self, batch: Batch, index: int, host: running.WorkflowHost
     ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
-        """Provide the files of a task, and return its function and arguments as `Functions.find` does."""
-        self.workspace.before_loading(batch, index)
-        found = self.functions.find(batch, index, host)
-        if self.connection.is_in_child:  # an import or an initializer has forked
-            exit_process()
-        if self._module_count != len(sys.modules):
-            integrations.install_for_libraries()
-        self.workspace.after_loading(batch)
-        if self.functions.modules is not None:
-            self.functions.modules.note_imports()
-        if not self._module_count:
-            self.leftovers.keep_children()
-        self._module_count = len(sys.modules)
+        """Provide the files of a task, and return its function and arguments as `Functions.find` does.
+
+        Raises Withdrawn if the task must not run here. The process has then loaded its program, and is warm."""
+        try:
+            self.workspace.before_loading(batch, index)
+            found = self.functions.find(batch, index, host)
+            if self.connection.is_in_child:  # an import or an initializer has forked
+                exit_process()
+            if self._module_count != len(sys.modules):
+                integrations.install_for_libraries()
+            self.workspace.after_loading(batch)
+            if self.functions.modules is not None:
+                self.functions.modules.note_imports()
+            if not self._module_count:
+                self.leftovers.keep_children()
+            self._module_count = len(sys.modules)
+        finally:  # not even the error of a task that was withdrawn may be published
+            if self._is_first_task and not self.connection.is_in_child:
+                self._is_first_task = False
+                if not self.memory.keep_first_task():
+                    raise Withdrawn
         self.memory.begin_function()
         return found
 

@@ -9,12 +9,13 @@ from msgspec import msgpack
 from tiflow.errors import TaskStopped
 from tiflow.exec.data.results import End
 from tiflow.exec.worker.current import CurrentTask
-from tiflow.exec.worker.process import Worker
+from tiflow.exec.worker.process import Withdrawn, Worker
 from tiflow.exec.worker.workflow_host import ProcessHost
 from tiflow.python import running
 from tiflow.python.exiting import exit_process
 from tiflow.spec.failures import CannotRun
 
+WITHDRAWN = End(None, 0)  #: stands for a task that another process runs, and is never published
 _NONE = msgpack.encode(None)
 
 
@@ -55,6 +56,8 @@ class TaskRunner:
             if has_new_threads:
                 worker.leftovers.join_threads(current.batch.spec)
             return End(worker.outcomes.result_of(current.batch, index, value), current.run_us())
+        except Withdrawn:
+            return WITHDRAWN
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if worker.connection.is_in_child:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)

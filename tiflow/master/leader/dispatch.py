@@ -17,7 +17,6 @@ from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.leader.term import Term
-from tiflow.master.leader.warm_ups import warm_ups
 from tiflow.master.sessions.lease_deadlines import SMALL_CLUSTER
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import bug_outcome, end_lease
@@ -45,7 +44,7 @@ _REASONS = {
     Code.PREEMPTED: PREEMPTED,
     Code.GANG_BROKEN: GANG_BROKEN,
 }
-_OTHER_TABLES = frozenset({"apps", "access", "secrets"})  #: those that concern executors, apart from the calls
+_OTHER_TABLES = frozenset({"access", "secrets"})  #: those that concern executors, apart from the calls
 
 log = structlog.get_logger()
 
@@ -60,11 +59,9 @@ class Dispatcher:
         self._machine = term.machine
         self._sessions = term.sessions
         self._sent_access = self.access()
-        # The values of the next two are the uids of the executors that have received tasks.
-        #: By the uid of an unfinished job with several tasks. A workflow that waits after its first attempt needs no
-        #: entry yet, because its row names that executor.
+        #: By the uid of an unfinished job with several tasks, the uids of the executors that have received tasks. A
+        #: workflow that waits after its first attempt needs no entry yet, because its row names that executor.
         self._executors_of_job: dict[int, tuple[str, ...]] = {}
-        self._executors_of_version: dict[tuple[str, str], set[str]] = {}  #: by function and version
         self._ended: dict[str, list[int]] = {}  #: by executor, the jobs whose end it has yet to learn
 
     def follow(self, applied: Applied) -> None:
@@ -110,8 +107,6 @@ class Dispatcher:
 
     def _follow_others(self, applied: Applied) -> None:
         changes = applied.changes
-        if "apps" in changes:
-            self._follow_deploys()
         if "access" in changes:
             self.send_access()
         if "secrets" in changes:
@@ -159,8 +154,6 @@ class Dispatcher:
                 self._note_executor(assignment.job_uid, executor)
                 if call.kind is Kind.WORKFLOW and call.attempts:
                     self._note_executor(call.uid, call.attempts[-1].executor)
-            if call.version:
-                self._executors_of_version.setdefault((call.request.function, call.version), set()).add(executor)
 
         if size_bytes:
             session.send(message)
@@ -239,32 +232,6 @@ class Dispatcher:
             session = self._sessions.get(executor)
             if session is not None:
                 session.send(pb.LeaderMessage(ended=pb.Ended(job_uids=ended[executor])), urgent=False)
-
-    def _follow_deploys(self) -> None:
-        superseded: dict[str, list[tuple[str, str]]] = {}  #: functions and versions, by executor
-        for function, version in list(self._executors_of_version):
-            current = self._machine.state.index.current.get(function)
-            if current is not None and current.version == version:
-                continue
-            for executor in self._executors_of_version.pop((function, version)):
-                superseded.setdefault(executor, []).append((function, version))
-        if superseded:
-            self._term.spawn(self._send_superseded(superseded))
-
-    async def _send_superseded(self, superseded: dict[str, list[tuple[str, str]]]) -> None:
-        """Tell executors to warm the current versions of the functions that they have run, and to drop the old."""
-        async for executor in in_slices(list(superseded)):
-            session, state = self._sessions.get(executor), self._machine.state
-            if session is None:
-                continue
-            functions = [function for function, _ in superseded[executor]]
-            versions = sorted({version for _, version in superseded[executor]})
-            for assignment in warm_ups(state, self._secrets, session, functions):
-                warm_up = pb.WarmUp(term=self._term.number, assignment=assignment, old_versions=versions)
-                session.send(pb.LeaderMessage(warm_up=warm_up))
-                current = state.index.current[assignment.job_id]
-                self._executors_of_version.setdefault((current.name, current.version), set()).add(executor)
-            session.send(pb.LeaderMessage(ended=pb.Ended(programs=versions)), urgent=False)
 
     def _forget_secrets(self, changes: Iterable[tuple[str, Secret | None, Secret | None]]) -> None:
         """Remove the old values of secrets from the memory of executors. A new key for sealing changes no value."""

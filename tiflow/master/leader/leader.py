@@ -29,6 +29,7 @@ from tiflow.master.leader.quota_reserve import Reserve
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.waiting_tasks import Waits
+from tiflow.master.leader.warm_ups import WarmUps
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.replica import Replica
 from tiflow.master.work import payloads
@@ -88,13 +89,15 @@ class Leader:
         )
         self.refusals = Refusals(term, self.conditions, self.waits)
         self.dispatcher = Dispatcher(term, identity, secrets)
+        warm_ups = WarmUps(term, secrets)
         term.listeners.append(self.dispatcher.follow)
+        term.listeners.append(warm_ups.follow)
         term.listeners.append(self.clients.on_applied)
 
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
         steps = StepRequests(term, self.watchers, archive, self.waits)
-        self.session_reader = SessionReader(term, self.leases, steps, self.progress, archive)
+        self.session_reader = SessionReader(term, self.leases, steps, self.progress, archive, warm_ups)
 
     @property
     def planner(self) -> Planner:

@@ -1,48 +1,125 @@
-"""Describes the fork servers that an executor should start after a deploy or a rollback, before any call needs them.
+"""Tells executors which fork servers to keep, so that no call of an app waits for its import.
+
+An executor names the apps that it runs in its heartbeats (`tiflow.exec.run.ready_apps`). The leader answers with the
+current version of each app, and answers again after a deploy, a rollback, a pause or a drain.
 
 A warm-up is only a hint. It has no lease and no row, so an executor that misses it imports the app at the first call.
 """
 
-from collections.abc import Iterable, Iterator
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 
+import structlog
 from msgspec import msgpack
 
+from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Rejected
 from tiflow.master.auth.secret_store import SecretStore
+from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
 from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.admin.secrets import is_usable
+from tiflow.sched.machine import Applied
 from tiflow.sched.plan.fit import unsuitable
-from tiflow.sched.state.cluster import Template
+from tiflow.sched.state.cluster import App, Template
 from tiflow.sched.state.state import State
-from tiflow.spec.model import Python, TaskSpec
+from tiflow.spec.deployed.apps import READY_APPS_MAX, READY_FUNCTIONS_MAX, sharing_app
+from tiflow.spec.model import TaskSpec
 
-WARM_UPS_MAX = 4  #: per executor and deploy, because these imports run beside the tasks in all slots
+WARM_UPS_MAX = 4  #: per executor and app, because each fork server holds a copy of the app in memory
+SAMPLED_MAX = 50  #: the functions among which the most common settings of an app are found
+_NAME_CHARS_MAX = 256
+
+log = structlog.get_logger()
 
 
-def warm_ups(
-    state: State, secrets: SecretStore, session: Session, functions: Iterable[str]
-) -> Iterator[pb.Assignment]:
-    """Yield an assignment without tasks for each combination of settings among the current versions of functions."""
-    combinations: list[object] = []
-    for function in functions:
-        template = state.index.current.get(function)
-        if template is None or not _may_run(state, secrets, session, template):
-            continue
-        task = payloads.task_spec_of_template(state, template)
-        settings = task.packages, task.setup, task.env, task.secrets, task.threads, task.ulimits
-        combination = template.app, template.version, settings
-        if combination in combinations or not _is_forked(task):
-            continue
-        try:
-            values = secrets.reveal(template.project, function, task.secrets, session.caller)
-        except Rejected:  # the first call reports it
-            continue
-        yield pb.Assignment(job_id=function, project=template.project, spec=msgpack.encode(task), secrets=values)
-        combinations.append(combination)
-        if len(combinations) == WARM_UPS_MAX:
+class WarmUps:
+    """Sends the `WarmUp` messages of one term."""
+
+    def __init__(self, term: Term, secrets: SecretStore) -> None:
+        self._term = term
+        self._secrets = secrets
+        self._due: dict[tuple[Session, str], None] = {}  #: the apps that each session must hear about, in order
+        self._sending: asyncio.Task[None] | None = None
+
+    def take(self, session: Session, apps: Iterable[pb.AppInUse]) -> None:
+        """Record and answer the apps of a heartbeat."""
+        for one in islice(apps, READY_APPS_MAX):
+            name = one.app[:_NAME_CHARS_MAX]
+            session.apps.pop(name, None)
+            session.apps[name] = [function[:_NAME_CHARS_MAX] for function in one.functions[-READY_FUNCTIONS_MAX:]]
+            if len(session.apps) > READY_APPS_MAX:
+                del session.apps[next(iter(session.apps))]
+            self._answer(session, name)
+
+    def follow(self, applied: Applied) -> None:
+        """Answer again for the apps and the executors that a log entry has changed."""
+        if "apps" not in applied.changes and "drains" not in applied.changes:
             return
+        apps = {name for name, _, _ in applied.changes.get("apps", ())}
+        drained = {name for name, _, _ in applied.changes.get("drains", ())}
+        for session in self._term.sessions.values():
+            for app in session.apps:
+                if app in apps or session.name in drained:
+                    self._answer(session, app)
+
+    def _answer(self, session: Session, app: str) -> None:
+        self._due[session, app] = None
+        if self._sending is None or self._sending.done():
+            self._sending = self._term.spawn(self._send_due())
+
+    async def _send_due(self) -> None:
+        while self._due:
+            async for session, name in in_slices(list(self._due)):
+                del self._due[session, name]
+                if name not in session.apps or session.closed:
+                    continue
+                try:
+                    session.send(pb.LeaderMessage(warm_up=self._message(session, name)))
+                except Exception:  # the same app would otherwise stop each new leader in turn
+                    log.exception("warm_up_failed", throttle="warm_up", app=name)
+
+    def _message(self, session: Session, name: str) -> pb.WarmUp:
+        message = pb.WarmUp(term=self._term.number, app=name)
+        app = self._term.machine.state.apps.get(name)
+        if app is not None:
+            message.version = app.versions[0]
+            message.assignments.extend(islice(self._assignments(session, app), WARM_UPS_MAX))
+        return message
+
+    def _assignments(self, session: Session, app: App) -> Iterator[pb.Assignment]:
+        """Yield an assignment without tasks for each combination of settings that the executor has used. If it has
+        used none, for example after the first deploy, yield one for the app's most common combination."""
+        release = self._term.machine.state.releases[app.name, app.versions[0]]
+        used = [function for function in reversed(session.apps[app.name]) if function in release.functions]
+        chosen = self._by_settings(session, used) or self._by_settings(session, release.functions[:SAMPLED_MAX])[:1]
+        for template, task in chosen:
+            try:
+                values = self._secrets.reveal(template.project, template.name, task.secrets, session.caller)
+            except Rejected:  # the first call reports it
+                continue
+            spec = msgpack.encode(task)
+            yield pb.Assignment(job_id=template.name, project=template.project, spec=spec, secrets=values)
+
+    def _by_settings(self, session: Session, functions: Sequence[str]) -> list[tuple[Template, TaskSpec]]:
+        """Return one function for each fork server that the functions need, the most common settings first."""
+        state = self._term.machine.state
+        examples: dict[bytes, tuple[Template, TaskSpec]] = {}
+        counts = Counter[bytes]()
+        for function in functions:
+            template = state.index.current.get(function)
+            if template is None or not _may_run(state, self._secrets, session, template):
+                continue
+            task = payloads.task_spec_of_template(state, template)
+            if _is_forked(task):
+                settings = task.packages, task.setup, task.env, task.secrets, task.threads, task.ulimits
+                key = msgpack.encode(settings, order="deterministic")
+                examples.setdefault(key, (template, task))
+                counts[key] += 1
+        return [examples[key] for key, _ in counts.most_common()]
 
 
 def _may_run(state: State, secrets: SecretStore, session: Session, template: Template) -> bool:
@@ -59,4 +136,4 @@ def _may_run(state: State, secrets: SecretStore, session: Session, template: Tem
 def _is_forked(task: TaskSpec) -> bool:
     if task.image or task.gang or task.resources.get("gpu") or not task.keep_warm_ms:
         return False
-    return isinstance(task.work, Python) and task.work.fork != "never"
+    return bool(sharing_app(task))

@@ -43,6 +43,7 @@ class Session:
         self.full_projects: list[str] = []  #: see `exec.data.disk_space`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
+        self.apps: dict[str, list[str]] = {}  #: the functions of each `pb.AppInUse`; see `leader.warm_ups`
         self.usage = Sample()  #: the newest sample
         self.relay = ""  #: name of the master that relays the session; "": none
         self.caller = Caller(STRANGER)  #: the executor's authenticated identity

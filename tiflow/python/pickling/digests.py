@@ -35,7 +35,7 @@ _MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identi
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the default `repr`
 _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
 #: matches the directory of any worker process, since a recorded value may mention another worker's; see
-#: `exec.data.layout`
+#: `exec.data.layout`. The form with `.forks` is in the values that executors of release 0.2 have recorded
 _WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/(?:\d+\.forks/)?\d+/w\d+\b")
 #: names of attributes that are caches, or that only say which release of a library has pickled the object
 _CACHE = re.compile(r"_.*cache($|d)|_memo$|_hash$|fields_cache$|_(django|sklearn)_version$")

@@ -36,9 +36,16 @@ DEFAULTS_VARIABLE, QUALIFIED_VARIABLE = "TIFLOW_APP_DEFAULTS", "TIFLOW_APP_QUALI
 #: the modules that install middleware or initialize Sentry, which every worker imports
 MIDDLEWARE_VARIABLE = "TIFLOW_APP_MIDDLEWARE"
 MODULES_VARIABLE = "TIFLOW_APP_MODULES"  #: the modules with the functions of an app, which a fork server imports
+#: The name of the app whose directories the workers share. Versions with `fork = false` lack it, and so do those that
+#: release 0.2 has deployed. This variable and the next are no fields, so that processes of 0.2 can read every
+#: version.
+SHARING_VARIABLE = "TIFLOW_APP_SHARING"
+ALWAYS_FORK_VARIABLE = "TIFLOW_APP_ALWAYS_FORK"  #: set for `fork = "always"`
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
 FUNCTIONS_MAX = 1_000  #: per version
+#: An executor keeps this many apps imported, and remembers this many functions of each; see `exec.run.ready_apps`.
+READY_APPS_MAX, READY_FUNCTIONS_MAX = 100, 8
 SIGNALS_MAX = 1_000  #: per version
 CLASSES_MAX = 10_000  #: per version
 PARAMETERS_MAX = 255
@@ -185,12 +192,30 @@ def with_code(task: TaskSpec, version: AppVersion) -> TaskSpec:
         files=code.files,
         attachments=(*task.attachments, *shared),
         packages=None if task.image else task.packages or code.packages,
-        env=code.env | task.env,
+        env=inherited_env(code.env, task.env),
         secrets=code.secrets | task.secrets,
         setup=task.setup or code.setup,
         selectors=(*code.selectors, *task.selectors),
     )
     return with_selector(task)
+
+
+def inherited_env(of_app: dict[str, str], own: dict[str, str]) -> dict[str, str]:
+    """Return the variables of a call. Its own take precedence, but cannot lead it into another app's directories."""
+    env = of_app | own
+    if SHARING_VARIABLE in own:
+        env[SHARING_VARIABLE] = of_app.get(SHARING_VARIABLE, "")
+    return env
+
+
+def sharing_app(task: TaskSpec) -> str:
+    """Return the name of the app in whose shared directories a task runs; "" if it needs private directories."""
+    work = task.work
+    if type(work) is not Python or not work.program.is_deployed or work.fork == "never":
+        return ""
+    if task.outputs or any(attachment.role == "pack" and attachment.stop for attachment in task.attachments):
+        return ""  # the files that a task writes or receives must not be mixed with those of other tasks
+    return task.env.get(SHARING_VARIABLE, "")
 
 
 def deployed_work(spec: JobSpec) -> Python | None:

@@ -72,11 +72,12 @@ def switch_root(container: Container, sandbox: str) -> None:
     its paths: the container gets its mounts from that view, so it sees nothing that is hidden from other tasks."""
     sys.meta_path.clear()  # a late import, even for a traceback, would find the modules of the image
     root, public = f"{layout.container_dir(sandbox)}/root", layout.public_dir(layout.data_dir_of(sandbox))
-    wanted = (Mount(sandbox, sandbox, is_writable=True), Mount(public, public), *container.mounts, *_OF_MACHINE)
+    own = layout.root_of(sandbox)
+    wanted = (Mount(own, own, is_writable=True), Mount(public, public), *container.mounts, *_OF_MACHINE)
     mounts = [one for one in wanted if namespaces.is_visible(one.source)]
     for one, target in zip(mounts, _make_mount_points(root, mounts), strict=True):
         flags = BIND
-        if one.source != sandbox:  # the only mount in the sandbox is the container itself
+        if one.source != own:  # the only mount in the sandbox is the container itself
             flags |= RECURSIVE
         mount(one.source, root + target, "", flags)
         if not one.is_writable:

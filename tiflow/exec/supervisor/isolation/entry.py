@@ -37,7 +37,8 @@ class SandboxSpec(Struct, frozen=True):
     uid: int
     gid: int = 0  #: a supplementary group of the child, or 0
     is_reused: bool = False  #: whether an earlier child has run in this sandbox
-    has_forks: bool = False  #: whether the child is a fork server
+    work_dir: str = ""
+    shares_work_dir: bool = False  #: whether other workers of its app have the same working directory
 
 
 class Isolator:
@@ -119,31 +120,11 @@ class Isolator:
             _, (rules,) = self._built[sandbox.path]
         return recipe + self._restrictions(sandbox, rules, os.getpid(), in_container=False)
 
-    def build_for_fork(self, sandbox: SandboxSpec, server_sandbox: str, server_pid: int) -> Recipe:
-        """Return the recipe that moves a fork from the sandbox of its server to `sandbox`. Raises OSError.
-
-        The caller is a child with the stdout and stderr of the fork, and cannot enter a sandbox afterwards. In its
-        new Landlock domain, the fork can neither signal nor inspect its siblings and its server."""
-        policy = self._policy
+    def give_streams(self, sandbox: SandboxSpec) -> None:
+        """Let the user of tasks open stdout and stderr, in a child that passes these on to a fork. Raises OSError."""
         if self._user is not None:
             for fd in (1, 2):  # see `TaskUser.switch`
                 os.fchown(fd, sandbox.uid, self._user.gid)
-        if not policy.mounts:
-            own = sandbox.path, layout.tmp_dir(server_sandbox)  # libraries such as SQLite read TMPDIR only once
-            readable = layout.public_dir(layout.data_dir_of(sandbox.path)), layout.server_work_dir(server_sandbox)
-            return [landlock.restriction(landlock.ruleset(policy.landlock, policy.hidden, own, readable))]
-        listing = self._open_listing()
-        namespaces.create(with_user=policy.in_user_namespace, user_of=server_pid)
-        self._hide(sandbox, server_sandbox)
-        self._hide_listed(sandbox, listing, server_sandbox)
-        namespaces.mount(sandbox.path, server_sandbox, "", namespaces.BIND)
-        (mounts,) = namespaces.descriptors(with_user=False)
-        return [
-            syscalls.only_capabilities(self._capabilities | syscalls.FOR_SETNS),
-            instruction(recipes.setns, 0, fd=mounts),
-            syscalls.only_capabilities(self._capabilities),
-            landlock.restriction(self._rules),
-        ]
 
     def close(self) -> None:
         """Close all descriptors, in a child that has entered its sandbox and executes no program."""
@@ -163,8 +144,6 @@ class Isolator:
             recipe += self._user.switch(sandbox.uid, sandbox.gid, parent)
             if policy.seccomp and sandbox.uid != self._user.uid:  # tasks with their own uids may be hostile
                 recipe.append(seccomp.refusal(seccomp.BLOCKING))
-        elif sandbox.has_forks and policy.mounts:  # Landlock and seccomp keep the server from mounting with them
-            recipe.append(syscalls.only_capabilities(self._capabilities, dormant=syscalls.FOR_SETNS))
         elif self._drops_capabilities or (in_container and not self._is_privileged):
             recipe.append(syscalls.only_capabilities(self._capabilities))
         if policy.landlock:
@@ -179,8 +158,9 @@ class Isolator:
         listing = self._open_listing()
         namespaces.create(with_user=not self._is_privileged)
         containers.mount_image(container, sandbox.path, in_user_namespace=not self._is_privileged)
-        self._hide(sandbox)
-        self._hide_listed(sandbox, listing)
+        shown = [layout.container_dir(sandbox.path)] if layout.is_member(sandbox.path) else []
+        self._hide(sandbox, *shown)
+        self._hide_listed(sandbox, listing, *shown)
         namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network, owner=supervisor)
         os.close(supervisor)
         containers.switch_root(container, sandbox.path)
@@ -202,7 +182,7 @@ class Isolator:
         return None
 
     def _hide(self, sandbox: SandboxSpec, *shown: str) -> None:
-        policy, path = self._policy, sandbox.path
+        policy, path = self._policy, layout.root_of(sandbox.path)
         tmp = layout.tmp_dir(path) if policy.has_tmp else ""
         public = layout.public_dir(layout.data_dir_of(path))
         namespaces.hide(policy.hidden, [path, *shown], public, tmp, policy.in_tmp)
@@ -217,7 +197,8 @@ class Isolator:
         os.close(listing)
         exposed = [path for path in visible if path not in self._never_hidden]
         if exposed:
-            private_paths.cover(exposed, [sandbox.path, *shown], layout.public_dir(layout.data_dir_of(sandbox.path)))
+            root = layout.root_of(sandbox.path)
+            private_paths.cover(exposed, [root, *shown], layout.public_dir(layout.data_dir_of(root)))
 
     def _build(self, sandbox: SandboxSpec) -> list[int]:
         policy, path = self._policy, sandbox.path
@@ -227,10 +208,7 @@ class Isolator:
             fds = namespaces.descriptors(with_user=policy.in_user_namespace)
         else:
             public = layout.public_dir(layout.data_dir_of(path))
-            own = [path]
-            if sandbox.has_forks:  # a fork can only narrow these rules
-                own.append(layout.forks_dir(path))
-            fds = [landlock.ruleset(policy.landlock, policy.hidden, own, [public])]
+            fds = [landlock.ruleset(policy.landlock, policy.hidden, [layout.root_of(path)], [public])]
         self._built[path] = 0.0, fds
         if sandbox.is_reused:
             with suppress(OSError):  # then the next child builds it again

@@ -27,17 +27,14 @@ _GROUP_CHECK_MS = 10
 _SSH_SETTINGS = "/etc/ssh/ssh_config.d"
 
 
-def create(*, with_user: bool, user_of: int = 0) -> None:
+def create(*, with_user: bool) -> None:
     """Enter a new mount namespace, which still receives the mount changes of the machine.
 
     With `with_user`, also enter a user namespace, which needs no privileges. There, the files of all other users
-    appear to belong to `nobody`. That namespace is new, unless `user_of` is the pid of a process that has one."""
+    appear to belong to `nobody`."""
     uid, gid = os.geteuid(), os.getegid()
-    has_new_user = with_user and not user_of
-    if with_user and user_of:
-        recipes.setns(os.open(f"/proc/{user_of}/ns/user", os.O_RDONLY), _NEW_USER)
-    checked(unshare(_NEW_MOUNTS | _NEW_USER * has_new_user), "unshare")
-    if has_new_user:
+    checked(unshare(_NEW_MOUNTS | _NEW_USER * with_user), "unshare")
+    if with_user:
         for name, text in (("setgroups", "deny"), ("uid_map", f"{uid} {uid} 1"), ("gid_map", f"{gid} {gid} 1")):
             _write(f"/proc/self/{name}", text)
     mount("", "/", "", _SLAVE | RECURSIVE)
@@ -68,10 +65,8 @@ def hide(
     The owner of a hidden path may remove it at any moment. The other paths are then still hidden or shown. A caller
     could not simply try again, because the directories to show are out of reach once their parent is covered."""
     sources = _open_directories([*shown, public])
-    for fd in _open_directories([tmp]).values():  # first: /tmp may contain the others
-        remaining = _open_directories(in_tmp)
-        _bind(fd, "/tmp")
-        _show(remaining, umask=0o022)  # Python lists the parent of a package
+    if tmp:  # first: /tmp may contain the others
+        _replace_tmp(tmp, in_tmp)
     covers = [path for path in hidden if os.path.isdir(path)]
     unpinned = {str(parent) for path in hidden for parent in Path(path).parents[:-1]}
     for path in covers:
@@ -89,6 +84,15 @@ def hide(
             restrict(path, READ_ONLY)
     if public in sources:
         restrict(public, READ_ONLY)
+
+
+def _replace_tmp(tmp: str, in_tmp: Collection[str]) -> None:
+    remaining, own = _open_directories(in_tmp), _open_directories([tmp])
+    if own:
+        _bind(own[tmp], "/tmp")
+    else:  # the machine's /tmp must stay hidden, even from an app that has removed its own
+        mount("tmpfs", "/tmp", "tmpfs", NO_SUID | NO_DEV, "mode=1777,size=64m")
+    _show(remaining, umask=0o022)  # Python lists the parent of a package
 
 
 @contextmanager

@@ -3,6 +3,7 @@
     Django         connects again after its connections were closed
     NumPy          ends its threads before a fork, and gets a new seed
     OpenTelemetry  restarts the threads of its batch processors, with empty queues
+    PyTorch        gets a new seed
     PyArrow        has a thread of its allocator, which a fork does not need
     Sentry         restarts its threads on first use
 
@@ -48,6 +49,9 @@ def after_fork() -> None:
     seed = if_imported("numpy.random", "seed")
     if seed is not None:  # the module `random` does this by itself
         seed()
+    generator = if_imported("torch", "default_generator")
+    if generator is not None:
+        generator.seed()
 
 
 def _is_of_sentry(thread: threading.Thread) -> bool:

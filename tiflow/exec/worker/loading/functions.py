@@ -63,7 +63,8 @@ class _Script(Struct):
 class Functions:
     """Finds and caches the functions of tasks. The cache needs no limit: the process serves a single program."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_shared_copy: bool = False) -> None:
+        self._has_shared_copy = has_shared_copy
         self.is_reusable = True  #: False: a new process must run the remaining tasks
         self.modules: Modules | None = None  #: created for the first task
         self._spec: TaskSpec | None = None  #: the template for which `modules` were checked
@@ -105,7 +106,14 @@ class Functions:
         python_path = batch.spec.env.get("PYTHONPATH", "")
         has_packages = batch.spec.packages is not None or bool(batch.spec.image)
         has_copy = batch.spec.files is not None and bool(batch.spec.files.working_dir)
-        self.modules = Modules(work.path, work.program, python_path, has_packages=has_packages, has_copy=has_copy)
+        self.modules = Modules(
+            work.path,
+            work.program,
+            python_path,
+            has_packages=has_packages,
+            has_copy=has_copy,
+            is_copy_shared=self._has_shared_copy,
+        )
         self.modules.use(_code_of(batch)[1])
         self._checked_for = batch.job_uid, work.runs_as
         if batch.spec.setup:

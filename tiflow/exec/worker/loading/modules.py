@@ -42,12 +42,21 @@ class Modules:
     """Puts the directories of a program on sys.path. All tasks of a worker process have the same directories."""
 
     def __init__(
-        self, path: tuple[str, ...], program: Program, python_path: str, *, has_packages: bool, has_copy: bool = False
+        self,
+        path: tuple[str, ...],
+        program: Program,
+        python_path: str,
+        *,
+        has_packages: bool,
+        has_copy: bool = False,
+        is_copy_shared: bool = False,
     ) -> None:
         """`python_path` is the job's own PYTHONPATH, which this interpreter could not read at its start. `has_copy`
-        means that the process has its own copy of `working_dir`."""
-        #: Whether all modules are in that copy. `SentDirectory` watches it, so their files need no other check.
+        means that the process has a copy of `working_dir`."""
+        #: Whether all modules are in that copy, so that their files need no check here. `SentDirectory` watches a
+        #: private copy, and a change in a shared copy is no reason to replace a process.
         self.are_private = has_copy and not any(os.path.isabs(part) or ".." in part for part in path)
+        self._ignores_files = self.are_private and is_copy_shared
         self._directories = list(map(os.path.abspath, path))  # relative ones are in the copy of `working_dir`
         self._imported: dict[str, _Imported] = {}
         self._module_count = 0
@@ -97,11 +106,10 @@ class Modules:
             with suppress(OSError):  # the file has been removed
                 self._imported[name] = _version_of(file, spec)
 
-    def note_copy(self, directory: str) -> None:
-        """Record that the files in a directory were replaced by exact copies."""
-        for name, imported in self._imported.items():
-            if imported.file_state and imported.file.startswith(f"{directory}/"):
-                self._imported[name] = imported._replace(file_state=_state_of(imported.file))
+    def own_names(self) -> list[str]:
+        """Return the names of the modules that were imported from the directories of the program."""
+        self.note_imports()
+        return list(self._imported)
 
     def are_current(self, sources: code.Sources) -> bool:
         """Return whether a new process with these sources would import the same code as this one has."""
@@ -110,7 +118,7 @@ class Modules:
             if name in sources:
                 if sources[name][1] != imported.source:
                     return False
-            elif _state_of(imported.file) != imported.file_state:
+            elif not self._ignores_files and _state_of(imported.file) != imported.file_state:
                 return False
         return True
 

@@ -25,5 +25,7 @@ class Handover(Struct, frozen=True):
 
     recipe: bytes  #: see `recipes.encode`
     kept: int
+    # see `Settings`
     sandbox: str
-    cgroup: str  #: see `Settings`
+    work_dir: str
+    cgroup: str

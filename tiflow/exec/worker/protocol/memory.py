@@ -38,6 +38,7 @@ _STOP = 3  #: 1 + an index into STOP_REASONS, or 0. It is never reset, because a
 _ALLOWED_BYTES = 4
 _IS_COPYING = 5
 _COPIED_BYTES = 6  #: of stdout; word 7 counts stderr
+_IS_WITHDRAWN = 29  #: whether the worker must not run its very first task
 
 # The worker writes these words. The agent initializes some of them while the worker has no task.
 _POSITION = 8  #: (batch number, index) of the current or last task
@@ -61,7 +62,8 @@ _STEP = 25
 _STEP_SINCE_NS = 26  #: 0 while the clock of the step is stopped
 _STEP_TIMEOUT_MS = 27
 _STEP_SPEC_BYTES = 28  #: the size of the step's `StepSpec`, which ends where the memory ends
-_WORDS = 29
+_HAS_LOADED = 30  #: whether the worker has tried to load a task, and has checked _IS_WITHDRAWN or is about to
+_WORDS = 31
 
 _SIZE_BYTES = 2 << 20  #: unused pages are not allocated
 _ENDS_AT = 8 * _WORDS
@@ -128,6 +130,8 @@ class SharedMemory:
        outcomes of one batch for the outcomes of the next.
     4. The agent records a stop before it sends SIGTERM. The record decides whether a task was stopped, because the
        task may handle the signal itself, and because others can send that signal too.
+    5. A new worker announces that it has loaded its first task, and then checks whether the agent has withdrawn that
+       task. The agent withdraws the task, and then checks the announcement. As in rule 2, the task runs at most once.
 
     A task can overwrite the memory with anything. The agent's methods therefore always return, and raise nothing but
     DamagedMemory. Each side keeps its counters in this object, and the agent checks positions against its batches.
@@ -186,6 +190,17 @@ class SharedMemory:
         with _barrier:
             return self.position()
 
+    def withdraw_first_task(self) -> bool:
+        """Take back the message of a worker that is still loading its first task. Return False if it is too late.
+
+        The worker may skip the message even then, and leaves it without an End (rule 5)."""
+        with _barrier:
+            if self._words[_HAS_LOADED]:
+                return False
+            self._words[_IS_WITHDRAWN] = True
+        with _barrier:
+            return not self._words[_HAS_LOADED]
+
     def stop(self, reason: str) -> None:
         """Tell the running task why it must stop. The caller sends SIGTERM afterwards (rule 4)."""
         self._words[_STOP] = 1 + STOP_REASONS.index(reason)
@@ -211,6 +226,13 @@ class SharedMemory:
             if self._words[_SKIP] >= self._first_number:
                 return False
         return _ENDS_AT + (self._published & _LOW_HALF) + END_BYTES_MAX <= _SIZE_BYTES
+
+    def keep_first_task(self) -> bool:
+        """Return whether the first task of the worker, which it has just loaded, may run (rule 5)."""
+        with _barrier:
+            self._words[_HAS_LOADED] = True
+        with _barrier:
+            return not self._words[_IS_WITHDRAWN]
 
     def begin_function(self) -> None:
         """Start the time limit of a task that has been loaded."""
@@ -368,6 +390,11 @@ class SharedMemory:
     def has_started(self) -> bool:
         """Whether the worker has come far enough to run tasks."""
         return bool(self._words[_HAS_STARTED])
+
+    @property
+    def has_loaded(self) -> bool:
+        """Whether the worker has finished or failed to load a task, which includes the imports of its program."""
+        return bool(self._words[_HAS_LOADED])
 
     @property
     def must_recycle(self) -> bool:

@@ -4,6 +4,7 @@ Most of this code runs between any two tasks, so it avoids system calls when a t
 
     workspace        provides the directory in which a task starts, and collects the files that the task leaves
     sent_directory   restores the copy of the job's files between tasks
+    shared_directory provides the copy that the workers of an app share, which is never restored
     resources        applies limits, measures usage, and empties the directory of a job that has sent no files
     environment      sets the environment variables of each task
     task_paths       computes the search paths among those variables

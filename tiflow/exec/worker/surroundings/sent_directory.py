@@ -62,18 +62,6 @@ class SentDirectory:
         if self._state and self._watcher.has_events():
             self.clear()
 
-    def move_to(self, root: str) -> None:
-        """Continue with a new copy of the whole directory, in a forked process. Raises OSError."""
-        inside = f"{os.path.realpath(root)}/"
-        if f"{self._cwd}/".startswith(self._inside):
-            self._cwd = inside + self._cwd[len(self._inside) :]
-        self.root, self._inside = root, inside
-        os.chdir(self._cwd)
-        unpacking.mark_end(root)
-        self._watcher.close()
-        self._watcher = _Watcher(self._logs)
-        self._expect(self._scan())
-
     def begin(self, batch: Batch, index: int) -> None:
         """Provide the files of a task, and enter the directory. Raises OSError."""
         self.is_spent = True  # until the copy is complete
@@ -119,11 +107,6 @@ class SentDirectory:
             self.spared |= self._logs
         if self._new_modules() or is_first:
             self.is_spent |= _maps_for_writing(self._inside)  # inotify does not report such writes
-
-    def written_names(self) -> list[str]:
-        """Return the names that were created or changed since the copy was made, except for bytecode."""
-        names = self.spared | {name for name, _ in self._scan().items() - self._state.items()}
-        return sorted(name for name in names if packs.BYTECODE_DIR not in name.split("/"))
 
     def go_back(self) -> bool:
         """Return whether the task may have changed something."""
@@ -251,10 +234,6 @@ class _Watcher:
             if not self._works:
                 break
         self.forget_events()
-
-    def close(self) -> None:
-        if self._fd >= 0:
-            os.close(self._fd)
 
     def forget_events(self) -> None:
         self.is_stale = False

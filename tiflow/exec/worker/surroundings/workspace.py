@@ -9,6 +9,7 @@ from tiflow.exec.worker.protocol.messages import Batch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings.resources import WorkDirectory
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
+from tiflow.exec.worker.surroundings.shared_directory import SharedDirectory
 from tiflow.exec.worker.surroundings.unfinished import OpenFiles
 from tiflow.spec.model import TaskSpec
 
@@ -18,41 +19,56 @@ class CannotCopyFiles(Exception):
 
 
 class Workspace:
+    """A process has either a `directory` of its own, which is restored after each task, or a `shared` directory."""
+
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self.directory: WorkDirectory | SentDirectory  #: set by `enter`
+        self.directory: WorkDirectory | SentDirectory | None = None
         self.sent: SentDirectory | None = None  #: the same object as `directory`, if the job has sent files
+        self.shared: SharedDirectory | None = None
         self.open_files = OpenFiles()
-        self._is_in_use = False  #: whether calls that run side by side are using `sent`, which must stay as it is
+        self._is_in_use = (
+            False  #: whether calls that run side by side are using the directory, which must stay as it is
+        )
 
-    def inherit(self, sent: SentDirectory | None, written_files: set[int]) -> None:
+    def inherit(self, shared: SharedDirectory | None, written_files: set[int]) -> None:
         """Take over the files of a fork server."""
-        self.sent = sent
+        self.shared = shared
         self.open_files.inherit(written_files)
 
     def enter(self, spec: TaskSpec) -> None:
         """Choose the directory, before the first task of the process."""
-        if spec.files is not None and self.sent is None:
-            self.sent = SentDirectory(self._settings.work_dir, spec.files.start)
-        self.directory = self.sent or WorkDirectory(self._settings.work_dir, spec.directory)
+        work_dir = self._settings.work_dir
+        if self._settings.shares_work_dir:
+            self.shared = self.shared or SharedDirectory(work_dir, spec.files.start if spec.files else "")
+        elif spec.files is not None:
+            self.directory = self.sent = SentDirectory(work_dir, spec.files.start)
+        else:
+            self.directory = WorkDirectory(work_dir, spec.directory)
 
     def before_loading(self, batch: Batch, index: int) -> None:
         """Provide the files of a task. Raises CannotCopyFiles."""
-        if self.sent is None or self._is_in_use:
+        if self._is_in_use:
             return
         try:
-            self.sent.begin(batch, index)
+            if self.shared is not None:
+                self.shared.begin(batch)
+            elif self.sent is not None:
+                self.sent.begin(batch, index)
         except OSError as error:
             raise CannotCopyFiles(str(error)) from None
 
     def after_loading(self, batch: Batch) -> None:
-        """Keep the files that the imports have created, because later tasks do not repeat the imports."""
-        if self.sent is not None and not self._is_in_use:
-            self.sent.keep_imports()
+        """Keep the changes that the imports have made, because later tasks do not repeat the imports."""
+        copy = self.shared or self.sent
+        if copy is not None and not self._is_in_use:
+            copy.keep_imports()
         self._is_in_use = batch.is_shared
 
     def was_changed(self) -> bool:
-        """Go back to the directory, and return whether the task has written files there, or has left it."""
+        """Go back to a private directory, and return whether the task has written files there, or has left it."""
+        if self.directory is None:
+            return False
         before = os.stat(".")
         return self.directory.go_back() or not os.path.samestat(before, os.stat("."))
 
@@ -67,6 +83,6 @@ class Workspace:
         """Clean up after the last of the calls that have run side by side."""
         with suppress(OSError):  # no single call is to blame
             self.open_files.flush(search=False, may_have_raised=False)
-            if self.directory.go_back():
+            if self.directory is not None and self.directory.go_back():
                 self.directory.clear()
         self._is_in_use = False

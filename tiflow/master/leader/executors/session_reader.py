@@ -16,6 +16,7 @@ from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
+from tiflow.master.leader.warm_ups import WarmUps
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.cluster import Ending
@@ -37,6 +38,7 @@ class SessionReader:
         steps: StepRequests,
         progress: ProgressTracker,
         archive: Archive,
+        warm_ups: WarmUps,
     ) -> None:
         self._term = term
         self._machine = term.machine
@@ -44,6 +46,7 @@ class SessionReader:
         self._steps = steps
         self._progress = progress
         self._archive = archive
+        self._warm_ups = warm_ups
         self._sweep_at_s = 0.0
 
     async def read(self, session: Session, messages: AsyncIterator[pb.ExecutorMessage]) -> None:
@@ -91,6 +94,8 @@ class SessionReader:
         self._term.review_session(session)
         if session.preparing:
             note_builds(self._term, session)
+        if beat.apps:
+            self._warm_ups.take(session, beat.apps)
 
     def _sweep_store(self, session: Session) -> None:
         """Let one executor list the shared store now and then, because the writers of its logs may be gone."""

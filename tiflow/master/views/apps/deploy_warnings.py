@@ -1,4 +1,5 @@
-"""Finds the waiting calls, schedules and workflows whose arguments a new version of an app does not accept."""
+"""Finds the waiting calls, schedules and workflows whose arguments a new version of an app does not accept, and
+announces a change of the directories in which the app's tasks run."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -7,7 +8,7 @@ from tiflow.master.views.job_index import JobIndex, Shape, shape_of
 from tiflow.master.work import payloads
 from tiflow.master.work.apps import AdmittedVersion
 from tiflow.sched.state.state import State
-from tiflow.spec.deployed.apps import AppVersion, class_changes
+from tiflow.spec.deployed.apps import SHARING_VARIABLE, AppVersion, class_changes
 from tiflow.spec.names import bare
 
 WARNINGS_MAX = 20  #: of each kind
@@ -26,6 +27,7 @@ async def deploy_warnings(
         *_of_calls(check, job_index.waiting_calls(app)),
         *_of_schedules(check, state, app),
         *_of_workflows(check, workflows),
+        *_of_directories(new.version, old),
     )
 
 
@@ -55,6 +57,16 @@ class _Check:
         if mismatch:
             return [mismatch]
         return self.changed_classes(shape)
+
+
+def _of_directories(new: AppVersion, old: AppVersion | None) -> Iterator[str]:
+    if old is not None and SHARING_VARIABLE in new.code.env and SHARING_VARIABLE not in old.code.env:
+        yield (
+            "from this version on, the workers of the app on an executor share their current directory and their "
+            "temporary directory, and files there are no longer removed after each call. Two calls that write the "
+            "same file name now collide, so use `tempfile` for scratch files, and delete them. To keep private "
+            "directories, set fork = false in [tool.tiflow]"
+        )
 
 
 def _of_calls(check: _Check, waiting: Counter[Shape]) -> Iterator[str]:

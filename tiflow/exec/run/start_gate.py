@@ -1,8 +1,9 @@
-"""Enforces the agent's choice of GPUs (`tiflow.exec.agent.gpu_choice`).
+"""Holds back a batch that has a slot, but should wait for other processes before it gets its own process.
 
-Only the exit of a process frees its memory on a GPU. So an idle worker process keeps its share, and `DeviceGate`
-holds a batch back until the processes whose shares it needs are dead. A gang waits for that before it joins its
-round.
+- Only the exit of a process frees its memory on a GPU. So an idle worker process keeps its share, and a batch waits
+  until the processes whose shares it needs are dead. A gang waits for that before it joins its round. This enforces
+  the agent's choice of GPUs (`tiflow.exec.agent.gpu_choice`).
+- A warming process (see `worker_pool`) is ready sooner than a new process would be.
 """
 
 from collections.abc import Callable, Iterable
@@ -14,21 +15,28 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import ACTIVITIES_MAX
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.spec.model import DEVICE
+from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.spec.model import DEVICE, Python
 
 
-class DeviceGate:
-    """Holds batches back until their GPUs are free. `started` returns the slots that have a process."""
+class StartGate:
+    """`started` returns the slots that have a process."""
 
     def __init__(self, context: ExecutorContext, workers: WorkerPool, started: Callable[[], set[int]]) -> None:
         self.held: dict[int, list[Run]] = {}  #: by slot, oldest first; only a shared process has several batches
+        self._claimed: set[WorkerProcess] = set()  #: the warming processes for which held batches wait
         self._agent = context.agent
         self._workers = workers
         self._started = started
 
     def admit(self, run: Run) -> bool:
-        """Return whether a batch with devices can start. If not, `retry` returns it again."""
-        if run.slot not in self.held and self._has_room(run):
+        """Return whether a batch can start. If not, `retry` returns it again."""
+        if not self.held:
+            self._claimed.clear()
+        if run.devices:
+            if run.slot not in self.held and self._has_room(run):
+                return True
+        elif not self._awaits_warming(run):
             return True
         self.held.setdefault(run.slot, []).append(run)
         return False
@@ -54,8 +62,18 @@ class DeviceGate:
 
     def activities(self) -> dict[int, str]:
         """Return by job uid what `job get` shows after the name of this executor."""
-        waiting = islice(self.held.values(), ACTIVITIES_MAX)
+        waiting = islice((runs for runs in self.held.values() if runs[0].devices), ACTIVITIES_MAX)
         return {runs[0].assignment.job_uid: "waits until an idle process has left its GPU" for runs in waiting}
+
+    def _awaits_warming(self, run: Run) -> bool:
+        """Whether there is a warming process for a batch, for which no other batch waits."""
+        if not isinstance(run.assignment.spec.work, Python) or run.assignment.worker:
+            return False
+        unclaimed = self._workers.warming_for(run.assignment) - self._claimed
+        if unclaimed:
+            self._claimed.add(unclaimed.pop())
+            return True
+        return False
 
     def _has_room(self, run: Run) -> bool:
         share, started = Share.of(run.assignment, run.devices), self._started()

@@ -1,0 +1,53 @@
+"""The directory that all workers of an app's version share on an executor: a copy of the app's files.
+
+Tasks may change it as they like, as the processes of any other server can change their installation. Nothing is
+compared or removed between calls. The agent deletes the directory after its last process.
+"""
+
+import fcntl
+import os
+from contextlib import suppress
+
+from tiflow.exec.data import unpacking
+from tiflow.exec.linux.trees import make_work_dir
+from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.python import running
+
+
+class SharedDirectory:
+    """Like `SentDirectory`. `root` is the shared directory, and `start` is where tasks start inside it."""
+
+    def __init__(self, root: str, start: str) -> None:
+        self._root = root
+        self._start = os.path.join(root, start)
+        self._cwd = ""  #: where the first imports have left the process; "" until they have ended
+
+    def begin(self, batch: Batch) -> None:
+        """Enter the directory, and create it if no other process has. Raises OSError."""
+        if self._cwd:
+            try:
+                os.chdir(self._cwd)
+                return
+            except FileNotFoundError:  # a task has removed it
+                self._cwd = ""
+        self._unpack_once(batch)
+        os.chdir(self._start)
+        if batch.spec.files is not None and batch.spec.files.working_dir:
+            running.working_dir = f"{os.path.realpath(self._root)}/"
+
+    def keep_imports(self) -> None:
+        """Let later tasks start where the first imports have led, because they do not repeat the imports."""
+        if not self._cwd:
+            self._cwd = os.getcwd()
+
+    def _unpack_once(self, batch: Batch) -> None:
+        """A process that dies halfway leaves no mark, so the next process unpacks all files again."""
+        with open(f"{self._root}.lock", "ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if unpacking.end_ns(self._root) is not None and os.path.isdir(self._start):
+                return
+            with suppress(FileNotFoundError):
+                unpacking.unmark_end(self._root)
+            make_work_dir(self._start)
+            unpacking.unpack(unpacking.read([pack.path for pack in batch.packs]), self._root, batch.reserve_bytes)
+            unpacking.mark_end(self._root)
