@@ -39,7 +39,8 @@ from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import MASTER
 from tiflow.security.tokens import new_token
-from tiflow.spec.model import Command, Ulimits
+from tiflow.spec.deployed.apps import APP_VARIABLE, MODULES_VARIABLE, SHARING_VARIABLE
+from tiflow.spec.model import Command, Program, Python, Ulimits
 
 pytestmark = pytest.mark.skipif(not syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1, reason="needs root")
 
@@ -259,14 +260,15 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     assert len(leader.hellos) == 1
 
 
-FORKED = """
-import os, pathlib, tempfile, threading, time
+APP = """
+import fcntl, os, pathlib, shutil, tempfile, time
 
-BORN, SERVER_TOKEN = os.getpid(), os.environ["TIFLOW_TOKEN_FILE"]
-os.register_at_fork(after_in_child=lambda: threading.Thread(target=time.sleep, args=[600], daemon=True).start())
+BORN = os.getpid()
 
-def victim(_):
-    pathlib.Path("secret").touch()
+def hold(_):
+    pathlib.Path("secret").write_text("code")
+    lock = open(tempfile.gettempdir() + "/" + os.environ["LOCK"], "w")
+    fcntl.flock(lock, fcntl.LOCK_EX)
     os.system("exec sleep 603")
 
 def works(attempt, *args):
@@ -276,108 +278,74 @@ def works(attempt, *args):
         return False
     return True
 
-def attack(facts):
-    sibling, files = facts
-    tempfile.mkstemp()
-    assert not os.path.exists("secret")
-    assert not works(open, SERVER_TOKEN) or os.path.samefile(SERVER_TOKEN, os.environ["TIFLOW_TOKEN_FILE"])
-    assert not any(works(open, path) for path in files)
-    assert not any(works(os.kill, pid, 0) or works(open, f"/proc/{pid}/mem") for pid in (BORN, sibling))
-    for status in pathlib.Path("/proc/self/task").glob("*/status"):
-        assert not int(status.read_text().partition("CapPrm:")[2].split()[0], 16) >> 21 & 1
-    return BORN != os.getpid()
+def look(paths):
+    with open(tempfile.gettempdir() + "/" + os.environ["LOCK"], "w") as lock:
+        is_free = works(fcntl.flock, lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    status = pathlib.Path("/proc/self/status").read_text()
+    assert not int(status.partition("CapPrm:")[2].split()[0], 16) >> 21 & 1
+    reached = [path for path in paths if works(open, path) or works(open, path + ".new", "w")]
+    return {"forked": BORN != os.getpid(), "code": os.path.exists("secret"), "tmp": not is_free, "reached": reached}
 """
+#: The user of the executor, its `[sandbox]`, what the kernel lacks, and whether the workers of an app are forked.
+SHARING_ROWS: dict[str, tuple[str, dict[str, str], dict[str, Any], bool]] = {
+    "as shipped": ("container", {"user": "nobody"}, {}, True),
+    "as shipped, on Linux 6.1": ("container", {"user": "nobody"}, {"landlock": 2}, True),
+    "a task user with mounts": ("root", {"user": "nobody"}, {}, True),
+    "a laptop": ("ordinary", {}, {}, True),
+    "a laptop with Linux 6.1": ("ordinary", {}, {"landlock": 2}, False),
+}
+
+
+async def look_around(site: Site, fence: int, function: str = "look", paths: Any = (), **names: str) -> Any:
+    """Call a function of APP. `names` replace the project, the app or the version."""
+    project, app, version = ({"project": "p", "app": "shop", "version": "v1"} | names).values()
+    work = Python(f"app:{function}", (str(site.submit),), program=Program(version), fork="auto")
+    env = {APP_VARIABLE: app, SHARING_VARIABLE: app, MODULES_VARIABLE: "app", "LOCK": site.top.name}
+    call = assignment(fence, work, 0, 1, env=env, project=project, items=msgpack.encode([list(map(str, paths))]))
+    if function == "hold":
+        site.leader.assign(call)
+        return await eventually(lambda: site.sleeper(603), WAIT_S)
+    (end,) = await site.run(call)
+    assert not end.error
+    return site.leader.results(fence)[0]
 
 
 @pytest.mark.skipif(landlock.abi() < landlock.ABI_SIGNALS, reason="needs Linux 6.12")
-@pytest.mark.parametrize(("user", "sandbox"), [("root", {}), ("ordinary", {}), ("container", {"user": "nobody"})])
-async def test_a_fork_can_reach_neither_its_siblings_nor_its_server(
-    start: Callable[..., Site], user: str, sandbox: dict[str, str]
-):
-    site = start(user, sandbox, {})
-    (site.submit / "forked.py").write_text(FORKED)
-    options: dict[str, Any] = {"path": [site.submit], "recycle_after": 1, "job_uid": 1}
+@pytest.mark.parametrize("row", SHARING_ROWS)
+async def test_the_workers_of_an_app_share_directories_that_no_other_app_can_reach(start: Callable[..., Site], row):
+    *machine_of_row, is_forked = SHARING_ROWS[row]
+    site = start(*machine_of_row)
+    shares_machine_tmp = "user" not in machine_of_row[1]
+    (site.submit / "app.py").write_text(APP)
     await eventually(lambda: site.leader.connected, WAIT_S)
-    site.leader.assign(python(1, "forked:victim", **options))
-    await eventually(lambda: site.sleeper(603), WAIT_S)
-    (secret,) = site.data.glob("work/*.forks/*/w0/secret")
-    facts = site.sleeper(603), [str(secret), str(secret.parents[1] / "token")]
+    await look_around(site, 1, "hold")
+    (secret,) = site.data.glob("work/*/w*/secret")
+    private = [secret, *secret.parents[1].glob("*.token"), *secret.parents[1].glob("tmp/*")]
 
-    (end,) = await site.run(python(2, "forked:attack", items=msgpack.encode([facts]), **options))
+    sibling = await look_around(site, 2)
+    next_version = await look_around(site, 3, version="v2")
+    strangers = [await look_around(site, 4, paths=private, app="other")]
+    strangers.append(await look_around(site, 5, paths=private, project="q"))
+    (script,) = await site.run(command(6, "sh", "-c", f"! cat {secret}"))
+    Path("/tmp", site.top.name).unlink(missing_ok=True)
 
-    assert list(site.leader.results(2).values()) == [True], end.error
-
-
-APP = """
-import logging, os, pathlib, sqlite3, tempfile, tiflow
-
-BORN, HERE = os.getpid(), pathlib.Path(__file__).resolve().parent
-if os.environ.get("LOGS"):
-    logging.basicConfig(filename=HERE / "log", format="%(message)s")
-    logging.warning("imported")
-if os.environ.get("SCRATCH"):
-    SCRATCH = pathlib.Path(tempfile.gettempdir(), "scratch")
-
-@tiflow.task(retries=0, recycle_after=1, env={"SCRATCH": "1"})
-def scratch():
-    SCRATCH.touch(exist_ok=False)
-
-@tiflow.task(retries=0, recycle_after=1)
-def query():
-    sqlite3.connect(HERE / "db.sqlite3")
-
-@tiflow.task(retries=0, recycle_after=1)
-def append(beside_module):
-    path = HERE / "data.txt" if beside_module else pathlib.Path("data.txt")
-    path.write_text(path.read_text() + "+")
-    return BORN, path.read_text()
-
-@tiflow.task(retries=0, recycle_after=1, env={"LOGS": "1"})
-def log():
-    logging.warning("called")
-    return BORN != os.getpid(), (HERE / "log").read_text().split()
-"""
+    assert sibling == {"forked": is_forked, "code": True, "tmp": True, "reached": []}
+    assert next_version == sibling | {"code": False}
+    assert strangers == [sibling | {"code": False, "tmp": shares_machine_tmp}] * 2
+    assert not script.error
 
 
-@pytest.mark.skipif(landlock.abi() < landlock.ABI_SIGNALS, reason="needs Linux 6.12")
-@pytest.mark.parametrize(("user", "sandbox"), [("root", {}), ("container", {"user": "nobody"})])
-def test_forks_never_see_each_other_s_changes_to_the_files_of_an_app(top: Path, user: str, sandbox: dict[str, str]):
-    has_mounts, project = user == "root", top / "project"
-    project.mkdir()
-    (project / "pyproject.toml").write_text('[tool.tiflow]\napp = "a"\nmodules = ["jobs"]\ninputs = ["data.txt"]')
-    (project / "jobs.py").write_text(APP)
-    (project / "data.txt").write_text("sent")
-    patches = {"e1": f"{EARLY}from tests.system.security import machine; machine.enter({user!r})"}
-    with Cluster(1, 1, 2, top, executor_config={"sandbox": sandbox}, tls=True, patches=patches) as cluster:
-        client = cluster.client()
-        assert ("set fork = true" in str(client.apps.deploy(project).warnings)) != has_mounts
-        append, log = client.function("a/append"), client.function("a/log")
-        if not has_mounts:  # the app must accept a read-only directory before it is forked
-            assert [append.start(True).result(WAIT_S)[1] for _ in range(2)] == ["sent+", "sent+"]
-            with open(project / "pyproject.toml", "a") as settings:
-                settings.write("\nfork = true")
-            assert not client.apps.deploy(project).warnings
+@pytest.mark.parametrize("row", ["root-user", "ordinary-strict"])
+async def test_the_settings_that_isolate_tasks_also_isolate_the_workers_of_an_app(start: Callable[..., Site], row):
+    site = start(*ROWS[row])
+    (site.submit / "app.py").write_text(APP)
+    await eventually(lambda: site.leader.connected, WAIT_S)
+    await look_around(site, 1, "hold")
+    (secret,) = site.data.glob("work/*/w*/secret")
 
-        first, second = (append.start(has_mounts).result(WAIT_S) for _ in range(2))
+    sibling = await look_around(site, 2, paths=[secret])
 
-        assert first == second
-        assert first[1] == "sent+"
-        for _ in range(2):
-            assert list(log.start().result(WAIT_S)) == [has_mounts, ["imported", "called"]]
-        if not has_mounts:
-            for _ in range(2):
-                client.function("a/scratch").start().result(WAIT_S)
-            job = append.start(True)
-            with pytest.raises(PermissionError):
-                job.result(WAIT_S)
-            assert "fork = false" in job.info().error
-            job = client.function("a/query").start()
-            with pytest.raises(Exception, match="unable to open"):
-                job.result(WAIT_S)
-            assert "fork = false" in job.info().error
-            for code, reason in [("open('new', 'w').close()", "file new"), ("tempfile.gettempdir()", "temporary")]:
-                (project / "jobs.py").write_text(APP + code)
-                assert reason in str(client.apps.deploy(project).warnings)
+    assert sibling == {"forked": False, "code": False, "tmp": False, "reached": []}
 
 
 def can_prefork(task: int) -> bool:

@@ -3,6 +3,7 @@
 import glob
 import os
 import signal
+import socket
 from collections import Counter
 from itertools import count
 
@@ -10,7 +11,7 @@ import pytest
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
 from tests.unit.exec.fake_leader import assignment, eventually, python
-from tiflow.spec.deployed.apps import MODULES_VARIABLE
+from tiflow.spec.deployed.apps import ALWAYS_FORK_VARIABLE, APP_VARIABLE, MODULES_VARIABLE, SHARING_VARIABLE
 from tiflow.spec.model import Program, Python
 
 pytestmark = pytest.mark.tier(2)
@@ -145,13 +146,14 @@ def slow(i):
 class App:
     """A deployed app whose import, and whose function `slow`, wait until the test opens their gates."""
 
-    def __init__(self, leader, tasks, more: str = "") -> None:
-        self.leader, self.tasks = leader, tasks
+    def __init__(self, leader, tasks, more: str = "", fork: str = "auto") -> None:
+        self.leader, self.tasks, self.fork = leader, tasks, fork
+        self.env = {MODULES_VARIABLE: "gated", APP_VARIABLE: "app", SHARING_VARIABLE: "app"}
         (tasks / "gated.py").write_text(GATED + more)
 
     def call(self, fence: int, function: str = "pids", **fields) -> None:
-        work = Python(f"gated:{function}", (str(self.tasks),), program=Program("version"), fork="auto")
-        self.leader.assign(assignment(fence, work, 0, 1, env={MODULES_VARIABLE: "gated"}, **fields))
+        work = Python(f"gated:{function}", (str(self.tasks),), program=Program("version"), fork=self.fork)
+        self.leader.assign(assignment(fence, work, 0, 1, env=self.env, **fields))
 
     async def arrivals(self, gate: str) -> list[int]:
         path = self.tasks / f"at-{gate}"
@@ -173,7 +175,7 @@ async def test_calls_share_one_import_and_outlive_their_server(start, leader, ta
     (server,) = await app.arrivals("import")
     app.call(2, "shared", calls_per_worker=10, worker="w")
     app.call(3, grace_ms=600_000)
-    await eventually(lambda: len(glob.glob(f"{executor.data_dir}/work/*.forks/*")) == 3)
+    await eventually(lambda: len(glob.glob(f"{executor.data_dir}/work/*/*.token")) == 1 + 3)
 
     leader.revoke(3)
     await leader.until(lambda: leader.ends(3))
@@ -265,7 +267,9 @@ async def test_a_server_leaves_nothing_behind_after_keep_warm(start, leader, tas
 
     pids = await app.result(1)
 
-    await eventually(lambda: not any(map(alive, pids)) and not list(executor.data_dir.glob("work/*.forks*")))
+    await eventually(
+        lambda: not any(map(alive, pids)) and not list(executor.data_dir.glob("work/" + "[0-9]" * 12 + "*"))
+    )
 
 
 async def test_a_server_with_outdated_modules_is_replaced(start, leader, tasks):
@@ -279,6 +283,147 @@ async def test_a_server_with_outdated_modules_is_replaced(start, leader, tasks):
     app.call(2, recycle_after=1)
 
     assert await app.result(2) == "edited"
+
+
+PREFORK = """
+import multiprocessing, socket, threading
+
+threading.Thread(target=time.sleep, args=(600,), daemon=True).start()
+LOCK, PIPE = multiprocessing.Lock(), os.pipe()
+POOL = [socket.create_connection(TCP), socket.socket(socket.AF_UNIX)]
+POOL[1].connect(UNIX)
+METRICS = socket.socket(type=socket.SOCK_DGRAM)
+METRICS.connect(UDP)
+
+def use(i):
+    METRICS.send(b"counted")
+    return BORN != os.getpid(), [connection.recv(1) for connection in POOL]
+"""
+
+
+async def test_an_app_that_always_forks_inherits_no_connection(start, leader, tasks):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as tcp,
+        socket.create_server(f"\0tiflow-test-{os.getpid()}", family=socket.AF_UNIX) as unix,
+        socket.socket(type=socket.SOCK_DGRAM) as udp,
+    ):
+        udp.bind(("127.0.0.1", 0))
+        await start(leader)
+        addresses = [one.getsockname() for one in (tcp, unix, udp)]
+        app = App(leader, tasks, f"TCP, UNIX, UDP = {addresses}{PREFORK}")
+        app.env[ALWAYS_FORK_VARIABLE] = "1"
+        app.open("import")
+
+        for fence in (1, 2):
+            app.call(fence, "use", recycle_after=1)
+            assert await app.result(fence) == (True, [b"", b""])  # an inherited connection would block
+
+        senders = {udp.recvfrom(10)[1] for _ in range(2)}
+        assert len(senders) == 2
+
+
+@pytest.mark.parametrize(
+    "line", ["import asyncio; LOOP = asyncio.new_event_loop()", "import sqlite3; DB = sqlite3.connect('db')"]
+)
+async def test_not_even_an_app_that_always_forks_shares_an_event_loop_or_a_database(start, leader, tasks, line):
+    await start(leader)
+    app = App(leader, tasks, line)
+    app.env[ALWAYS_FORK_VARIABLE] = "1"
+    app.open("import")
+
+    app.call(1)
+
+    born, pid = await app.result(1)
+    assert born == pid
+
+
+COUNTED = """
+def counted(i):
+    with open(HERE / "calls", "a") as file:
+        print(os.environ["TIFLOW_FENCE"], file=file)
+    return os.getpid()
+"""
+
+
+@pytest.mark.parametrize("ending", ["loads", "fails", "dies"])
+async def test_a_call_takes_the_first_process_that_is_ready(start, leader, tasks, ending):
+    executor = await start(leader, slots=2)
+    failure = "if (HERE / 'fail').exists(): raise ImportError"
+    app = App(leader, tasks, COUNTED + failure, fork="never")
+    app.open("import")
+    app.call(1, "slow")
+    (warm,) = await app.arrivals("call")
+    (tasks / "import").unlink()
+    app.call(2, "counted", at_most_once=True)
+    await eventually(lambda: (tasks / "at-import").read_text().count("\n") == 2)
+    _, cold = await app.arrivals("import")
+
+    app.open("call")
+    assert await app.result(2) == warm
+    assert executor.logs(2)["0.1.out"] == "importing\n"
+
+    # while both slots are needed, the second call waits for the import that has begun, instead of starting another
+    (tasks / "call").unlink()
+    app.call(3, "slow")
+    app.call(4, "counted")
+    await eventually(lambda: (tasks / "at-call").read_text().count("\n") == 2)
+    assert await app.arrivals("import") == [warm, cold]
+    if ending == "fails":
+        app.open("fail")
+    if ending == "dies":
+        os.kill(cold, signal.SIGKILL)
+    app.open("import")
+
+    await leader.until(lambda: leader.ends(4))
+    if ending == "fails":
+        assert "cannot be imported" in leader.ends()[4, 0].error
+    else:
+        assert (await app.result(4) == cold) == (ending == "loads")
+    assert (tasks / "calls").read_text().split() == ["2"] + ["4"] * (ending != "fails")
+
+
+LITTER = """
+def litter(i):
+    with open(f"{os.environ['TIFLOW_FENCE']}.bin", "wb") as file:
+        file.write(bytes(2 << 20))
+    return sorted(os.listdir())
+
+def hoard(i):
+    litter(i)
+    time.sleep(600)
+"""
+
+
+async def test_the_shared_files_of_an_app_are_limited_together(start, leader, tasks):
+    await start(leader, slots=1, limits={"disk": "5MiB"})
+    app = App(leader, tasks, LITTER)
+    app.open("import")
+    for fence in (1, 2):
+        app.call(fence, "litter")
+        files = await app.result(fence)
+    assert files == ["1.bin", "2.bin"]
+
+    app.call(3, "hoard")
+    await leader.until(lambda: leader.ends(3))
+    app.call(4, "litter")
+
+    assert "the files of its app took" in leader.ends()[3, 0].error
+    assert await app.result(4) == ["4.bin"]
+
+
+async def test_the_files_that_an_idle_app_has_left_do_not_keep_its_project_from_the_disk(
+    start, leader, tasks, small_disk
+):
+    await start(leader, data_dir=small_disk / "data", retention={"disk-reserve": "256KiB"})
+    app = App(leader, tasks, LITTER.replace("2 << 20", "13 << 19"))
+    app.open("import")
+
+    app.call(1, "litter", project="hoarders", keep_warm_ms=600_000)
+    await app.result(1)
+
+    await leader.until(lambda: any("hoarders" in beat.full_projects for beat in leader.beats))
+    await leader.until(lambda: not leader.beats[-1].full_projects)
+    await eventually(lambda: not list(small_disk.glob("data/work/*/*/1.bin")))
 
 
 LOGGING = """

@@ -163,6 +163,18 @@ def is_done(memory):
     return memory.is_done
 
 
+def test_a_first_task_is_never_both_withdrawn_and_run():
+    def worker(memory, ran):
+        ran.append(memory.keep_first_task())
+
+    def agent(memory, withdrawn):
+        withdrawn.append(memory.withdraw_first_task())
+
+    outcomes = {(*state.worker, *state.agent) for state in interleavings(worker, agent, assign)}
+
+    assert {one for one in outcomes if len(one) == 2} == {(True, False), (False, True), (False, False)}
+
+
 def test_a_call_is_never_both_taken_back_and_run():
     def agent(memory, taken_back):
         last = memory.take_back(NUMBERS[0]).batch_number

@@ -200,7 +200,8 @@ class ForkServers:
         if sharing_app(spec):
             return ""
         if spec.files is not None:
-            return "each worker needs its own copy of the files; an app of release 0.2 must be deployed again"
+            return "each worker needs its own copy of the files; deploy an app of release 0.2 again to let its workers
+            share one"
         if sandboxes.policy.has_own_tmp:
             return "each worker has its own /tmp"
         return ""
@@ -434,5 +435,5 @@ def import_settings(assignment: Assignment) -> object:
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (assignment.container, spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits),
+        (spec.threads, spec.ulimits, sharing_app(spec)),
     )
