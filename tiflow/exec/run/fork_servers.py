@@ -200,8 +200,7 @@ class ForkServers:
         if sharing_app(spec):
             return ""
         if spec.files is not None:
-            return "each worker needs its own copy of the files; deploy an app of release 0.2 again to let its workers
-            share one"
+            return "each worker needs its own copy of the files; if release 0.2 has deployed the app, deploy it again"
         if sandboxes.policy.has_own_tmp:
             return "each worker has its own /tmp"
         return ""
