@@ -255,13 +255,9 @@ class Tags(pydantic.BaseModel):
     names: set[int]
 
 
-def test_a_path_has_the_same_digest_in_a_worker_a_fork_server_and_a_fork():
-    sandbox = f"{layout.sandboxes_dir('/data')}/1"
-    directories = (
-        f"{sandbox}/w7",
-        layout.server_work_dir(sandbox),
-        layout.server_work_dir(f"{layout.forks_dir(sandbox)}/2"),
-    )
+def test_a_path_has_the_same_digest_in_a_script_an_app_and_a_fork_of_the_previous_release():
+    top = layout.sandboxes_dir("/data")
+    directories = (f"{top}/1/w7", f"{top}/482019374655/w12", f"{top}/1.forks/2/w0")
 
     assert len({Digest([f"{directory}/in.csv"]).number for directory in directories}) == 1
 
