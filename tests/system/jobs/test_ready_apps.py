@@ -140,7 +140,10 @@ def test_no_process_is_replaced_for_changing_a_shared_file(app: App):
     directory, _ = app.call("edit_module")
 
     assert app.call("append") == ("sent++", worker)
-    assert Path(directory, "notes.txt").read_text() == "sent++"  # no variable leads into another app's directories
+    # no variable leads into the directories of another app
+    assert Path(directory, "notes.txt").read_text() == "sent++"
+    forged = app.client.function(f"{app.name}/append").options(env={"TIFLOW_APP_SHARING": "other"})
+    assert forged.start().result(timeout=60)[0] == "sent+++"
 
 
 COUPONS = """

@@ -152,8 +152,11 @@ class App:
         (tasks / "gated.py").write_text(GATED + more)
 
     def call(self, fence: int, function: str = "pids", **fields) -> None:
+        self.leader.assign(self.assignment(fence, function, **fields))
+
+    def assignment(self, fence: int, function: str, **fields):
         work = Python(f"gated:{function}", (str(self.tasks),), program=Program("version"), fork=self.fork)
-        self.leader.assign(assignment(fence, work, 0, 1, env=self.env, **fields))
+        return assignment(fence, work, 0, 1, env=self.env, **fields)
 
     async def arrivals(self, gate: str) -> list[int]:
         path = self.tasks / f"at-{gate}"
@@ -365,8 +368,12 @@ async def test_a_call_takes_the_first_process_that_is_ready(start, leader, tasks
     # while both slots are needed, the second call waits for the import that has begun, instead of starting another
     (tasks / "call").unlink()
     app.call(3, "slow")
-    app.call(4, "counted")
     await eventually(lambda: (tasks / "at-call").read_text().count("\n") == 2)
+    held, prefetched = (app.assignment(fence, "counted", template=1, tentative=True) for fence in (4, 5))
+    prefetched.spec = b""  # it has the same template
+    leader.assign(held, prefetched)
+    leader.revoke(5)
+    await leader.until(lambda: leader.ends(5))
     assert await app.arrivals("import") == [warm, cold]
     if ending == "fails":
         app.open("fail")
@@ -380,6 +387,20 @@ async def test_a_call_takes_the_first_process_that_is_ready(start, leader, tasks
     else:
         assert (await app.result(4) == cold) == (ending == "loads")
     assert (tasks / "calls").read_text().split() == ["2"] + ["4"] * (ending != "fails")
+
+
+async def test_an_executor_names_only_real_apps_to_its_leader(start, leader, tasks):
+    await start(leader)
+    app = App(leader, tasks, fork="never")
+    app.open("import")
+
+    for fence, name in enumerate(["x" * 1_000, "shop"], start=1):
+        app.env[APP_VARIABLE] = name
+        app.call(fence)
+        await app.result(fence)
+
+    await leader.until(lambda: any(beat.apps for beat in leader.beats))
+    assert [one.app for beat in leader.beats for one in beat.apps] == ["shop"]
 
 
 LITTER = """

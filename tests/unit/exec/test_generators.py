@@ -7,7 +7,7 @@ import pytest
 
 from tiflow.exec.worker.forking import generators
 
-PRELUDE = "import dataclasses, functools, random, secrets, numpy.random\n"
+PRELUDE = "import collections, dataclasses, functools, random, secrets, threading, numpy.random\n"
 UNSAFE = [
     "held = random.Random()",
     "held = numpy.random.default_rng()",
@@ -16,6 +16,11 @@ UNSAFE = [
     "held = random.Random().random",
     "held = functools.partial(random.Random.choice, random.Random())",
     "held = {'eu': [random.Random()]}",
+    "held = collections.deque([random.Random()])",
+    "held = threading.local(); held.rng = random.Random()",
+    "held = iter(random.Random().random, None)",
+    "held = (rng.random() for rng in [random.Random()])",
+    "@functools.cache\ndef held(): return random.Random()\nheld()",
     "class held: rng = random.Random()",
     "class held:\n def draw(self, rng=random.Random()): pass",
     "def held(): pass\nheld = (lambda rng: lambda: rng)(random.Random())",
@@ -27,6 +32,7 @@ SAFE = [
     "from random import choice, random\nfrom numpy.random import rand",
     "def draw(): return random.Random().random()",
     "held = []; held.append(held); kinds = random.Random, numpy.random.Generator",
+    "class Unhashable(type):\n __eq__ = None\nheld = Unhashable('Kind', (), {})()",
     "class Lazy:\n __class__ = __dict__ = property(lambda self: 1 / 0)\n __getattr__ = None\nheld = Lazy()",
 ]
 

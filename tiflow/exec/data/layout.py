@@ -112,7 +112,7 @@ def _inside(sandbox: str, name: str) -> str:
     return f"{sandbox}/{name}"
 
 
-def beside(sandbox: str, name: str) -> str:
+def _beside(sandbox: str, name: str) -> str:
     """Return a path that belongs to a sandbox, but that no task can reach."""
     if sandbox[-1] == ".":
         group, _, member = sandbox.rpartition("/")
@@ -127,7 +127,7 @@ def tmp_dir(sandbox: str) -> str:
 def container_dir(sandbox: str) -> str:
     """A privileged process fills this directory, so no running task may be able to change it."""
     if is_member(sandbox):
-        return beside(sandbox, "container")
+        return _beside(sandbox, "container")
     return f"{sandbox}/container"
 
 
@@ -144,7 +144,7 @@ def stop_path(sandbox: str) -> str:
 
 
 def batch_path(sandbox: str) -> str:
-    return beside(sandbox, "batch")
+    return _beside(sandbox, "batch")
 
 
 def new_result(sandbox: str, index: int, attempt: int, fence: int = 0) -> str:

@@ -4,12 +4,15 @@ import errno
 import os
 import shutil
 import stat
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
 
 def remove_tree(path: str) -> None:
-    """Remove a directory tree of any depth and mode, as far as possible. Symbolic links are not followed."""
+    """Remove a directory tree of any depth and mode, as far as possible.
+
+    No symbolic link is followed, even if a task changes the tree meanwhile."""
     with suppress(RecursionError):
         shutil.rmtree(path, ignore_errors=True)
     # read-only, or deeper than the stack or the limit of open files
@@ -67,21 +70,33 @@ def create_file(path: str) -> BinaryIO:
         return open(path, "xb")
 
 
-def _flatten(top: str) -> None:
+def _flatten(path: str) -> None:
     """Move all directories of a tree to its top."""
-    make_writable(os.path.dirname(top))
-    make_writable(top)
-    pending = _subdirectories(top)
-    while pending:
-        for directory in _subdirectories(pending.pop()):
-            pending.append(f"{top}/{os.urandom(8).hex()}")
-            os.rename(directory, pending[-1])
+    make_writable(os.path.dirname(path))
+    with _entered(path) as top:
+        pending = _subdirectories(top)
+        while pending:
+            with _entered(pending.pop()) as parent:
+                for directory in _subdirectories(parent):
+                    pending.append(f"{top}/{os.urandom(8).hex()}")
+                    with _entered(directory):  # only a writable directory can be moved
+                        os.rename(directory, pending[-1])
+
+
+@contextmanager
+def _entered(directory: str) -> Iterator[str]:
+    """Make a directory writable, and yield a path that leads there even if a task replaces it with a link
+    meanwhile."""
+    fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        path = f"/proc/self/fd/{fd}"
+        with suppress(OSError):  # it has another owner
+            os.chmod(path, os.fstat(fd).st_mode | 0o700)
+        yield path
+    finally:
+        os.close(fd)
 
 
 def _subdirectories(path: str) -> list[str]:
-    """Return the directories in a directory, and make them writable, which moving them requires."""
     with os.scandir(path) as entries:
-        found = [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
-    for directory in found:
-        make_writable(directory)
-    return found
+        return [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]

@@ -36,7 +36,7 @@ from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
 from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
 from tiflow.spec import names
-from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, sharing_app
+from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, is_app_name, sharing_app
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Python
 
@@ -383,10 +383,12 @@ def work_of(assignment: Assignment) -> Python:
 
 def app_of(assignment: Assignment) -> str:
     """Return the key of the app whose code an assignment runs or checks; "" if there is none."""
-    work, app = assignment.spec.work, assignment.spec.env.get(APP_VARIABLE)
-    if not (app and type(work) is Python and work.program.is_deployed):
+    spec, work = assignment.spec, assignment.spec.work
+    if not (type(work) is Python and work.program.is_deployed):
         return ""
-    return names.key_of(assignment.project, sharing_app(assignment.spec) or app)
+    # The variable comes last, because a caller can set it to anything.
+    app = sharing_app(spec) or work.deployed.partition("/")[0] or spec.env.get(APP_VARIABLE, "")
+    return names.key_of(assignment.project, app) if is_app_name(app) else ""
 
 
 def is_check(assignment: Assignment) -> bool:

@@ -28,12 +28,13 @@ from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security.files import write_file
 from tiflow.spec import names
-from tiflow.spec.deployed.apps import READY_APPS_MAX, READY_FUNCTIONS_MAX
+from tiflow.spec.deployed.apps import APP_NAME_CHARS_MAX, FUNCTION_NAME_CHARS_MAX, READY_APPS_MAX, READY_FUNCTIONS_MAX
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Python
 
 CHECK_S = 0.05  #: how often a warm-up looks whether it can begin, and whether its imports have ended
 TURN_S_MAX = 30.0  #: an import that takes longer no longer holds back the next warm-up
+_DEPLOYED_CHARS_MAX = APP_NAME_CHARS_MAX + 1 + FUNCTION_NAME_CHARS_MAX
 
 log = structlog.get_logger()
 
@@ -62,7 +63,7 @@ class ReadyApps:
         assert isinstance(work, Python)
         known = self._functions.pop(app, None)
         functions = known or []
-        if is_first_fork and work.deployed:
+        if is_first_fork and 0 < len(work.deployed) <= _DEPLOYED_CHARS_MAX:
             function = names.key_of(assignment.project, work.deployed)
             functions = [*(one for one in functions if one != function), function][-READY_FUNCTIONS_MAX:]
             self._unreported.add(app)

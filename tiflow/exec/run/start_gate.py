@@ -9,6 +9,8 @@
 from collections.abc import Callable, Iterable
 from itertools import islice
 
+from msgspec.structs import replace
+
 from tiflow.exec.agent.actions import Action, Run, call_id
 from tiflow.exec.agent.gpu_choice import Share, load_of
 from tiflow.exec.context import ExecutorContext
@@ -38,7 +40,8 @@ class StartGate:
                 return True
         elif not self._awaits_warming(run):
             return True
-        self.held.setdefault(run.slot, []).append(run)
+        # The agent may take prefetched calls back at any time, and only a process can follow that.
+        self.held.setdefault(run.slot, []).append(replace(run, prefetched=()))
         return False
 
     def retry(self) -> list[Run]:

@@ -13,7 +13,6 @@ import asyncio
 import itertools
 import os
 import re
-import stat
 from collections.abc import Collection, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -380,7 +379,7 @@ class SandboxPool:
 
 
 def clear(path: str) -> None:
-    """Remove a sandbox or a part of it, as far as possible. Its processes must have ended."""
+    """Remove a sandbox or a part of it, as far as possible."""
     with suppress(OSError):
         owner = os.lstat(path).st_uid
         if owner != os.geteuid():
@@ -408,27 +407,13 @@ def _remove_member(member: str, unused_dir: str) -> None:
     with suppress(OSError):  # the group has been removed
         for path in [entry.path for entry in layout.entries_in(group)]:
             if path == unused_dir or path.startswith(prefixes):
-                _remove_from_group(path, layout.beside(member, "removed"))
+                try:
+                    os.unlink(path)
+                except OSError:
+                    clear(path)
     clear(layout.container_dir(member))
     with suppress(OSError):
         os.unlink(layout.batch_path(member))
-
-
-def _remove_from_group(path: str, outside: str) -> None:
-    """The other members are still running, and could swap a directory for a link while the agent removes it. So the
-    agent first moves the directory out of their reach."""
-    with suppress(OSError):  # the file then stays until its group is removed
-        try:
-            os.unlink(path)
-        except IsADirectoryError:
-            owner = os.lstat(path).st_uid
-            os.lchown(path, os.geteuid(), -1)  # only its owner can move a directory
-            os.rename(path, outside)
-            if not stat.S_ISDIR(os.lstat(outside).st_mode):
-                os.unlink(outside)
-                return
-            os.lchown(outside, owner, -1)
-            clear(outside)
 
 
 def _attributes(path: str) -> list[str]:

@@ -270,9 +270,13 @@ def schedule_name(app: str, function: str) -> str:
     return f"{app}.{function}"
 
 
+def is_app_name(name: str) -> bool:
+    return len(name) <= APP_NAME_CHARS_MAX and bool(_is_app_name(name))
+
+
 def check_app_name(key: str, name: str) -> None:
     """Raise InvalidField unless this is a valid app name, without a project prefix."""
-    if not _is_app_name(name) or len(name) > APP_NAME_CHARS_MAX:
+    if not is_app_name(name):
         reason = f"must be 1 to {APP_NAME_CHARS_MAX} letters, digits, '_' or '-', beginning with a letter or digit"
         raise InvalidField(key, reason, name)
 
