@@ -10,7 +10,7 @@ from bench import processes
 from bench.peers.system import wait_until
 from bench.production import work
 from bench.production.clients import Clients, Load
-from bench.production.system import WAIT_S_MAX
+from bench.production.system import WAIT_S_MAX, imports_by_node
 from bench.production.systems.tiflow import Tiflow, TiflowCaller
 from bench.trials import Figures
 from tests.support.calls import steps_of
@@ -30,6 +30,7 @@ class Caller(TiflowCaller):
 class System(Tiflow):
     caller = Caller
     slots = 8
+    has_production_settings = False
 
 
 class Bench:
@@ -133,4 +134,4 @@ def _order(load: Load) -> work.Order:
 
 
 def _imports() -> int:
-    return sum(file.stat().st_size for file in Path.cwd().glob("*.imports"))
+    return sum(imports_by_node())

@@ -16,13 +16,11 @@ from uuid import uuid4
 from bench import processes
 from bench.peers.system import wait_until
 from bench.production import work
-from bench.production.system import WAIT_S_MAX, Caller, System
+from bench.production.system import WAIT_S_MAX, Caller, System, new_record
 
 
 def _new_file() -> Path:
-    path = Path.cwd() / f"{uuid4().hex}.marks"
-    path.touch()
-    return path
+    return new_record(f"{uuid4().hex}.marks")
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bench import processes
 from bench.production.clients import Clients, Load
-from bench.production.system import SLOTS, System
+from bench.production.system import SLOTS, System, imports_by_node
 from bench.production.work import STEPS, Mark
 from bench.trials import Figures
 
@@ -90,7 +90,7 @@ class Bench:
         with self._blocked_slots():
             pids = [pid for node in self._system.node_pids() for pid in processes.tree(node)]
             slot_mib = processes.memory_mib(pids) / SLOTS
-        return {"slot_mib": slot_mib, "imports": max(file.stat().st_size for file in Path.cwd().glob("*.imports"))}
+        return {"slot_mib": slot_mib, "imports": max(imports_by_node())}
 
     def _loop_rate(self, load: Load, seconds: float, tasks_per_job: int = 1) -> float:
         began_s = time.monotonic()

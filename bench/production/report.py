@@ -66,11 +66,13 @@ class Target(NamedTuple):
     factor: float
     system: str = ""  #: whose figure the factor multiplies; "": the factor is the bound
     other_row: str = ""  #: the row of that figure; "": the same row
+    subject: str = "tiflow"  #: the system that must reach the bound
 
 
 TARGETS = (
     Target("must", "imports", "at most", 2),
-    Target("must", "slot_mib", "below", 1, "celery"),
+    Target("must", "slot_mib", "below", 0.5, "celery"),
+    Target("must", "slot_mib", "below", 1, "celery", subject="celery-tiflow"),
     Target("must", "results_per_s", "at least", 3, "previous"),
     Target("must", "many_per_s", "at least", 2, "celery", "loop_per_s"),
     Target("must", "steady_p50_ms", "at most", 0.75, "previous"),
@@ -78,7 +80,6 @@ TARGETS = (
     Target("must", "ids_per_s", "at least", 0.8, "tiflow", "burst_per_s"),
     Target("must", "busy_percent", "at least", 90),
     Target("goal", "imports", "at most", 1),
-    Target("goal", "slot_mib", "at most", 0.5, "celery"),
     Target("goal", "results_per_s", "above", 1, "celery-fsync"),
     Target("goal", "many_per_s", "at least", 5, "celery", "loop_per_s"),
     Target("goal", "steady_p50_ms", "below", 1, "celery-fsync"),
@@ -106,7 +107,7 @@ def bound_of(results: Results, target: Target) -> float | None:
 
 def is_met(results: Results, target: Target) -> bool | None:
     """Return None if a figure is missing."""
-    own, bound = median(results, "tiflow", target.row), bound_of(results, target)
+    own, bound = median(results, target.subject, target.row), bound_of(results, target)
     if own is None or bound is None:
         return None
     return RELATIONS[target.relation](own, bound)
@@ -163,8 +164,11 @@ def _verdicts(results: Results, rows: dict[str, str], targets: Sequence[Target])
             text += f' in "{rows[target.other_row]}"'
         met = is_met(results, target)
         outcome = "not measured" if met is None else verdict(met)
-        own = median(results, "tiflow", target.row)
-        table.append([rows[target.row], target.kind, text, _cell(bound_of(results, target)), _cell(own), outcome])
+        own = median(results, target.subject, target.row)
+        what = rows[target.row]
+        if target.subject != "tiflow":
+            what += f", {CATALOG[target.subject].title}"
+        table.append([what, target.kind, text, _cell(bound_of(results, target)), _cell(own), outcome])
     return table
 
 
@@ -173,7 +177,11 @@ def _notes(results: Results) -> str:
     for name, trials in results.items():
         version = next((trial["version"] for trial in trials if "version" in trial), "not started")
         rounds = len({trial["round"] for trial in trials})
-        lines.append(f"- {CATALOG[name].title} ({version}), rounds: {rounds}")
+        line = f"- {CATALOG[name].title} ({version}), rounds: {rounds}"
+        executors = {trial["executors"] for trial in trials if "executors" in trial}
+        if executors:
+            line += f", executors: {' or '.join(sorted(executors))}"
+        lines.append(line)
         for trial in trials:
             if "error" in trial:
                 error = " ".join(trial["error"].split())

@@ -8,6 +8,8 @@ from bench.production import work
 SLOTS = 32
 NODES = 2
 WAIT_S_MAX = 120
+#: Tasks write only here. Without namespaces, the sandbox refuses new files directly beside a data directory.
+RECORDS = Path("records")
 
 
 class Caller(Protocol):
@@ -37,6 +39,19 @@ class System(Protocol):
         """Return the first process of each worker node."""
 
 
+def new_record(name: str) -> Path:
+    """Create an empty file to which the tasks of any user can append. Return its absolute path."""
+    path = RECORDS.absolute() / name
+    path.touch()
+    path.chmod(0o666)
+    return path
+
+
+def imports_by_node() -> list[int]:
+    return [file.stat().st_size for file in RECORDS.glob("*.imports")]
+
+
 def on_node(name: str) -> list[str]:
     """Return the words that make a command count its imports of the app in NAME.imports."""
-    return ["env", f"{work.IMPORTS}={Path.cwd() / name}.imports"]
+    record = new_record(f"{name}.imports")
+    return ["env", f"{work.IMPORTS}={record}"]

@@ -13,6 +13,7 @@ import timeit
 
 from bench import trials
 from bench.production import work
+from bench.production.system import RECORDS
 
 
 def main(adapter: str, measurer: str, scale: str, *names: str) -> None:
@@ -24,6 +25,7 @@ def main(adapter: str, measurer: str, scale: str, *names: str) -> None:
         return lambda name: getattr(bench, name)()
 
     os.environ[work.IMPORTS] = ""
+    RECORDS.mkdir()
     trials.run(set_up, names)
 
 
