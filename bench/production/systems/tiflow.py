@@ -8,17 +8,17 @@ from pathlib import Path
 
 import tiflow
 from bench import trials
-from bench.peers.install import REPOSITORY
 from bench.production.system import NODES, SLOTS, WAIT_S_MAX, on_node
 from bench.production.work import Order
 from tests.support.cluster import Cluster
 
+CHECKOUT = Path(__file__).resolve().parents[3]
 TASK_USER = "nobody"
 #: Runs its arguments with the four capabilities of our systemd unit and containers. The helper comes from the checkout
 #: even for the previous release, because it then lets TASK_USER reach the whole checkout.
 WITH_FOUR_CAPABILITIES = f"""
 import os, sys
-sys.path.insert(0, {str(REPOSITORY)!r})
+sys.path.insert(0, {str(CHECKOUT)!r})
 from tests.system.security import machine
 machine.enter("container")
 os.execvp(sys.argv[1], sys.argv[1:])
