@@ -14,8 +14,8 @@ from tests.support.cluster import Cluster
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 TASK_USER = "nobody"
-#: Runs its arguments with the four capabilities of our systemd unit and containers. The helper comes from the checkout
-#: even for the previous release, because it then lets TASK_USER reach the whole checkout.
+#: Runs its arguments with the four capabilities of our systemd unit and containers. The helper comes from the
+#: checkout even for the previous release, because it then lets TASK_USER reach the whole checkout.
 WITH_FOUR_CAPABILITIES = f"""
 import os, sys
 sys.path.insert(0, {str(CHECKOUT)!r})
