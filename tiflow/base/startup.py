@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 
@@ -50,9 +51,12 @@ class Deferred:
     3.11, this is thread-safe. Type checkers need the real import under `if TYPE_CHECKING`."""
 
     def __init__(self, module: str) -> None:
-        self._module = module
+        self._name = module
+        self._module: ModuleType | None = None  #: saves the import machinery's calls on each use
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # tools that inspect all globals
             raise AttributeError(name)
-        return getattr(import_module(self._module), name)
+        if self._module is None:
+            self._module = import_module(self._name)
+        return getattr(self._module, name)

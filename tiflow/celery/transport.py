@@ -3,17 +3,23 @@
 from collections.abc import Callable
 from itertools import islice
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kombu import Producer, serialization
 from kombu.transport import memory, virtual
 from kombu.utils.encoding import str_to_bytes
 
 import tiflow
-from tiflow.celery import remote_control, sending
+from tiflow.base.startup import Deferred
+from tiflow.celery import sending
 from tiflow.celery.broker import Broker, broker_for
 from tiflow.celery.messages import QUEUE_LABEL, Message
 from tiflow.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
+
+if TYPE_CHECKING:
+    from tiflow.celery import remote_control
+else:  # a sender of tasks does not need it, and kombu's matcher reads the metadata of all installed packages
+    remote_control = Deferred("tiflow.celery.remote_control")
 
 COUNTED_JOBS_MAX = 10_000  #: the length of a longer queue is reported as this number
 _MAILBOX = ".pidbox"  #: the suffix of the exchanges and queues of remote control

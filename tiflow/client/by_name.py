@@ -5,24 +5,19 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.client import starting, submission
+from tiflow.base.startup import Deferred
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
-from tiflow.client.shipping import ship
-from tiflow.client.shipping.refs import Attachments, CallPacker
-from tiflow.client.shipping.uploads import Upload
-from tiflow.client.start_batches import Batch, NewJob, start_many, start_one
+from tiflow.client.start_batches import Batch, NewJob, check_imported, start_many, start_one
 from tiflow.errors import InvalidArgument
-from tiflow.python import calls, middleware
+from tiflow.python import middleware
 from tiflow.python.encoding import call_item, json_item, plain_arguments
 from tiflow.python.many import rows_of
-from tiflow.python.pickling import pickler
-from tiflow.python.pickling.app_classes import describe_classes
 from tiflow.python.previews import Described, describe_arguments
 from tiflow.python.runner import (
     Arguments,
@@ -46,9 +41,25 @@ from tiflow.spec.deployed.call_options import (
     call_keys,
     check_caller_options,
 )
-from tiflow.spec.deployed.json_arguments import json_digest, json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Python, TaskSpec
 from tiflow.spec.options import START, Options
+
+if TYPE_CHECKING:
+    from tiflow.client import starting, submission
+    from tiflow.client.shipping import refs, ship
+    from tiflow.client.shipping.uploads import Upload
+    from tiflow.python import calls
+    from tiflow.python.pickling import app_classes, pickler
+    from tiflow.spec.deployed import json_arguments
+else:  # a call with small, plain arguments needs none of them, and they would double the cost of the first call
+    starting = Deferred("tiflow.client.starting")
+    submission = Deferred("tiflow.client.submission")
+    refs = Deferred("tiflow.client.shipping.refs")
+    ship = Deferred("tiflow.client.shipping.ship")
+    calls = Deferred("tiflow.python.calls")
+    app_classes = Deferred("tiflow.python.pickling.app_classes")
+    pickler = Deferred("tiflow.python.pickling.pickler")
+    json_arguments = Deferred("tiflow.spec.deployed.json_arguments")
 
 KNOWN_FUNCTIONS_MAX = 1_000
 
@@ -104,18 +115,18 @@ class NamedFunction:
         digest = self._digest(args, kwargs) if "id" in self._options else 0
         plain = plain_arguments(args, kwargs)
         if plain is not None and memoryview(plain.data).nbytes <= INLINE_BYTES_MAX:
-            submission.check_imported()
+            check_imported()
             self._add_encoded(batch, _of_one_call(plain, args, kwargs, digest))
             return
         upload = self._upload()
         batch.uploads.append(upload)
-        attachments, packer = Attachments(), CallPacker(upload, takes_jobs=True)
+        attachments, packer = refs.Attachments(), refs.CallPacker(upload, takes_jobs=True)
         with pickler.only_importable() as classes:
             item = submission.ArgumentsItem(args, kwargs)
             pickled = submission.pickle_item(item, None, self._local, None, packer)
         arguments = _of_one_call(call_item(0, attachments.encode(pickled, 0)), args, kwargs, digest)
         arguments = replace(arguments, attachments=attachments.result(), input_jobs=attachments.input_jobs())
-        self._add_encoded(batch, replace(arguments, classes=describe_classes(classes)), upload)
+        self._add_encoded(batch, replace(arguments, classes=app_classes.describe_classes(classes)), upload)
 
     async def astart(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Like `start`, without blocking the event loop."""
@@ -146,7 +157,8 @@ class NamedFunction:
             for items, column in zip(iterables, columns, strict=True)
         ]
         with self._upload() as upload:
-            attachments, packer = Attachments(), CallPacker(upload, submission.ITEM_BYTES_MAX, takes_jobs=True)
+            attachments = refs.Attachments()
+            packer = refs.CallPacker(upload, submission.ITEM_BYTES_MAX, takes_jobs=True)
             with pickler.only_importable() as classes:
                 items = starting.map_items(sources, kwargs)
                 blocks, _ = submission.encode_items(items, self._local, None, packer, attachments)
@@ -160,17 +172,18 @@ class NamedFunction:
             arguments = EncodedArguments(
                 task.items, len(columns), tuple(kwargs), task.attachments, count, keys, digest=digest
             )
-            arguments = replace(arguments, input_jobs=attachments.input_jobs(), classes=describe_classes(classes))
+            described = app_classes.describe_classes(classes)
+            arguments = replace(arguments, input_jobs=attachments.input_jobs(), classes=described)
             return start_one(self._client, self._add_encoded, arguments, upload)
 
     def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
         """Like `start`, with the words of a command line; see `json_arguments.Word`."""
-        text = json_text([list(args), dict(kwargs), "words"]).encode()
+        text = json_arguments.json_text([list(args), dict(kwargs), "words"]).encode()
         with self._upload() as upload:
             if len(text) <= INLINE_BYTES_MAX:
                 return start_one(self._client, self._add_encoded, JsonArguments(text), upload)
             blob = upload.add(text, name="the arguments")
-            digest = json_digest(text) if self._options.get("id") else 0
+            digest = json_arguments.json_digest(text) if self._options.get("id") else 0
             arguments = _of_one_call(json_item(blob), args, kwargs, digest)
             arguments = replace(arguments, attachments=(Attachment(blob, "value", 0, 1),))
             return start_one(self._client, self._add_encoded, arguments, upload)
@@ -191,8 +204,8 @@ class NamedFunction:
             raise InvalidArgument(f"project = {of_options}: conflicts with the name {self.name}; remove one of them")
         return project
 
-    def _upload(self) -> Upload:
-        submission.check_imported()
+    def _upload(self) -> "Upload":
+        check_imported()
         return self._client._new_upload(self._project() or self._client.project or DEFAULT_PROJECT)
 
     @cached_property
@@ -208,7 +221,7 @@ class NamedFunction:
         return dataclasses.replace(self, _options=options, _is_prepared=True)
 
     def _add_encoded(
-        self, batch: Batch, arguments: EncodedArguments | JsonArguments, upload: Upload | None = None
+        self, batch: Batch, arguments: EncodedArguments | JsonArguments, upload: "Upload | None" = None
     ) -> None:
         if upload is not None:
             upload.flush()

@@ -6,16 +6,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, Unpack, over
 
 from tiflow.base.arguments import check_type
 from tiflow.base.startup import Deferred
-from tiflow.client.admin.cluster import Admin
-from tiflow.client.admin.limits import Limits
-from tiflow.client.admin.projects import Projects
-from tiflow.client.admin.secrets import Secrets
-from tiflow.client.admin.tokens import Tokens
-from tiflow.client.apps.manager import Apps
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.job_list import Filters, JobList, find_jobs, job_filter
-from tiflow.client.schedules import Schedules
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.jobs import GetJob
@@ -27,9 +20,16 @@ from tiflow.views.records import JobInfo
 if TYPE_CHECKING:
     from tiflow.client import starting
     from tiflow.client.admin import bulk
+    from tiflow.client.admin.cluster import Admin
+    from tiflow.client.admin.limits import Limits
+    from tiflow.client.admin.projects import Projects
+    from tiflow.client.admin.secrets import Secrets
+    from tiflow.client.admin.tokens import Tokens
+    from tiflow.client.apps.manager import Apps
     from tiflow.client.by_name import NamedFunction
     from tiflow.client.calls.executor import ClusterExecutor
     from tiflow.client.calls.runner import ClusterRunner
+    from tiflow.client.schedules import Schedules
     from tiflow.client.shipping.refs import Ref
 else:  # most commands do not need them
     bulk = Deferred("tiflow.client.admin.bulk")
@@ -51,33 +51,56 @@ class Client(Connection):
         print(client.job("wordcount").result())
     """
 
-    projects: Projects  #: projects with their quotas; see `Projects`
-    tokens: Tokens  #: tokens of people and programs; see `Tokens`
-    secrets: Secrets  #: secrets of jobs; see `Secrets`
-    admin: Admin  #: masters and executors; see `Admin`
-
-    def _attach(self) -> None:
-        self.projects = Projects(self._masters)
-        self.tokens = Tokens(self._masters)
-        self.secrets = Secrets(self._masters)
-        self.admin = Admin(self._masters)
-
-    # These three refer to the client. Storing them would create a reference cycle, and a dropped client would keep
-    # its sockets open until the next garbage collection.
+    # A process that only starts jobs imports none of these parts. They are not stored, because some refer to the
+    # client. In such a cycle, a dropped client would keep its sockets open until the next garbage collection.
 
     @property
-    def limits(self) -> Limits:
+    def projects(self) -> "Projects":
+        """Projects with their quotas; see `Projects`."""
+        from tiflow.client.admin.projects import Projects
+
+        return Projects(self._masters)
+
+    @property
+    def tokens(self) -> "Tokens":
+        """Tokens of people and programs; see `Tokens`."""
+        from tiflow.client.admin.tokens import Tokens
+
+        return Tokens(self._masters)
+
+    @property
+    def secrets(self) -> "Secrets":
+        """Secrets of jobs; see `Secrets`."""
+        from tiflow.client.admin.secrets import Secrets
+
+        return Secrets(self._masters)
+
+    @property
+    def admin(self) -> "Admin":
+        """Masters and executors; see `Admin`."""
+        from tiflow.client.admin.cluster import Admin
+
+        return Admin(self._masters)
+
+    @property
+    def limits(self) -> "Limits":
         """Limits on concurrency and rate; see `Limits`."""
+        from tiflow.client.admin.limits import Limits
+
         return Limits(self)
 
     @property
-    def apps(self) -> Apps:
+    def apps(self) -> "Apps":
         """Deployed apps; see `Apps`."""
+        from tiflow.client.apps.manager import Apps
+
         return Apps(self)
 
     @property
-    def schedules(self) -> Schedules:
+    def schedules(self) -> "Schedules":
         """Schedules, which start jobs according to a cron expression; see `Schedules`."""
+        from tiflow.client.schedules import Schedules
+
         return Schedules(self)
 
     def _new_calls(self) -> "ClusterRunner":

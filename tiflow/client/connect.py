@@ -15,7 +15,7 @@ from tiflow.client.job import Job
 from tiflow.client.local_cluster import LocalCluster
 from tiflow.client.results import JobReader
 from tiflow.client.shipping.refs import Ref
-from tiflow.client.submission import check_imported
+from tiflow.client.start_batches import check_imported
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.runner import refuse_in_workflow

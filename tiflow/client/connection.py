@@ -27,9 +27,6 @@ from tiflow.base.task_variables import MASTERS_FILE, NO_NETWORK
 from tiflow.base.values import parse_addresses, parse_duration_ms
 from tiflow.client.cluster_choice import choose, is_in_task
 from tiflow.client.contexts import ClientContext
-from tiflow.client.job_waiter import JobWaiter
-from tiflow.client.large_results import Fetcher
-from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.start_streams import StartStreams
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
@@ -37,16 +34,18 @@ from tiflow.python.runner import serves_coroutine
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.request_timeouts import Patience, Wait
-from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import find_saved_ca
 from tiflow.spec.deployed.apps import APP_VARIABLE
 
-if TYPE_CHECKING:  # most commands do not need them
+if TYPE_CHECKING:  # most commands do not need them, and neither does a process that only starts jobs
+    from tiflow.client.job_waiter import JobWaiter
     from tiflow.client.local_cluster import LocalCluster
+    from tiflow.client.outcomes import OutcomeReader
     from tiflow.client.shipping.blobs import ClientBlobs
     from tiflow.client.shipping.uploads import Upload
+    from tiflow.rpc.to_executors import ExecutorChannels
 
 T = TypeVar("T")
 
@@ -135,14 +134,14 @@ class Connection:
         if is_in_task() and NO_NETWORK not in os.environ:
             of_executor = os.environ.get("TIFLOW_MASTER_ADDRS", "").split(",")
             self._masters.patience = Patience(is_in_task=True, is_own_cluster=set(addresses) <= set(of_executor))
-        self._executors = ExecutorChannels(self._masters)
         self._starts = StartStreams(self._masters, is_on_executor=is_in_task())
         self._rng = random.SystemRandom()
         self._clock = SystemClock()
-        self._job_waiter = JobWaiter(self._masters)
         self._has_same_python = False  #: whether executors with this version of Python were seen
         self._named: dict[str, Any] = {}  #: the arguments of `connect` that a nested `connect()` inherits
         self._local: LocalCluster | None = None  #: the cluster that stops with this connection
+        self._own_executors: ExecutorChannels | None = None
+        self._own_job_waiter: JobWaiter | None = None
         self._own_blobs: ClientBlobs | None = None
         self._own_calls: Any = None
         self._lock = threading.RLock()
@@ -153,13 +152,27 @@ class Connection:
         self._blocks = 0  #: open `with` blocks
         self._is_closed = False
         after_fork(self._leave_work_to_parent)
-        self._attach()
-
-    def _attach(self) -> None:
-        """Create the sub-clients, if there are any."""
 
     def _new_calls(self) -> Any:
         raise NotImplementedError
+
+    @property
+    def _executors(self) -> "ExecutorChannels":
+        from tiflow.rpc.to_executors import ExecutorChannels
+
+        with self._lock:
+            if self._own_executors is None:
+                self._own_executors = ExecutorChannels(self._masters)
+            return self._own_executors
+
+    @property
+    def _job_waiter(self) -> "JobWaiter":
+        from tiflow.client.job_waiter import JobWaiter
+
+        with self._lock:
+            if self._own_job_waiter is None:
+                self._own_job_waiter = JobWaiter(self._masters)
+            return self._own_job_waiter
 
     @property
     def _blobs(self) -> "ClientBlobs":
@@ -175,7 +188,12 @@ class Connection:
 
         return Upload(self._blobs, project, dry_run=dry_run)
 
-    def _new_outcome_reader(self, id: str, uid: int, *, pickles: bool, rerun_lost: bool, wait: Wait) -> OutcomeReader:
+    def _new_outcome_reader(
+        self, id: str, uid: int, *, pickles: bool, rerun_lost: bool, wait: Wait
+    ) -> "OutcomeReader":
+        from tiflow.client.large_results import Fetcher
+        from tiflow.client.outcomes import OutcomeReader
+
         fetcher = Fetcher(self._masters, self._executors, id, uid, is_retry=rerun_lost, wait=wait)
         return OutcomeReader(fetcher, pickles=pickles)
 
@@ -205,8 +223,7 @@ class Connection:
         self._lock = threading.RLock()
         if self._own_calls is not None:
             self._own_calls.detach()
-        self._own_calls = self._local = None
-        self._job_waiter = JobWaiter(self._masters)
+        self._own_calls = self._own_job_waiter = self._local = None
         self._starts = StartStreams(self._masters, is_on_executor=is_in_task())
 
     def close(self, *, cancel: bool = False) -> None:

@@ -1,5 +1,7 @@
 """`Job`: every operation on a job. The functions at the end are for the command line."""
 
+from __future__ import annotations
+
 import math
 import sys
 import time
@@ -16,18 +18,12 @@ from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.client.connection import Connection
 from tiflow.client.display.progress import follow, how_far
-from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
-from tiflow.client.logs import LogChunk, read_logs
-from tiflow.client.published import PublishedValue, ValueReader
-from tiflow.client.results import JobReader, Result, Results
-from tiflow.client.signals import Message
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
-from tiflow.python.signals import Signal
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview
 from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetStack, GetTimeline, ListTasks
 from tiflow.rpc.api.executors import ListExecutors
@@ -59,13 +55,20 @@ from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
 from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
-    from tiflow.client.shipping import ship
+    from tiflow.client import files, logs, published, results, signals
+    from tiflow.client.files import FileList
+    from tiflow.client.logs import LogChunk
+    from tiflow.client.published import PublishedValue
+    from tiflow.client.results import Result, Results
+    from tiflow.python.signals import Signal
     from tiflow.rpc import tiflow_pb2 as pb
-    from tiflow.spec import job_file
-else:  # most commands do not need them
-    ship = Deferred("tiflow.client.shipping.ship")
+else:  # most commands do not need them, and neither does a process that only starts jobs
+    files = Deferred("tiflow.client.files")
+    logs = Deferred("tiflow.client.logs")
+    published = Deferred("tiflow.client.published")
+    results = Deferred("tiflow.client.results")
+    signals = Deferred("tiflow.client.signals")
     pb = Deferred("tiflow.rpc.tiflow_pb2")
-    job_file = Deferred("tiflow.spec.job_file")
 
 PROGRESS_POLL_S = 0.25  #: polling interval for a job whose progress is shown but cannot be watched
 
@@ -126,7 +129,7 @@ class Job(HasFuture[R_co]):
         if timeout is not None:  # the result of an ended job is read however short the timeout is
             wait = Wait(time.monotonic() + _seconds(timeout, "timeout"), least_s=TIMEOUT_S)
             self.wait(timeout)
-        value: R_co = JobReader(self._client, self.id, self.uid, wait=wait).result()
+        value: R_co = results.JobReader(self._client, self.id, self.uid, wait=wait).result()
         return value
 
     @overload
@@ -159,10 +162,10 @@ class Job(HasFuture[R_co]):
                 pickled value is then replaced by its JSON copy, and a value that has no copy is reported as an error.
             rerun_lost: Retry the tasks whose results cannot be read. A job that has ended then reruns, and may fail.
         """
-        reader = JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
+        reader = results.JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
         if details:
-            return Results(reader, reader.records(ordered=ordered))
-        return Results(reader, reader.values(ordered=ordered, return_exceptions=return_exceptions))
+            return results.Results(reader, reader.records(ordered=ordered))
+        return results.Results(reader, reader.values(ordered=ordered, return_exceptions=return_exceptions))
 
     def wait(self, timeout: float | str | timedelta | None = None, *, progress: bool = False) -> JobInfo:
         """Wait for the job to end, and return its final state. Does not raise an exception if the job failed.
@@ -260,8 +263,8 @@ class Job(HasFuture[R_co]):
 
     def _newest(self, name: str, timeout: float | str | timedelta | None) -> Results[Any]:
         check_name(name)
-        reader = ValueReader(self._client, self.id, self.uid, name)
-        return Results(reader, reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout")))
+        reader = published.ValueReader(self._client, self.id, self.uid, name)
+        return results.Results(reader, reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout")))
 
     @overload
     def follow(self, name: str, *, start: int | None = ..., details: Literal[True]) -> Results[PublishedValue]: ...
@@ -286,8 +289,8 @@ class Job(HasFuture[R_co]):
         check_name(name)
         if start is not None and (type(start) is not int or start < 0):
             raise InvalidArgument(f"start = {start!r:.80}: must be a position of 0 or more")
-        reader = ValueReader(self._client, self.id, self.uid, name)
-        return Results(reader, reader.values(start, details=details))
+        reader = published.ValueReader(self._client, self.id, self.uid, name)
+        return results.Results(reader, reader.values(start, details=details))
 
     # ---- reading
 
@@ -472,7 +475,7 @@ class Job(HasFuture[R_co]):
             since_ms=since_ms,
             timestamps=timestamps,
         )
-        return read_logs(self._client._masters, self._client._executors, self.id, request, wait)
+        return logs.read_logs(self._client._masters, self._client._executors, self.id, request, wait)
 
     def stack(self, index: int | None = None) -> TaskStack:
         """Make a running Python task write the stacks of its threads to its stderr, and return a copy of them.
@@ -495,7 +498,7 @@ class Job(HasFuture[R_co]):
         Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
         """
         executors = self._client._masters.call(ListExecutors())
-        return list_files(self._client._executors, self.info(spec=True), executors, task_ends(self))
+        return files.list_files(self._client._executors, self.info(spec=True), executors, task_ends(self))
 
     def _ipython_display_(self) -> None:
         from tiflow.client.display import notebook
@@ -635,7 +638,7 @@ class Job(HasFuture[R_co]):
             FailedPrecondition: The job is not a workflow, or has ended.
             InvalidArgument: The name or the value is invalid.
         """
-        Message(self._client, self.id, self.uid, name, value, key, math.inf).send()
+        signals.Message(self._client, self.id, self.uid, name, value, key, math.inf).send()
 
     def ask(
         self,
@@ -678,12 +681,12 @@ class Job(HasFuture[R_co]):
     def _replies(self, name: str | Signal[Any], value: object, key: str | None, timeout: Any) -> Results[bytes]:
         refuse_in_workflow()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
-        message = Message(self._client, self.id, self.uid, name, value, key, timeout_s)
-        return Results(message, message.replies())
+        message = signals.Message(self._client, self.id, self.uid, name, value, key, timeout_s)
+        return results.Results(message, message.replies())
 
 
 def _decoded(encoded: bytes) -> Any:
-    from tiflow.python.calls import decode  # most commands do not need it, and `Deferred` is slow
+    from tiflow.python.calls import decode  # most commands do not need it, and `Deferred` costs a call
 
     return decode(encoded) if encoded else None
 

@@ -4,9 +4,10 @@ Each job has its own id and token, which stay the same when a batch is repeated.
 job from its receipt, so it does not matter which part of a batch a former leader has committed.
 """
 
+import multiprocessing.process
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Concatenate, ParamSpec
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 from msgspec import Struct
 
@@ -14,7 +15,6 @@ from tiflow.base import ids
 from tiflow.base.counting import has_more_values
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
-from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import (
     CLASSES,
     AlreadyExists,
@@ -26,11 +26,15 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
+from tiflow.python import running
 from tiflow.python.many import raise_partly_started
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.starts import STARTS_MAX, Start, StartAnswer, StartJobs
 from tiflow.spec.names import id_prefix
+
+if TYPE_CHECKING:  # small, plain arguments need no upload
+    from tiflow.client.shipping.uploads import Upload
 
 MESSAGE_BYTES_MAX = 512 << 10  #: of a message with several jobs
 #: Batches begin with this size, and grow while the leader answers within QUICK_S. They shrink otherwise, so that many
@@ -142,6 +146,20 @@ class Batch:
 
     def _note_repeat(self) -> None:
         self._is_repeat = True
+
+
+def check_imported() -> None:
+    """Raise RuntimeError in a child or worker process that is importing the user's script or module.
+
+    A module that submits jobs when it is imported would otherwise submit them again in each of these processes.
+    """
+    child = getattr(multiprocessing.process.current_process(), "_inheriting", False)
+    if child or running.is_imported_code():
+        by = "a process that multiprocessing has started" if child else "a worker"
+        raise RuntimeError(
+            f"{by} imports this module, which submits jobs when it is imported, so it would submit them again and "
+            'again; move the submission below `if __name__ == "__main__":`'
+        )
 
 
 def _is_too_large(jobs: list[_Sending]) -> bool:

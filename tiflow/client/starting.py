@@ -22,7 +22,7 @@ from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
-from tiflow.client.start_batches import Batch, NewJob, start_one
+from tiflow.client.start_batches import Batch, NewJob, check_imported, start_one
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.python import commands, previews, running
 from tiflow.python.identity import NEED_IDENTITY, with_identity
@@ -116,7 +116,7 @@ def _add_python(
 ) -> None:
     """`call` is the only item, unless the job is a map."""
     given = submission.checked_options(options, START)
-    submission.check_imported()
+    check_imported()
     if "concurrency" in given and not isinstance(function, str):  # for a name, the worker checks this option
         given = with_own_limit(given, function)
     keys: list[tuple[str, ...]] = []
@@ -300,7 +300,7 @@ def _add_command(
 ) -> None:
     """`arguments` is the preview of a single call, and None for a map."""
     given = with_own_limit(check_options(options_for(task, COMMAND), COMMAND), task)
-    submission.check_imported()
+    check_imported()
     line, directory = commands.line_of(task), current_directory()
     own, options = _split(given, traveling(given, task._caller_options))
     work = replace(line.work(directory), input_jobs=input_jobs)
@@ -331,7 +331,7 @@ def start_spec(
     client: Connection, given: object, from_job: str, options: Mapping[str, Any], *, dry_run: bool
 ) -> Job[Any] | JobInfo:
     """See `Client.start`."""
-    submission.check_imported()
+    check_imported()
     check_type("from_job", from_job, str)
     if from_job and given is not None:
         raise InvalidArgument("from_job: starts a copy of that job, so it conflicts with spec; remove one of them")

@@ -1,7 +1,6 @@
 """Converts the arguments of the client's methods into the work and the items of a job."""
 
 import logging
-import multiprocessing.process
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from functools import lru_cache
@@ -18,7 +17,7 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.python import calls, previews, running
+from tiflow.python import calls, previews
 from tiflow.python.encoding import call_item, encode_plain, plain_arguments
 from tiflow.python.pickling import culprits, pickler, versions
 from tiflow.python.specs import current_directory
@@ -268,17 +267,3 @@ def usable_slots(
             "the same"
         )
     return sum(each.slots for each in matching if each.labels[versions.LABEL] == versions.PYTHON)
-
-
-def check_imported() -> None:
-    """Raise RuntimeError in a child or worker process that is importing the user's script or module.
-
-    A module that submits jobs when it is imported would otherwise submit them again in each of these processes.
-    """
-    child = getattr(multiprocessing.process.current_process(), "_inheriting", False)
-    if child or running.is_imported_code():
-        by = "a process that multiprocessing has started" if child else "a worker"
-        raise RuntimeError(
-            f"{by} imports this module, which submits jobs when it is imported, so it would submit them again and "
-            'again; move the submission below `if __name__ == "__main__":`'
-        )

@@ -113,10 +113,8 @@ class EagerClient(Client):
         self._eager = EagerMasters(now)
         self._runner = _Runner(self)
         self._masters = cast("Any", self._eager)
-        self._job_waiter = cast("Any", _JobWaiter())
         self._rng = random.SystemRandom()
         self.context = self.project = ""
-        self._attach()
 
     def skip_time(self, duration: float | str | timedelta | None = None) -> None:
         """Move the simulated clock forward, and run everything that becomes due, in order.
@@ -158,6 +156,10 @@ class EagerClient(Client):
 
     def _new_upload(self, project: str, *, dry_run: bool = False) -> Never:
         raise FailedPrecondition(f"storing a value or starting a job file {NEEDS_CLUSTER}")
+
+    @property
+    def _job_waiter(self) -> Any:
+        return _JobWaiter()
 
     @property
     def _calls(self) -> "_Runner":

@@ -192,7 +192,7 @@ def test_the_helpers_of_process_pools_are_not_unfinished_work(run_script):
 def test_a_spawned_child_cannot_submit_during_its_import_and_receives_functions_by_value(run_script):
     output = run_script("""
         import multiprocessing
-        from tiflow.client.submission import check_imported
+        from tiflow.client.start_batches import check_imported
         from tiflow.python.pickling import pickler
 
         try:

@@ -15,7 +15,8 @@ from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.queue import SubmitQueue
 from tiflow.client.calls.runner import ClusterRunner
 from tiflow.client.display import notebook
-from tiflow.client.submission import check_imported, usable_slots
+from tiflow.client.start_batches import check_imported
+from tiflow.client.submission import usable_slots
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, seconds_of

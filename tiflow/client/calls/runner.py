@@ -19,8 +19,8 @@ from tiflow.client.connection import Connection
 from tiflow.client.display import notebook
 from tiflow.client.shipping.refs import CallPacker, Packed
 from tiflow.client.shipping.uploads import Upload
-from tiflow.client.start_batches import Batch, start_many, start_one
-from tiflow.client.submission import check_imported, check_traveling, checked_options
+from tiflow.client.start_batches import Batch, check_imported, start_many, start_one
+from tiflow.client.submission import check_traveling, checked_options
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
 from tiflow.python import middleware, previews

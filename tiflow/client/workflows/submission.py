@@ -15,7 +15,7 @@ from tiflow.client.connection import Connection
 from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, CallPacker, placeholder_for
 from tiflow.client.shipping.uploads import Upload
-from tiflow.client.start_batches import Batch
+from tiflow.client.start_batches import Batch, check_imported
 from tiflow.client.workflows import determinism
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, code, previews, running, workflows
@@ -64,7 +64,7 @@ class _Description:
     """
 
     def __init__(self, job: Function, upload: Upload) -> None:
-        submission.check_imported()
+        check_imported()
         determinism.check_once(job)
         self._surroundings = Surroundings(job)
         self.given = workflows.with_jobs(job, partial(_follow_up_of, upload))

@@ -8,7 +8,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.job_file import JOB_FIELDS, with_job_options
 from tiflow.spec.limit_option import key_of
 from tiflow.spec.limits import short_key
 from tiflow.spec.model import (
@@ -115,6 +114,8 @@ def with_caller_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
     Raises:
         InvalidArgument: An option is unknown or invalid, or does not apply to this function.
     """
+    from tiflow.spec.job_file import JOB_FIELDS, with_job_options  # imported late: callers by name do not need it
+
     if not options:
         return spec
     given = _checked(spec, options)
