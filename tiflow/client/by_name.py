@@ -18,6 +18,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import middleware
 from tiflow.python.encoding import call_item, json_item, plain_arguments
 from tiflow.python.many import rows_of
+from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.python.previews import Described, describe_arguments
 from tiflow.python.runner import (
     Arguments,
@@ -192,8 +193,6 @@ class NamedFunction:
         """Return `EncodedArguments.digest`. Only a call with an id can be repeated, so only it needs one."""
         if not self._options.get("id"):
             return 0
-        from tiflow.python.pickling.digests import exact_digest  # imported late: most calls do not need it
-
         return exact_digest(arguments)
 
     def _project(self) -> str:

@@ -28,7 +28,7 @@ from tiflow.python.identity import with_filled_key, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits, pickler
-from tiflow.python.pickling.digests import exact_digest
+from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for

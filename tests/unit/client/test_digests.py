@@ -25,7 +25,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tiflow.exec.data import layout
-from tiflow.python.pickling.digests import Digest, exact_digest, scalars_digest
+from tiflow.python.pickling.digests import Digest, scalars_digest
+from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.replay.lost_changes import ChangeCheck
 from tiflow.sdk.task import FutureList
 

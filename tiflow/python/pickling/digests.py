@@ -13,7 +13,6 @@ import pickle
 import re
 import sys
 from collections.abc import Collection, Iterable
-from dataclasses import is_dataclass
 from datetime import datetime
 from enum import Enum
 from functools import cache, lru_cache
@@ -29,9 +28,9 @@ from msgspec.structs import fields
 from tiflow.python import workflows
 from tiflow.python.pickling import singletons
 from tiflow.python.pickling.closures import SCALARS, Changeable, bound_values, class_name
+from tiflow.python.pickling.exact_digests import MARSHAL_VERSION
 from tiflow.python.runner import Function
 
-_MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identity of objects
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the default `repr`
 _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
 #: matches the directory of any worker process, since a recorded value may mention another worker's; see
@@ -196,42 +195,7 @@ def scalars_digest(values: list[Any]) -> int:
     for at, value in enumerate(values):
         if type(value) is str:
             parts[at] = _portable(value, "")
-    return int.from_bytes(sha256(marshal.dumps(("list", parts), _MARSHAL_VERSION)).digest()[:8]) >> 1
-
-
-def exact_digest(value: object) -> int:
-    """Return a digest that only equal values share, or 0 if the value is cyclic or cannot be pickled. Unlike
-    `Digest`, it ignores nothing but the order of sets and plain dicts, and which objects are shared."""
-    try:
-        return int.from_bytes(_exact_hash(value, {})[:8]) >> 1
-    except Exception:  # noqa: BLE001  whatever the user's __reduce__ raises
-        return 0
-
-
-def _exact_hash(value: Any, known: dict[int, tuple[object, bytes]]) -> bytes:
-    if id(value) in known:
-        return known[id(value)][1]
-    kind = type(value)
-    if kind is list or (isinstance(value, tuple) and not hasattr(value, "__dict__")):
-        parts = [_exact_hash(part, known) for part in value]
-    elif kind is dict:
-        parts = sorted(_exact_hash(pair, known) for pair in value.items())
-    elif kind is set or kind is frozenset:
-        parts = sorted(_exact_hash(part, known) for part in value)
-    elif hasattr(kind, "__pydantic_private__") or is_dataclass(kind):
-        parts = [_exact_hash(_reduced(value), known)]
-    else:
-        parts = [pickle.dumps(value)]
-    hashed = sha256(_encode((kind.__module__, kind.__qualname__, parts))).digest()
-    known[id(value)] = value, hashed  # the value keeps its id from being reused
-    return hashed
-
-
-def _reduced(record: Any) -> tuple[Any, ...]:
-    """Return what pickle saves of a record, including the items of a record that is also a list or a dict."""
-    _, args, state, items, pairs = [*record.__reduce_ex__(4), None, None, None][:5]
-    own_args = [one for one in args if one is not type(record)]  # a local class cannot be pickled by name
-    return own_args, state, list(items or ()), list(pairs or ())
+    return int.from_bytes(sha256(marshal.dumps(("list", parts), MARSHAL_VERSION)).digest()[:8]) >> 1
 
 
 class _BuiltinPickler(pickle.Pickler):
@@ -374,4 +338,4 @@ def _portable(text: str, root: str) -> str:
 
 
 def _encode(value: Any) -> bytes:
-    return marshal.dumps(value, _MARSHAL_VERSION)
+    return marshal.dumps(value, MARSHAL_VERSION)
