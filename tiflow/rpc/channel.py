@@ -1,4 +1,4 @@
-"""The gRPC channel of clients, built on h2 and Python's sockets.
+"""The gRPC channel of clients, built on `duplex.Frames` and Python's sockets.
 
 grpcio runs native threads, which do not survive a fork and which gevent cannot schedule. This channel has no thread
 and no shared lock: each call has exclusive use of a connection, which the calling thread reads and writes. A forked
@@ -12,26 +12,20 @@ import ssl
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Self
 
-from h2 import events
-from h2.config import H2Configuration
-from h2.connection import ConnectionInputs, H2Connection, H2ConnectionStateMachine
-from h2.errors import ErrorCodes
-from h2.exceptions import H2Error
-from h2.settings import SettingCodes
-
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
 from tiflow.base.values import address_host
-from tiflow.rpc.duplex import Duplex
+from tiflow.rpc.duplex import MALFORMED, Duplex, Frames, ReplyTooLarge
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import UNSENT, CallError, Metadata, StatusCode, error_in, no_answer
-from tiflow.rpc.wire import PREFIX, READ_BYTES, WINDOW_BYTES, Wire, time_until
+from tiflow.rpc.wire import PREFIX, Wire, time_until
 from tiflow.security.principal import MASTER_HOST
 from tiflow.security.tls import Tls
 
@@ -42,63 +36,36 @@ IDLE_S_MAX = 20.0
 IDLE_MAX = 16  #: connections that a channel keeps for later calls
 IDLE_READS_MAX = 4  #: a connection is not reused if the server keeps sending between calls
 
-_CONFIG = H2Configuration(validate_outbound_headers=False, validate_inbound_headers=False, header_encoding="latin-1")
-
-
-class _DrainingStates(H2ConnectionStateMachine):
-    def process_input(self, input_: ConnectionInputs) -> list[events.Event]:
-        if input_ is ConnectionInputs.RECV_GOAWAY:
-            return []
-        return super().process_input(input_)
-
-
-class _Http(H2Connection):
-    """Lets a call finish after GOAWAY, which masters send on every old connection. h2 would close it immediately."""
-
-    def __init__(self) -> None:
-        super().__init__(_CONFIG)
-        self.state_machine = _DrainingStates()
-
-    def clear_outbound_data_buffer(self) -> None:
-        """Keep the acknowledgments that h2 would drop at GOAWAY."""
-
 
 class _Connection:
-    """An HTTP/2 connection, which one thread uses at a time. Its methods raise OSError and H2Error."""
+    """An HTTP/2 connection, which one thread uses at a time. Its methods raise OSError."""
 
     def __init__(self, wire: Wire) -> None:
         self.socket = wire.socket
-        self.http = _Http()
-        self.is_draining = False  #: whether the server has stopped accepting calls on this connection
+        self._unsent = bytearray()  #: so that all frames of a small request leave in one packet
+        self.frames = Frames(self._unsent.extend)
         self.used_s = time.monotonic()
         self._wire = wire
 
     def shake_hands(self, timeout_s: float) -> None:
         deadline_s = time.monotonic() + timeout_s
-        self.http.initiate_connection()
-        settings = {SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES, SettingCodes.MAX_FRAME_SIZE: READ_BYTES}
-        settings[SettingCodes.ENABLE_PUSH] = 0
-        self.http.update_settings({int(code): value for code, value in settings.items()})
-        self.http.increment_flow_control_window(WINDOW_BYTES)
-        while self.http.local_settings.initial_window_size != WINDOW_BYTES:  # until the server has agreed
+        self.frames.greet()
+        while not self.frames.has_agreed:
             self.receive(time_until(deadline_s))
 
     def flush(self) -> None:
-        self._wire.write(self.http.data_to_send())
+        data = bytes(self._unsent)
+        self._unsent.clear()
+        self._wire.write(data)
 
-    def receive(self, timeout_s: float) -> list[events.Event]:
-        """Send any pending data, and return the events for the next bytes that arrive."""
+    def receive(self, timeout_s: float) -> None:
+        """Send any pending data, and parse the next bytes that arrive."""
         self.flush()
         data = self._wire.read(timeout_s)
-        if data.startswith(b"HTTP/1.") and self.http.local_settings.initial_window_size != WINDOW_BYTES:
-            raise ConnectionError("it is an http1.x server")
-        received = self.http.receive_data(data)
-        for event in received:
-            if isinstance(event, events.DataReceived):
-                self.http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
-            elif isinstance(event, events.ConnectionTerminated):
-                self.is_draining = True
-        return received
+        try:
+            self.frames.parse(data)
+        except MALFORMED as error:
+            raise ConnectionError(f"Failed parsing HTTP/2: {error}") from None
 
     def is_reusable(self) -> bool:
         if time.monotonic() - self.used_s > IDLE_S_MAX or type(self.socket) is not socket.socket:
@@ -107,8 +74,8 @@ class _Connection:
             for _ in range(IDLE_READS_MAX):
                 self.receive(0)
         except BlockingIOError:
-            return not self.is_draining
-        except (OSError, H2Error):
+            return not self.frames.is_draining
+        except OSError:
             return False
         return False
 
@@ -179,7 +146,7 @@ def _unsent() -> Iterator[None]:
     """Convert the error of a connection attempt."""
     try:
         yield
-    except (OSError, H2Error, ValueError) as error:
+    except (OSError, ValueError) as error:
         raise CallError(StatusCode.UNAVAILABLE, f"{UNSENT}: {_describe(error)}") from None
 
 
@@ -222,11 +189,11 @@ class ReplyStream:
         self._channel = channel
         self._deadline_s = math.inf if timeout is None else time.monotonic() + timeout
         self._connection: _Connection | None = None
-        self._stream = 0
+        self._has_begun = False
         self._reset_once = threading.Lock()  #: never released, so that only one thread resets the stream
-        self._buffer = bytearray()
+        self._messages: deque[bytes] = deque()
         self._status: dict[str, str] | None = None  #: the headers that have ended the call
-        self._headers: dict[str, str] = {}
+        self._is_incomplete = False  #: whether the call has ended in the middle of a message
         self._is_canceled = self._is_reading = False
         self._request = request
         self._request_headers = _request_headers(channel, path, timeout, metadata)
@@ -241,7 +208,9 @@ class ReplyStream:
             message = self._next_message()
         except BaseException as error:
             self._connection = None
-            if isinstance(error, OSError | H2Error):
+            if isinstance(error, ReplyTooLarge):
+                raise CallError(StatusCode.RESOURCE_EXHAUSTED, str(error)) from None
+            if isinstance(error, OSError):
                 self._check_wanted()
                 raise CallError(StatusCode.UNAVAILABLE, str(error)) from None
             raise
@@ -261,12 +230,12 @@ class ReplyStream:
         is_reading, connection = self._is_reading, self._connection
         if connection is None:
             return
-        with suppress(OSError, H2Error):
+        with suppress(OSError):
             if is_reading:
                 connection.socket.shutdown(socket.SHUT_RDWR)
             elif self._reset_once.acquire(blocking=False):
                 self._connection = None
-                connection.http.reset_stream(self._stream, ErrorCodes.CANCEL)
+                connection.frames.reset()
                 connection.flush()
                 self._give_back(connection)
 
@@ -282,22 +251,14 @@ class ReplyStream:
     def _next_message(self) -> bytes | None:
         if self._is_canceled:
             self._check_wanted()
-        if not self._stream:
+        if not self._has_begun:
             self._send()
-        while True:
-            if len(self._buffer) >= PREFIX.size:
-                is_compressed, size = PREFIX.unpack_from(self._buffer)
-                if is_compressed or size > MESSAGE_BYTES_MAX:
-                    raise CallError(StatusCode.RESOURCE_EXHAUSTED, f"the reply is too large: {size} bytes")
-                end = PREFIX.size + size
-                if len(self._buffer) >= end:
-                    message = bytes(memoryview(self._buffer)[PREFIX.size : end])
-                    del self._buffer[:end]
-                    return message
-            if self._status is not None:
-                self._check_status(self._status)
-                return None
+        while not self._messages and self._status is None:
             self._receive()
+        if self._messages:
+            return self._messages.popleft()
+        self._check_status(self._status or {})
+        return None
 
     def _check_status(self, status: dict[str, str]) -> None:
         error = error_in(status)
@@ -306,7 +267,7 @@ class ReplyStream:
                 raise error
             finally:
                 del error  # a reference cycle with its traceback would keep the variables of all callers alive
-        if self._buffer:
+        if self._is_incomplete:
             raise ConnectionError("the reply is incomplete")
 
     def _send(self) -> None:
@@ -315,49 +276,43 @@ class ReplyStream:
             raise CallError(StatusCode.RESOURCE_EXHAUSTED, details)
         self._connection = connection = self._channel._take_connection(self._check_wanted())
         self._check_wanted()
-        http = connection.http
-        self._stream = http.get_next_available_stream_id()
-        http.send_headers(self._stream, self._request_headers)
-        left = memoryview(PREFIX.pack(0, len(self._request)) + self._request)
-        while left and self._status is None:
-            size = min(len(left), http.local_flow_control_window(self._stream), http.max_outbound_frame_size)
-            if size <= 0:
-                self._receive(is_sent=False)
-                if len(self._buffer) > MESSAGE_BYTES_MAX:
-                    raise ConnectionError("the server replied without reading the request")
-                continue
-            http.send_data(self._stream, bytes(left[:size]), end_stream=size == len(left))
-            left = left[size:]
-            connection.flush()
+        self._has_begun = True
+        frames = connection.frames
+        frames.begin(self._request_headers)
+        left = frames.send_part(memoryview(PREFIX.pack(0, len(self._request)) + self._request))
+        while left:
+            self._receive(is_sent=False)
+            if self._status is not None:
+                return
+            if sum(map(len, self._messages)) > MESSAGE_BYTES_MAX:
+                raise ConnectionError("the server replied without reading the request")
+            left = frames.send_part(left)
+        frames.finish()
+        connection.flush()
 
     def _receive(self, *, is_sent: bool = True) -> None:
         connection = self._connection
         if connection is None:
             raise ConnectionError("Socket closed")
-        for event in self._wait(connection):
-            if isinstance(event, events.ConnectionTerminated) and (event.last_stream_id or 0) < self._stream:
-                raise ConnectionError("Connection reset: the server no longer accepts calls")
-            if getattr(event, "stream_id", 0) != self._stream or self._status is not None:
-                continue
-            if isinstance(event, events.DataReceived) and self._headers.get(":status") == "200":
-                self._buffer += event.data  # any other body is the error page of a proxy
-            elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
-                self._headers.update(event.headers)  # type: ignore[arg-type]  # `_CONFIG` decodes them
-            elif isinstance(event, events.StreamEnded):
-                self._status = self._headers
-            elif isinstance(event, events.StreamReset):
-                raise ConnectionError("Connection reset: the server has dropped the call")
-        if self._status is not None:
+        self._wait(connection)
+        frames = connection.frames
+        self._messages += frames.messages
+        frames.messages.clear()
+        if frames.has_ended:
+            self._status = dict(frames.headers)
+            self._is_incomplete = frames.has_partial_message()
             self._connection = None
             if is_sent and not self._is_canceled:
                 self._give_back(connection)
 
-    def _wait(self, connection: _Connection) -> list[events.Event]:
+    def _wait(self, connection: _Connection) -> None:
         with suppress(TimeoutError):
-            return connection.receive(min(PING_S, self._check_wanted()))
-        connection.http.ping(bytes(8))
+            connection.receive(min(PING_S, self._check_wanted()))
+            return
+        connection.frames.ping()
         with suppress(TimeoutError):
-            return connection.receive(min(PONG_S, self._check_wanted()))
+            connection.receive(min(PONG_S, self._check_wanted()))
+            return
         raise ConnectionError("no answer in time")
 
     def _give_back(self, connection: _Connection) -> None:

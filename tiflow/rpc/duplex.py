@@ -1,8 +1,8 @@
 """A gRPC stream in which both sides keep sending messages. Python calls and the sessions of executors use it.
 
-The stream has a connection of its own, so it needs only a small part of HTTP/2 (RFC 9113). This module reads and
-writes those frames itself, because h2 makes dozens of Python calls for each message. Servers and proxies see an
-ordinary gRPC call. Like `channel`, the stream has no thread, so it works with forks and with gevent.
+A connection carries one call at a time, so it needs only a small part of HTTP/2 (RFC 9113). `Frames` implements that
+part, also for the calls of `channel`, because h2 is slow to import and makes dozens of Python calls for each message.
+Servers and proxies see an ordinary gRPC call. The stream has no thread, so it works with forks and with gevent.
 
 A server may announce that it reads only so many messages of a call. The next message then cancels that call and
 begins a new one on the same connection.
@@ -36,7 +36,12 @@ _CANCEL = 8  #: an error code
 _DEFAULT_WINDOW_BYTES, _DEFAULT_FRAME_BYTES = 65_535, 16_384
 _NUMBER_MAX = (1 << 31) - 1
 _IDLE_READS_MAX = 4  #: a stream is not reused if the server keeps sending
-BROKEN = (OSError, HPACKError, struct.error, IndexError, ValueError)  #: also what malformed frames raise
+MALFORMED = (HPACKError, struct.error, IndexError, ValueError)  #: what malformed frames raise
+BROKEN = (OSError, *MALFORMED)
+
+
+class ReplyTooLarge(ConnectionError):
+    """The server has announced a message that is larger than MESSAGE_BYTES_MAX."""
 
 
 class Frames:
@@ -44,6 +49,8 @@ class Frames:
 
     Attributes:
         messages: The messages that have arrived, and that `receive` has not returned yet.
+        headers: The headers and the trailers that have arrived in this call.
+        has_agreed: Whether the server has acknowledged the settings that `greet` has sent.
         has_ended: Whether the server has ended the stream, which `receive` reports after the last message.
         messages_left: How many more messages the server reads in this call. It is known once a message has arrived.
         is_draining: Whether the server has asked for a new connection. This stream continues nevertheless.
@@ -63,8 +70,8 @@ class Frames:
         self._data = bytearray()  #: the beginning of the next message
         self._header_block = b""
         self._header_decoder = Decoder()
-        self._headers: dict[str, str] = {}
-        self.has_settings = False
+        self.headers: dict[str, str] = {}
+        self.has_settings = self.has_agreed = False
         self._frame_bytes = _DEFAULT_FRAME_BYTES
         self._initial_window = _DEFAULT_WINDOW_BYTES
         self._windows = [_DEFAULT_WINDOW_BYTES, _DEFAULT_WINDOW_BYTES]  #: how much may still be sent
@@ -77,7 +84,7 @@ class Frames:
         self._write(_PREFACE + settings + _frame(_WINDOW_UPDATE, 0, _CONNECTION, _NUMBER.pack(WINDOW_BYTES)))
 
     def begin(self, headers: Sequence[tuple[str, Any]]) -> None:
-        """Begin the first call."""
+        """Begin a call with these headers."""
         self._request_headers = Encoder().encode(headers, huffman=False)  # it refers to no earlier header block
         self._begin_call()
 
@@ -88,7 +95,7 @@ class Frames:
             frames = _frame(_RST_STREAM, 0, self._stream_id, _NUMBER.pack(_CANCEL))
         self._stream_id += 2
         self._windows[_STREAM] = self._initial_window
-        self._headers, self._sent, self.messages_left, self.has_ended = {}, 0, math.inf, False
+        self.headers, self._sent, self.messages_left, self.has_ended = {}, 0, math.inf, False
         self._data.clear()
         self.messages.clear()
         self._write(frames + _frame(_HEADERS, _END_HEADERS, self._stream_id, self._request_headers))
@@ -114,12 +121,22 @@ class Frames:
         """Tell the server that no more messages follow."""
         self._write(_frame(_DATA, _END_STREAM, self._stream_id, b""))
 
+    def reset(self) -> None:
+        """Cancel the call, and keep the connection."""
+        self._write(_frame(_RST_STREAM, 0, self._stream_id, _NUMBER.pack(_CANCEL)))
+        self.has_ended = True
+
+    def has_partial_message(self) -> bool:
+        return bool(self._data)
+
     def status(self) -> CallError | None:
         """Return the error with which the server has ended the stream, or None for a success."""
-        return error_in(self._headers)
+        return error_in(self.headers)
 
     def parse(self, data: bytes) -> None:
         """Handle the frames that these bytes complete. Raises one of BROKEN."""
+        if not self.has_settings and data.startswith(b"HTTP/1."):
+            raise ConnectionError("it is an http1.x server")
         frames = self._frames
         frames += data
         while len(frames) >= _HEAD.size:
@@ -152,7 +169,7 @@ class Frames:
         if stream != self._stream_id:
             return
         self.has_ended |= bool(flags & _END_STREAM)
-        if self._headers.get(":status") != "200":  # the error page of a proxy
+        if self.headers.get(":status") != "200":  # the error page of a proxy
             return
 
         data = self._data
@@ -160,7 +177,7 @@ class Frames:
         while len(data) >= PREFIX.size:
             is_compressed, size = PREFIX.unpack_from(data)
             if is_compressed or size > MESSAGE_BYTES_MAX:
-                raise ConnectionError(f"the reply is too large: {size} bytes")
+                raise ReplyTooLarge(f"the reply is too large: {size} bytes")
             end = PREFIX.size + size
             if len(data) < end:
                 return
@@ -179,19 +196,22 @@ class Frames:
         self._header_block = b""
         if stream != self._stream_id:
             return
-        is_trailer = bool(self._headers)
+        is_trailer = bool(self.headers)
         for name, value in headers:
-            self._headers[name.decode("latin-1")] = value.decode("latin-1")
-        if MESSAGES_MAX in self._headers:
-            self.messages_left = int(self._headers[MESSAGES_MAX]) - self._sent
-        self.has_ended |= is_trailer or "grpc-status" in self._headers or self._headers.get(":status") != "200"
+            self.headers[name.decode("latin-1")] = value.decode("latin-1")
+        if MESSAGES_MAX in self.headers:
+            self.messages_left = int(self.headers[MESSAGES_MAX]) - self._sent
+        self.has_ended |= is_trailer or bool(flags & _END_STREAM)
+        self.has_ended |= "grpc-status" in self.headers or self.headers.get(":status") != "200"
 
     def _take_control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if kind == _PING and flags & _ACK:
             self.answered_pings += 1
         elif kind == _PING:
             self._write(_frame(_PING, _ACK, _CONNECTION, payload))
-        elif kind == _SETTINGS and not flags & _ACK:
+        elif kind == _SETTINGS and flags & _ACK:
+            self.has_agreed = True
+        elif kind == _SETTINGS:
             self._take_settings(dict(_SETTING.iter_unpack(payload)))
         elif kind == _GOAWAY:
             self.is_draining = True
@@ -223,11 +243,9 @@ class Duplex(Frames):
         deadline_s = time.monotonic() + timeout_s
         while not self.has_settings:
             data = self._wire.read(time_until(deadline_s))
-            if data.startswith(b"HTTP/1."):
-                raise ConnectionError("it is an http1.x server")
             try:
                 self.parse(data)
-            except BROKEN as error:
+            except MALFORMED as error:
                 raise ConnectionError(f"Failed parsing HTTP/2: {error}") from None
         self.begin(headers)
 

@@ -9,7 +9,6 @@ from collections import Counter
 from types import ModuleType
 
 import pytest
-from h2.connection import H2Connection
 
 import tiflow
 from tests.support.apps import write_app
@@ -89,7 +88,7 @@ def test_a_call_stays_within_its_budget(way, monkeypatch, tmp_path):
     count(channel.ReplyStream, "_send", "requests")
     count(duplex.Duplex, "send", "requests")
     count(duplex.Duplex, "open", "streams")
-    count(H2Connection, "send_headers", "streams")
+    count(channel.ReplyStream, "__init__", "streams")
     count(pickler.Pickler, "__init__", "pickles")
     count(threading.Thread, "start", "threads")
     script = ModuleType("__main__")

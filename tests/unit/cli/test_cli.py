@@ -80,7 +80,7 @@ def test_a_client_without_tls_starts_without_needless_work():
     code = """
 import gc, sys
 from tiflow.cli.main import main
-assert main(["status", "-o", "wide", "--master-addrs", "no port"]) == 2 and "h2" in sys.modules
+assert main(["status", "-o", "wide", "--master-addrs", "no port"]) == 2 and "hpack" in sys.modules
 assert not {"asyncio", "grpc", "cryptography", "prometheus_client", "structlog"} & set(sys.modules)
 assert gc.isenabled() and gc.get_freeze_count() > len(gc.get_objects())
 """

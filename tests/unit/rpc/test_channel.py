@@ -206,3 +206,26 @@ def test_a_server_cannot_prolong_the_handshake_by_pings():
         threading.Thread(target=ping, args=(listener,), daemon=True).start()
         with pytest.raises(CallError, match="timed out"):
             Channel(f"127.0.0.1:{listener.getsockname()[1]}", None).unary_unary("/a/b")(b"", timeout=0.2)
+
+
+@pytest.mark.parametrize(
+    ("data", "code", "text"),
+    [
+        (b"\0\x7f\0\0\0", StatusCode.RESOURCE_EXHAUSTED, "too large"),  # another master would not help
+        (b"\0\0\0\0\2o", StatusCode.UNAVAILABLE, "incomplete"),
+    ],
+)
+def test_a_reply_that_cannot_be_read_is_an_error(data: bytes, code: StatusCode, text: str):
+    frames = headers({":status": "200"}), DataFrame(1, data).serialize(), headers({"grpc-status": "0"}, "END_STREAM")
+    with scripted(*frames) as server, pytest.raises(CallError, match=text) as raised:
+        list(server.unary_stream("/a/b")(b"", timeout=60))
+
+    assert raised.value.code() is code
+
+
+def test_malformed_headers_mean_that_the_master_is_unavailable():
+    frame = HeadersFrame(1, b"\xff\xff", flags=["END_HEADERS"]).serialize()
+    with scripted(frame) as server, pytest.raises(CallError, match="Failed parsing HTTP/2") as raised:
+        server.unary_unary("/a/b")(b"", timeout=60)
+
+    assert raised.value.code() is StatusCode.UNAVAILABLE
