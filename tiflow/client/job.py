@@ -25,7 +25,6 @@ from tiflow.python.future import HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview
-from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetStack, GetTimeline, ListTasks
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import (
     NO_ROWS,
@@ -42,7 +41,6 @@ from tiflow.rpc.api.jobs import (
 )
 from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.request import WAIT_MS_MAX, Request
-from tiflow.rpc.api.workflows import ListSteps
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.to_masters import TIMEOUT_S
@@ -50,9 +48,7 @@ from tiflow.spec import names
 from tiflow.spec.arguments import decode_arguments
 from tiflow.spec.model import DEFAULT_PROJECT, Blob
 from tiflow.spec.steps import StepFilter, StepState, check_name
-from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
-from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
     from tiflow.client import files, logs, published, results, signals
@@ -62,6 +58,8 @@ if TYPE_CHECKING:
     from tiflow.client.results import Result, Results
     from tiflow.python.signals import Signal
     from tiflow.rpc import tiflow_pb2 as pb
+    from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
+    from tiflow.views.steps import JobSteps
 else:  # most commands do not need them, and neither does a process that only starts jobs
     files = Deferred("tiflow.client.files")
     logs = Deferred("tiflow.client.logs")
@@ -340,6 +338,9 @@ class Job(HasFuture[R_co]):
             steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
             steps_state: Only include steps in this state, such as "failed".
         """
+        from tiflow.rpc.api.attempts import GetErrors
+        from tiflow.views.attempts import JobDetails
+
         job = self._client._masters.call(GetJob(self.id, spec or details, own_task(), self.uid))
         if not details:
             return job
@@ -355,6 +356,9 @@ class Job(HasFuture[R_co]):
         return found
 
     def _steps(self, start: int, limit: int, state: StepState = "") -> JobSteps:
+        from tiflow.rpc.api.workflows import ListSteps
+        from tiflow.views.steps import job_steps
+
         if start < 0:
             start = max(1, self._steps(1, 1).total + start + 1)
         request = ListSteps(self.id, self.uid, start, limit, filter=StepFilter(state))
@@ -382,6 +386,9 @@ class Job(HasFuture[R_co]):
         Raises:
             NotFound: The task does not exist.
         """
+        from tiflow.rpc.api.attempts import GetAttempts, GetTimeline
+        from tiflow.views.attempts import JobHistory
+
         call = self._client._masters.call
         log = call(GetJobStory(self.id, index, self.uid))
         history = JobHistory(self._events(), log.events, log.omitted)
@@ -417,6 +424,8 @@ class Job(HasFuture[R_co]):
         Raises:
             NotFound: The job is not a workflow, and has no task with the index `start`.
         """
+        from tiflow.rpc.api.attempts import ListTasks
+
         states = tuple(sorted(set(several(state))))
         return self._client._masters.call(ListTasks(self.id, start, limit, own_task(), states, self.uid))
 
@@ -490,6 +499,8 @@ class Job(HasFuture[R_co]):
             NotFound: The task does not exist.
             FailedPrecondition: The task is not running, is a command, or did not answer within 5 seconds.
         """
+        from tiflow.rpc.api.attempts import GetStack
+
         return self._client._masters.call(GetStack(self.id, index, self.uid))
 
     def files(self) -> FileList:
