@@ -7,7 +7,8 @@ from importlib.util import module_from_spec, spec_from_file_location
 
 if __name__ == "__main__":
     sys.exit(
-        "tiflow: error: the command line needs more than tiflow-client; run `pip install .` in a checkout of tiflow"
+        "tiflow: error: the command line needs more than tiflow-client; run `pip install .` in a checkout of tiflow, "
+        "which may use a separate virtual environment"
     )
 
 _spec = spec_from_file_location(

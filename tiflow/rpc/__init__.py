@@ -17,7 +17,8 @@ The other modules are shared:
 - `leader_search` decides which master to try next and how long to pause. It does no I/O.
 - `request_timeouts` decides how long a client's request waits for the masters. During an outage, `to_masters`
   refuses starts until `outage_probes` has found a leader.
-- `channel` and `duplex` are the gRPC transport of clients, and `wire` is their connection. `duplex` carries calls.
+- `channel` and `duplex` are the gRPC transport of clients, and `wire` is their connection. `duplex` carries calls,
+  and has the HTTP/2 framing of both.
 - `status` converts tiflow's errors to gRPC statuses and back, and tells whether a write may have had an effect.
 - `server` identifies callers, for the servers of masters and executors. `options` has the gRPC options.
 - `executor_calls` builds calls to an executor, and chooses the executors that may have a log or a result.

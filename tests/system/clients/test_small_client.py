@@ -9,6 +9,7 @@ import tomllib
 import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
@@ -49,8 +50,12 @@ OF_SERVERS = (
 )
 
 
+def project_table(directory: Path) -> dict[str, Any]:
+    return tomllib.loads((directory / "pyproject.toml").read_text())["project"]
+
+
 def dependencies(directory: Path) -> list[str]:
-    return tomllib.loads((directory / "pyproject.toml").read_text())["project"]["dependencies"]
+    return project_table(directory)["dependencies"]
 
 
 @pytest.fixture(scope="module")
@@ -112,8 +117,26 @@ def link_package(requirement: str, site: Path) -> None:
             link_package(other, site)
 
 
-def test_both_distributions_have_the_same_bounds():
-    assert set(dependencies(CLIENT)) < set(dependencies(REPOSITORY))
+def test_the_client_allows_all_versions_that_the_full_distribution_allows():
+    lowest = {one.name: next(iter(one.specifier)).version for one in map(Requirement, dependencies(REPOSITORY))}
+
+    for needed in map(Requirement, dependencies(CLIENT)):
+        assert [bound.operator for bound in needed.specifier] == [">="]
+        assert lowest[needed.name] in needed.specifier
+
+
+def test_the_client_does_not_restrict_the_libraries_of_the_servers():
+    needed = {Requirement(one).name for one in dependencies(CLIENT)}
+
+    assert not needed & {"alembic", "click", "cryptography", "grpcio", "sqlalchemy", "starlette"}
+
+
+def test_both_distributions_have_the_same_extras_and_entry_points():
+    client, full = project_table(CLIENT), project_table(REPOSITORY)
+    del full["optional-dependencies"]["dev"]
+
+    assert client["optional-dependencies"] == full["optional-dependencies"]
+    assert client["entry-points"] == full["entry-points"]
 
 
 @pytest.mark.tier(3)
@@ -133,7 +156,7 @@ def test_the_small_wheel_works_with_only_its_dependencies(cluster: Cluster, tmp_
     assert done.returncode == 0, done.stderr
     advice = "needs more than tiflow-client; run `pip install .` in a checkout of tiflow"
     assert f"a local cluster {advice}, or specify" in done.stdout
-    assert run("-m", "tiflow").stderr.endswith(f"{advice}\n")
+    assert advice in run("-m", "tiflow").stderr
     with_certificate = (
         f"import tiflow; tiflow.connect(cert_path={cluster.tls.cert_path!r}, key_path={cluster.tls.key_path!r})"
     )

@@ -108,7 +108,7 @@ def test_an_environment_of_another_python_is_reported(workspace: Workspace, monk
     monkeypatch.setenv("VIRTUAL_ENV", str(workspace.root))
 
     assert Workspace(Path("/data")).venv == ""
-    assert "install tiflow in that environment" in capsys.readouterr().err
+    assert "installed with the Python of that environment" in capsys.readouterr().err
 
 
 def is_skipped(address: str) -> bool:

@@ -81,7 +81,7 @@ def _other_venv() -> str:
     if not Path(venv, f"lib/python{python}/site-packages").is_dir():
         echo(
             f"warning: VIRTUAL_ENV = {venv}: tasks cannot use it, because this tiflow runs on Python {python}; "
-            "install tiflow in that environment, and start it from there",
+            "start a tiflow that is installed with the Python of that environment, either there or separately",
             err=True,
         )
         return ""

@@ -12,6 +12,6 @@ Results and nested calls contain the variables as they arrived; `states` undoes 
 A call of a deployed function names its classes instead, and `app_classes` lets a deploy notice that they change.
 `versions` selects the executors whose Python can load a pickle. `stored_arguments` loads the arguments of a job.
 
-Pickles of equal values can differ, so replays and repeated starts compare arguments by `digests`. `closures` finds
-the values that a function receives besides its arguments.
+Pickles of equal values can differ, so replays compare arguments by `digests`, and repeated starts by `exact_digests`.
+`closures` finds the values that a function receives besides its arguments.
 """
