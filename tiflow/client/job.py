@@ -1,7 +1,5 @@
 """`Job`: every operation on a job. The functions at the end are for the command line."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time
@@ -133,11 +131,11 @@ class Job(HasFuture[R_co]):
     @overload
     def results(
         self, *, ordered: bool = ..., details: Literal[True], pickles: bool = ..., rerun_lost: bool = ...
-    ) -> Results[Result]: ...
+    ) -> "Results[Result]": ...
     @overload
     def results(
         self, *, ordered: bool = ..., return_exceptions: bool = ..., pickles: bool = ..., rerun_lost: bool = ...
-    ) -> Results[Any]: ...
+    ) -> "Results[Any]": ...
     def results(
         self,
         *,
@@ -146,7 +144,7 @@ class Job(HasFuture[R_co]):
         details: bool = False,
         pickles: bool = True,
         rerun_lost: bool = False,
-    ) -> Results[Any]:
+    ) -> "Results[Any]":
         """Yield the value of each task as soon as it is available, with `for` or `async for`.
 
         If a task has no value, the iterator raises the same error as `result`. While the job is running, a result
@@ -259,16 +257,16 @@ class Job(HasFuture[R_co]):
         """Like `get`, without blocking the event loop."""
         return await anext(self._newest(name, timeout))
 
-    def _newest(self, name: str, timeout: float | str | timedelta | None) -> Results[Any]:
+    def _newest(self, name: str, timeout: float | str | timedelta | None) -> "Results[Any]":
         check_name(name)
         reader = published.ValueReader(self._client, self.id, self.uid, name)
         return results.Results(reader, reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout")))
 
     @overload
-    def follow(self, name: str, *, start: int | None = ..., details: Literal[True]) -> Results[PublishedValue]: ...
+    def follow(self, name: str, *, start: int | None = ..., details: Literal[True]) -> "Results[PublishedValue]": ...
     @overload
-    def follow(self, name: str, *, start: int | None = ...) -> Results[Any]: ...
-    def follow(self, name: str, *, start: int | None = None, details: bool = False) -> Results[Any]:
+    def follow(self, name: str, *, start: int | None = ...) -> "Results[Any]": ...
+    def follow(self, name: str, *, start: int | None = None, details: bool = False) -> "Results[Any]":
         """Yield every value that the job publishes under this name, in order, with `for` or `async for`.
 
         The iterator waits for new values, also across an outage. It ends when the job has ended in any way,
@@ -318,7 +316,7 @@ class Job(HasFuture[R_co]):
     @overload
     def info(
         self, *, details: Literal[True], steps_from: int = ..., steps_limit: int = ..., steps_state: StepState = ...
-    ) -> JobDetails: ...
+    ) -> "JobDetails": ...
     def info(
         self,
         *,
@@ -355,7 +353,7 @@ class Job(HasFuture[R_co]):
                 found = replace(found, steps=self._steps(steps_from, steps_limit, steps_state))
         return found
 
-    def _steps(self, start: int, limit: int, state: StepState = "") -> JobSteps:
+    def _steps(self, start: int, limit: int, state: StepState = "") -> "JobSteps":
         from tiflow.rpc.api.workflows import ListSteps
         from tiflow.views.steps import job_steps
 
@@ -372,7 +370,7 @@ class Job(HasFuture[R_co]):
         ends: bool = False,
         from_ms: int = 0,
         to_ms: int = 0,
-    ) -> JobHistory:
+    ) -> "JobHistory":
         """Return the history of the job and its tasks.
 
         Args:
@@ -440,7 +438,7 @@ class Job(HasFuture[R_co]):
         tail_lines: int | None = None,
         since: float | str | timedelta = 0,
         timestamps: bool = False,
-    ) -> Iterator[LogChunk]:
+    ) -> "Iterator[LogChunk]":
         """Yield the output of a task. Yields nothing if the task wrote nothing, or if its log has expired.
 
         If the executor no longer has the log, this yields the copy in the shared store, or else the last 4 KiB of
@@ -486,7 +484,7 @@ class Job(HasFuture[R_co]):
         )
         return logs.read_logs(self._client._masters, self._client._executors, self.id, request, wait)
 
-    def stack(self, index: int | None = None) -> TaskStack:
+    def stack(self, index: int | None = None) -> "TaskStack":
         """Make a running Python task write the stacks of its threads to its stderr, and return a copy of them.
 
         The task's process receives the signal SIGURG, which Python's ``faulthandler`` handles, so this also works
@@ -503,7 +501,7 @@ class Job(HasFuture[R_co]):
 
         return self._client._masters.call(GetStack(self.id, index, self.uid))
 
-    def files(self) -> FileList:
+    def files(self) -> "FileList":
         """List the files that were kept by the job's `outputs` option. Use `TaskFile.read` to read a file.
 
         Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
@@ -631,7 +629,7 @@ class Job(HasFuture[R_co]):
             self._client._starts.forget(self.uid)
         self._client._masters.call(DeleteJob(self.id, self.uid), done_if=NotFound)
 
-    def signal(self, name: str | Signal[Any], value: object = None, *, key: str | None = None) -> None:
+    def signal(self, name: "str | Signal[Any]", value: object = None, *, key: str | None = None) -> None:
         """Send a value to a workflow. The workflow receives it once, now or later, from `tiflow.signal(name)`.
 
         When this method returns, the signal is replicated. If the job ends without receiving the signal, a warning
@@ -653,7 +651,7 @@ class Job(HasFuture[R_co]):
 
     def ask(
         self,
-        name: str | Signal[Any],
+        name: "str | Signal[Any]",
         value: object = None,
         *,
         key: str | None = None,
@@ -680,7 +678,7 @@ class Job(HasFuture[R_co]):
 
     async def aask(
         self,
-        name: str | Signal[Any],
+        name: "str | Signal[Any]",
         value: object = None,
         *,
         key: str | None = None,
@@ -689,7 +687,7 @@ class Job(HasFuture[R_co]):
         """Like `ask`, without blocking the event loop. Canceling the coroutine does not withdraw the request."""
         return _decoded(await anext(self._replies(name, value, key, timeout)))
 
-    def _replies(self, name: str | Signal[Any], value: object, key: str | None, timeout: Any) -> Results[bytes]:
+    def _replies(self, name: "str | Signal[Any]", value: object, key: str | None, timeout: Any) -> "Results[bytes]":
         refuse_in_workflow()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
         message = signals.Message(self._client, self.id, self.uid, name, value, key, timeout_s)
