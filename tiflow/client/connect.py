@@ -14,6 +14,7 @@ from tiflow.client.connection import current_connection, oldest_connection
 from tiflow.client.job import Job
 from tiflow.client.local_cluster import LocalCluster
 from tiflow.client.results import JobReader
+from tiflow.client.shipping import program  # noqa: F401  it loads the build variables before threads make calls
 from tiflow.client.shipping.refs import Ref
 from tiflow.client.start_batches import check_imported
 from tiflow.errors import FailedPrecondition, InvalidArgument
