@@ -56,6 +56,7 @@ IN_TEST = "PYTEST_VERSION" in os.environ
 LOG_LINES = 30  #: number of lines per log that are shown on failure
 ASK_S = 0.5  #: time limit for an answer; a paused master never answers
 STOP_S = 20.0  #: time limit for a process to end after SIGTERM; covers the default `drain-timeout` and `grace`
+DRAIN_S = 11.0  #: the part of STOP_S that covers the default `drain-timeout`
 RUN = "import sys; from tiflow.cli.main import main; sys.exit(main(sys.argv[1:]))"
 #: A patch normally runs after the imports, like `monkeypatch`. One that contains this line runs before them, which
 #: costs a second of CPU time. It is for constants that other modules import by name, and for another release.
@@ -179,6 +180,16 @@ class Process:
             raise AssertionError(f"{self.name} did not end within {within_s * SLOWDOWN:g} s") from None
         self._popen = None
         return code
+
+    def wait_after_sigterm(self) -> int:
+        """Like `wait`, but the tasks that cannot run again do not get their `shutdown-timeout`."""
+        try:
+            return self.wait(DRAIN_S)
+        except AssertionError:
+            if "executor_waiting_for_tasks" not in self.tail():
+                return self.wait(STOP_S - DRAIN_S)
+        self.signal(signal.SIGINT)
+        return self.wait()
 
     def crash(self) -> int | None:
         """Return the exit code if the process has ended, but was not stopped by the test; else None."""
@@ -558,7 +569,7 @@ class Cluster:
         problems: list[str] = []
         for process in processes:
             try:
-                code = process.wait()
+                code = process.wait_after_sigterm()
             except AssertionError as error:
                 problems.append(str(error))
             else:

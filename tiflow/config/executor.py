@@ -140,6 +140,8 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     slots: Annotated[int, rules.Between(0, SLOTS_MAX)] = 0
     #: time that running tasks have to finish after SIGTERM; then they are handed back
     drain_timeout: Annotated[Duration, SettingRange("0s", "366d")] = Duration("10s")
+    #: the same time for tasks with `at_most_once`, which cannot be handed back; they get at least `drain_timeout`
+    shutdown_timeout: Annotated[Duration, SettingRange("0s", "366d")] = Duration("9m")
     labels: dict[str, str] = {}
     resources: dict[str, Any] = {}  #: total resources for running tasks: cpu, memory, and any others
     #: maximum size of stdout and of stderr per attempt; only the newest output is kept

@@ -5,7 +5,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from random import SystemRandom
@@ -31,6 +31,7 @@ from tiflow.exec.data.task_logs import KEPT_BYTES_MAX, TaskLogs
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.gpus import Gpus
 from tiflow.exec.linux.procs import now
+from tiflow.exec.linux.stop_limit import stop_limit_s
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.server import Server
 from tiflow.exec.net.session import LeaderSession
@@ -64,6 +65,10 @@ OTHER_THREADS = 8  #: threads for periodic checks and connections
 RESTART_S_MIN = 2.0  #: minimum time between two starts, if the supervisor dies repeatedly
 HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after the tasks were stopped
 LEADER_WAIT_S_MAX = 300.0  #: the same wait before `drain-timeout`; limited because the masters may never return
+LATE_HANDOVER_S_MAX = 30.0  #: time to report and hand over after the wait for tasks that cannot run again
+EXIT_S = 15.0  #: time that the last steps of a shutdown need, once the grace periods of the tasks are over
+WAIT_LOG_S = 30.0  #: time between two log lines about the tasks that a shutdown waits for
+LOGGED_JOBS_MAX = 20
 
 log = structlog.get_logger()
 
@@ -108,6 +113,7 @@ class ExecutorProcess:
         self._session = LeaderSession(context, _identity(startup), self._runner, self._gate, SystemRandom())
         self._disk = DiskMonitor(context.data_dir, config.retention, self._runner.set_health)
         self._signals = asyncio.Semaphore(0)  #: counts SIGTERM and SIGINT; each ends one phase of the executor
+        self._early_handover: asyncio.Task[None] | None = None  #: runs while a shutdown waits for tasks
 
     async def run(self) -> None:
         context = self._context
@@ -222,45 +228,113 @@ class ExecutorProcess:
     # ---- stop
 
     async def _drain(self) -> None:
-        """Accept no new tasks, wait for the running tasks until `drain-timeout`, and stop and release the rest.
+        """Accept no new tasks, wait for the running tasks, stop and release the rest, and hand over.
 
-        The session stays open, so the lease lasts while the stopped tasks use their grace periods."""
-        agent, runner, session = self._context.agent, self._runner, self._session
+        The session stays open, so the lease lasts while the tasks finish or use their grace periods."""
+        agent, runner = self._context.agent, self._runner
+        began_s = now()
         timeout_s = self._context.config.drain_timeout.seconds
-        deadline_s = now() + timeout_s
+        deadline_s = began_s + timeout_s
 
-        def left_s() -> float:
-            return max(HANDOVER_S_MAX, deadline_s - now())
-
-        log.info("executor_draining", running=agent.slots.busy)
         runner.perform(agent.drain(now()))
-        await self._wait_for_tasks(timeout_s)
-        if runner.busy:  # after a further signal, the later waits are short, too
+        for run in runner.workers.withdraw_unrepeatable():  # these calls have not begun, so they can run elsewhere
+            runner.perform(agent.batch_ended(run.slot, run.number, now()))
+        log.info("executor_draining", running=agent.slots.busy, at_most_once=len(agent.leases.unrepeatable()))
+        is_hurried = await self._wait(self._until_idle(), timeout_s)
+        if is_hurried:  # the later waits are short, too
             deadline_s = now()
+        elif agent.leases.unrepeatable():
+            deadline_s = await self._wait_for_unrepeatable(began_s)
+        await self._stop_tasks()
+        await self._hand_over(deadline_s)
+
+    async def _wait_for_unrepeatable(self, began_s: float) -> float:
+        """Stop the tasks that can run again, and wait for the others until `shutdown-timeout`.
+
+        `began_s` is the time of the first signal. Return the time until which the handover may last."""
+        agent, runner = self._context.agent, self._runner
+        runner.poll()
+        runner.perform(agent.release(now(), only_repeatable=True))
+        # A service manager with an unknown limit may kill this process during the wait.
+        self._early_handover = self._context.tasks.spawn(self._hand_over_early())
+
+        limit_s = await asyncio.to_thread(stop_limit_s)
+        until_s = began_s + self._shutdown_timeout_s(limit_s)
+        while runner.busy and (awaited := agent.leases.unrepeatable()):
+            jobs = sorted({assignment.job_id for assignment in awaited})[:LOGGED_JOBS_MAX]
+            left_s = until_s - now()
+            if left_s <= 0:
+                remedy = "these tasks are stopped, and fail; retry their jobs, and raise shutdown-timeout"
+                log.warning("executor_shutdown_timed_out", tasks=len(awaited), jobs=jobs, remedy=remedy)
+                break
+            reason = "these tasks cannot run again; a second signal stops them"
+            log.info("executor_waiting_for_tasks", tasks=len(awaited), jobs=jobs, left_s=round(left_s), reason=reason)
+            is_hurried = await self._wait(self._until_unrepeatable_ended(), min(left_s, WAIT_LOG_S))
+            if is_hurried:
+                return now()
+        return min(now() + LATE_HANDOVER_S_MAX, began_s + limit_s - EXIT_S)
+
+    def _shutdown_timeout_s(self, limit_s: float) -> float:
+        """Return `shutdown-timeout`, or less if the service manager would kill this process, after `limit_s`."""
+        timeout_s = self._context.config.shutdown_timeout.seconds
+        graces_ms = [assignment.spec.grace_ms for assignment in self._context.agent.leases.unrepeatable()]
+        allowed_s = max(0.0, limit_s - max(graces_ms, default=0) / 1_000 - EXIT_S)
+        if allowed_s >= timeout_s:
+            return timeout_s
+        log.warning(
+            "shutdown_timeout_shortened",
+            timeout_s=round(allowed_s),
+            reason=f"the executor is killed {limit_s:g} s after SIGTERM",
+            remedy="raise TimeoutStopSec of its unit, or terminationGracePeriodSeconds of the chart",
+        )
+        return allowed_s
+
+    async def _stop_tasks(self) -> None:
+        agent, runner = self._context.agent, self._runner
         runner.poll()
         runner.perform(agent.release(now()))
         grace_s = agent.grace_left_s(now())
         if grace_s:
             log.info("executor_stopping_tasks", running=agent.slots.busy, grace_s=round(grace_s))
-            await self._wait_for_tasks(grace_s)
+            await self._wait(self._until_idle(), grace_s)
         runner.perform(agent.release(now(), at_once=True))
         async with _at_most(HANDOVER_S_MAX):
             await self._until_idle()
+
+    async def _hand_over_early(self) -> None:
+        await self._runner.workers.end_idle()
+        await self._blobs.holder.hand_over(lambda: self._session.is_open)
+
+    async def _hand_over(self, deadline_s: float) -> None:
+        """Pass on the reports, the data and the logs. Even after `deadline_s`, each step gets a moment."""
+        session = self._session
+
+        def left_s() -> float:
+            return max(HANDOVER_S_MAX, deadline_s - now())
+
         if not await session.drained(min(left_s(), LEADER_WAIT_S_MAX)):
             log.warning("executor_reports_lost", reason="no leader committed them in time; these tasks run again")
         async with _at_most(left_s()):
-            await runner.workers.end_idle()
+            await self._runner.workers.end_idle()
         async with _at_most(left_s()):
+            if self._early_handover is not None:
+                await self._early_handover
             await self._blobs.holder.hand_over(lambda: session.is_open)
         async with _at_most(min(left_s(), LEADER_WAIT_S_MAX)):
             await self._context.task_logs.flush(HANDOVER_S_MAX)
 
-    async def _wait_for_tasks(self, timeout_s: float) -> None:
-        """Wait until no task runs, the time is up, or a further signal arrives."""
-        waits = [self._context.tasks.spawn(wait) for wait in (self._until_idle(), self._signals.acquire())]
-        await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        for wait in waits:
-            wait.cancel()
+    async def _wait(self, until: Coroutine[Any, Any, None], timeout_s: float) -> bool:
+        """Wait until the coroutine ends, the time is up, or a further signal arrives. Return True for a signal."""
+        ended = self._context.tasks.spawn(until)
+        signaled = self._context.tasks.spawn(self._signals.acquire())
+        done, _ = await asyncio.wait([ended, signaled], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        ended.cancel()
+        signaled.cancel()
+        return signaled in done
+
+    async def _until_unrepeatable_ended(self) -> None:
+        while self._runner.busy and self._context.agent.leases.unrepeatable():  # noqa: ASYNC110  once, at the end
+            await asyncio.sleep(0.1)
 
     async def _until_idle(self) -> None:
         while self._runner.busy or self._context.agent.executor_lease.is_killing:  # noqa: ASYNC110  once, at the end

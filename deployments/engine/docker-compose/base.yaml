@@ -91,6 +91,6 @@ services:
     # To run tasks as the user tiflow-task. Docker grants capabilities only to root. Tasks run without any.
     user: "0:0"
     cap_add: [CHOWN, KILL, SETGID, SETUID]
-    # must cover drain-timeout, the longest `grace` of a task, and 15 s more
-    stop_grace_period: 90s
+    # must cover shutdown-timeout and drain-timeout, the longest `grace` of a task, and 15 s more
+    stop_grace_period: 10m
     volumes: ["./config:/config:ro", "/var/lib/tiflow/executor"]

@@ -70,7 +70,8 @@ INVALID = {
     "executor.config=[security]": "executor.config: the chart sets security; remove it",
     "executor.config=slots = 8": "use the value executor.slots",
     f"{GROUP}.taskGraceSeconds=3600": f"raise {GROUP}.terminationGracePeriodSeconds to at least 3605",
-    f"{GROUP}.config=drain-timeout = '1h'": f"use the value {GROUP}.terminationGracePeriodSeconds",
+    f"{GROUP}.config=drain-timeout = '1h'": f"use the value {GROUP}.drainSeconds",
+    f"{GROUP}.drainSeconds=3600": f"raise {GROUP}.terminationGracePeriodSeconds to at least 3610",
     "serverMaster.config=data-dir = '/x'": "serverMaster.config: the chart sets data-dir",
     "serverMaster.config=http.cluster-name = 'x'": "in an [http] section",
     f"{SCALED},serverMaster.config=[executor-groups.default]": "the chart sets [executor-groups.default]",
@@ -174,6 +175,25 @@ def test_the_rendered_manifests_are_valid(version: str, rendered: dict[tuple[str
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert (done.stdout + done.stderr).count("passed for resource statefulset/test-server-master ") == masters > 3
+
+
+@pytest.mark.parametrize(
+    ("settings", "drain_s", "period_s"),
+    [
+        ("", 50, 600),
+        ("executor.terminationGracePeriodSeconds=120", 110, 120),
+        ("executor.terminationGracePeriodSeconds=3660,executor.drainSeconds=0", 0, 3660),
+        (f"{SCALED},results.acceptReruns=true,executor.autoscaling.drainSeconds=30", 30, 600),
+    ],
+)
+def test_executors_know_the_grace_period_of_their_pods(settings: str, drain_s: int, period_s: int):
+    code, text, stderr = template("helm4", settings)
+    assert code == 0, stderr
+    pod = Manifests(text).pod("StatefulSet", "test-executor")
+    assert pod["terminationGracePeriodSeconds"] == period_s
+    assert {"name": "TIFLOW_STOP_LIMIT_SECONDS", "value": str(period_s)} in pod["containers"][0]["env"]
+    assert f'drain-timeout = "{drain_s}s"' in text
+    assert "shutdown-timeout" not in text, "the executors of 0.2 refuse this setting"
 
 
 def test_pods_have_the_documented_names_and_peers(rendered: dict[tuple[str, str], Output]):

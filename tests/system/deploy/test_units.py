@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.deploy.tools import ENGINE, run
+from tiflow.config.executor import ExecutorConfig
 
 UNITS = sorted((ENGINE / "systemd").glob("*.service"))
 
@@ -28,6 +29,12 @@ def test_units_are_always_restarted_and_survive_tasks_that_run_out_of_memory():
         assert "StartLimitIntervalSec=0" in unit.read_text().partition("[Service]")[0], unit.name
     executor = next(unit for unit in UNITS if "executor" in unit.name).read_text()
     assert "OOMPolicy=continue" in executor, "by default, systemd stops the executor together with the task"
+
+
+def test_the_unit_and_the_compose_files_outlast_the_shutdown_of_an_executor():
+    assert ExecutorConfig().shutdown_timeout.seconds == 540
+    assert "\nTimeoutStopSec=600\n" in (ENGINE / "systemd" / "tiflow-executor.service").read_text()
+    assert "stop_grace_period: 10m\n" in (ENGINE / "docker-compose" / "base.yaml").read_text()
 
 
 def test_masters_executors_and_tasks_have_their_own_users():

@@ -18,7 +18,8 @@ def lines_of(path: Path) -> list[str]:
 
 @pytest.mark.parametrize("sig", [signal.SIGKILL, signal.SIGTERM])
 def test_no_kind_of_call_runs_again(new_cluster: NewCluster, tmp_path: Path, sig: signal.Signals):
-    cluster: Cluster = new_cluster(masters=1, executors=1, slots=6, executor_config={"drain-timeout": "100ms"})
+    timeouts = {"drain-timeout": "100ms", "shutdown-timeout": "200ms"}
+    cluster: Cluster = new_cluster(masters=1, executors=1, slots=6, executor_config=timeouts)
     ledger, release, reported = tmp_path / "ledger", tmp_path / "release", tmp_path / "reported"
 
     @tiflow.task(at_most_once=True, retries=3)
@@ -55,6 +56,36 @@ def test_no_kind_of_call_runs_again(new_cluster: NewCluster, tmp_path: Path, sig
         job.retry()
         job.result(LONG_S)
     assert lines_of(ledger) == ["command", "job", "job", "step", "submitted"]
+
+
+def test_a_shutdown_waits_for_every_kind_of_call(new_cluster: NewCluster, tmp_path: Path):
+    cluster: Cluster = new_cluster(masters=1, executors=1, slots=6, executor_config={"drain-timeout": "0s"})
+    ledger, release = tmp_path / "ledger", tmp_path / "release"
+
+    @tiflow.task(at_most_once=True)
+    def send(name):
+        with ledger.open("a") as file:
+            file.write(f"{name}\n")
+        while not release.exists():
+            time.sleep(0.05)
+        return name
+
+    @tiflow.workflow
+    def flow():
+        return send("step")
+
+    with cluster.client():
+        calls = [send.start("job"), flow.start(), send.submit("submitted")]
+        eventually(lambda: len(lines_of(ledger)) == 3)
+        cluster.signal("e1", signal.SIGTERM)
+        eventually(lambda: "executor_waiting_for_tasks" in cluster.log("e1"))
+        cluster.add_executor()
+
+        release.touch()
+
+        assert [call.result(LONG_S) for call in calls] == ["job", "step", "submitted"]
+    assert lines_of(ledger) == ["job", "step", "submitted"]
+    assert cluster.wait("e1") == 0
 
 
 def test_a_lost_result_raises_an_error(new_cluster: NewCluster):

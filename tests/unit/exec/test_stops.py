@@ -1,6 +1,8 @@
 """A real executor with a fake leader: tasks that handle their stop, and the shutdown of an executor."""
 
+import math
 import os
+import re
 import signal
 from unittest.mock import Mock
 
@@ -9,6 +11,7 @@ import pytest
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, context_in
 from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.exec.agent.actions import Run
+from tiflow.exec.linux import stop_limit
 from tiflow.exec.linux.gpus import Gpus
 from tiflow.exec.reports import convert
 from tiflow.exec.run.python import PythonDriver
@@ -67,6 +70,10 @@ def saves(i):
     wait_for("go")
     note("saved")
     return "partial"
+
+def finishes(i):
+    note("began")
+    wait_for("go")
 
 def pid(i): return os.getpid()
 """
@@ -181,6 +188,67 @@ async def test_an_executor_that_shuts_down_keeps_its_lease_while_a_task_uses_its
     assert (tasks / "reason").read_text() == "shutdown"
     assert (tasks / "saved").exists()
     assert leader.ends()[1, 0].kind == "released"
+
+
+async def test_a_shutdown_waits_only_for_tasks_that_cannot_run_again(start, leader, tasks, stubborn, tmp_path):
+    executor = await start(leader, slots=2, **{"drain-timeout": "0s"})
+    leader.assign(stubborn("finishes", at_most_once=True, job_id="export"))
+    await eventually((tasks / "began").exists)
+    leader.assign(stubborn("shared", fence=2), stubborn("finishes", fence=3, at_most_once=True))
+    await eventually((tasks / "up").exists)
+
+    executor.signal(signal.SIGTERM)
+    await leader.until(lambda: len(leader.ends()) == 2)
+    assert leader.ends()[2, 0].kind == "released"
+    assert (leader.ends()[3, 0].kind, leader.ends()[3, 0].run_us) == ("released", 0), "it had no slot"
+    await eventually(lambda: re.search("executor_waiting_for_tasks.*export", (tmp_path / "output-0").read_text()))
+    beats = len(leader.beats)
+    await leader.until(lambda: len(leader.beats) > beats + 1)
+    (tasks / "go").touch()
+
+    assert await executor.wait() == 0
+    assert leader.ends()[1, 0].kind == "succeeded"
+
+
+@pytest.mark.parametrize("end", ["shutdown-timeout", "second signal", "limit of the service manager"])
+async def test_the_wait_for_a_task_that_cannot_run_again_ends(start, leader, tasks, stubborn, tmp_path, end):
+    settings = {"drain-timeout": "0s", "shutdown-timeout": "50ms" if end == "shutdown-timeout" else "1d"}
+    if end == "limit of the service manager":  # only the task's grace period fits
+        settings["preamble"] = f"import os; os.environ[{stop_limit.VARIABLE!r}] = '3600'"
+    executor = await start(leader, **settings)
+    leader.assign(stubborn("handles", at_most_once=True))
+    await eventually((tasks / "up").exists)
+
+    executor.signal(signal.SIGTERM)
+    if end == "second signal":
+        await eventually(lambda: "executor_waiting_for_tasks" in (tmp_path / "output-0").read_text())
+        executor.signal(signal.SIGTERM)
+
+    assert await executor.wait() == 0
+    assert (tasks / "reason").read_text() == "shutdown"
+    assert leader.ends()[1, 0].kind == "released"
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "state", "timeout", "limit_s"),
+    [
+        ("/system.slice/ours.service/agent", "deactivating", "1min 30s", 90),
+        ("/system.slice/ours.service", "deactivating", "infinity", math.inf),
+        ("/system.slice/ours.service", "active", "1min 30s", math.inf),
+        ("/system.slice/unknown.service", "deactivating", "1min 30s", math.inf),
+        ("/", "deactivating", "1min 30s", math.inf),
+    ],
+)
+def test_an_executor_asks_systemd_when_it_will_be_killed(tmp_path, monkeypatch, cgroup, state, timeout, limit_s):
+    (tmp_path / "cgroup").write_text(f"0::{cgroup}\n")
+    answer = f"echo TimeoutStopUSec={timeout}; echo ActiveState={state}"
+    (tmp_path / "systemctl").write_text(f'#!/bin/sh\n[ "$4" = ours.service ] || exit 1\n{answer}\n')
+    (tmp_path / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(stop_limit, "CGROUP_FILE", tmp_path / "cgroup")
+    monkeypatch.setattr(stop_limit, "QUERY_S_MAX", 60)
+
+    assert stop_limit.stop_limit_s() == limit_s
 
 
 async def test_each_further_signal_skips_one_wait_of_a_shutdown(start, leader, tasks, stubborn):

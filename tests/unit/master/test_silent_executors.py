@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.leader import Stage
 from tiflow.errors import Unavailable
+from tiflow.master.monitoring.wait_reasons import explanations
 from tiflow.rpc import tiflow_pb2 as pb
 
 
@@ -56,3 +57,49 @@ async def test_a_silent_executor_comes_back_only_after_its_lost_attempts_are_com
     await stage.until(lambda: any(one.long_leases.ttls_ms == {long: 600_000} for one in stage.received))
     assert stage.received[0].welcome.unknown == [short]
     assert leases.table.expired(later_s + 100), "its next silence must not wait for the long lease"
+
+
+def pass_time(stage: Stage, duration_s: float) -> None:
+    later_s = stage.leader.leases._now_s() + duration_s
+    stage.leader.leases._now_s = lambda: later_s
+
+
+async def test_a_call_with_at_most_once_waits_for_a_missed_heartbeat(stage: Stage):
+    await stage.report(stage.event(0), stage.event(1))
+    pass_time(stage, 41)  # the interval is 20 s
+
+    await stage.start("ordinary")
+    job = await stage.start("once", at_most_once=True)
+
+    await stage.until(lambda: stage.assignments("ordinary"))
+    assert job.lease is None
+    (why,) = explanations(stage.leader, job)
+    assert why.reason == "1 of 1 executors have missed a heartbeat, so they receive no tasks with at_most_once"
+    stage.heartbeat(1)
+    await stage.until(lambda: stage.assignments("once"))
+
+
+async def test_the_heartbeat_wakes_a_call_that_nobody_has_asked_about(stage: Stage):
+    await stage.report(stage.event(0))
+    pass_time(stage, 41)
+    assert (await stage.start("once", at_most_once=True)).lease is None
+
+    stage.heartbeat(1)
+
+    await stage.until(lambda: stage.assignments("once"))
+
+
+@pytest.mark.parametrize(("stretch_ms", "gap_s", "allowed_s"), [(0, 20, 40), (6_000, 26, 52), (0, 55, 55)])
+async def test_stretched_heartbeats_and_a_slow_leader_leave_time_for_grants(
+    stage: Stage, stretch_ms: int, gap_s: int, allowed_s: int
+):
+    leases = stage.leader.leases
+    leases.table.stretch_ms = lambda state: stretch_ms
+    pass_time(stage, gap_s)
+    for _ in range(2):  # a slow leader reads several heartbeats at once
+        leases.take_heartbeat(stage.session, pb.Heartbeat())
+
+    pass_time(stage, allowed_s - 1)
+    assert not leases.has_missed_heartbeat("u1")
+    pass_time(stage, 11)
+    assert leases.has_missed_heartbeat("u1")

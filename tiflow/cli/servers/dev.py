@@ -305,7 +305,7 @@ class DevCluster:
         """
         executors = [one for one in self.children if one.kind == "executor"]
         _send(executors, signal.SIGTERM)
-        _send(executors, signal.SIGINT)  # a second signal skips `drain-timeout`; two equal signals could merge
+        _send(executors, signal.SIGINT)  # a second signal ends the wait for tasks; two equal signals could merge
         signals.asked = False
         if not _wait_for_exit(executors, STOP_NOTE_S) and is_patient:
             echo("waiting for tasks to use their grace period; press Ctrl-C again to kill them", err=True)

@@ -65,7 +65,8 @@ def executor(ctx: click.Context, /, config: str | None, dev: str | None, **overr
     """Run an executor until SIGTERM or Ctrl-C. With a subcommand, inspect or drain executors.
 
     After the signal, running tasks have `drain-timeout` to finish. The remaining tasks are then stopped, get their
-    grace period, and run again elsewhere. Each further signal skips one of these two waits.
+    grace period, and run again elsewhere. Tasks that cannot run again have `shutdown-timeout` instead, and fail if
+    they are stopped. A second signal stops all tasks, and a third signal ends their grace periods.
 
     \b
     Example, on the machine of a master:

@@ -396,10 +396,11 @@ class Agent:
         actions = self._check_lease(now)
         return actions + self.intake.drain()
 
-    def release(self, now: float, *, at_once: bool = False) -> list[Action]:
-        """Drain, then stop and release the running tasks, too. With `at_once`, they get no grace period."""
+    def release(self, now: float, *, at_once: bool = False, only_repeatable: bool = False) -> list[Action]:
+        """Drain, then stop and release the running tasks, too. With `at_once`, they get no grace period. With
+        `only_repeatable`, the tasks that have `at_most_once` continue."""
         actions = self.drain(now)
-        return actions + self._termination.release_all(now, at_once=at_once)
+        return actions + self._termination.release_all(now, at_once=at_once, only_repeatable=only_repeatable)
 
     # ---- queries
 

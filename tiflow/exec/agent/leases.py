@@ -162,6 +162,11 @@ class Leases:
         """Return the assignments that have unfinished tasks."""
         return [lease.assignment for lease in self.by_fence.values()]
 
+    def unrepeatable(self) -> list[Assignment]:
+        """Return the unfinished assignments that would fail if they were stopped, unless they are being stopped."""
+        active = (lease.assignment for lease in self.by_fence.values() if not lease.ending)
+        return [assignment for assignment in active if assignment.spec.at_most_once]
+
     @property
     def waiting_tasks(self) -> int:
         count = 0

@@ -4,6 +4,7 @@
     cgroups    a cgroup for each child of the supervisor, which limits and measures it
     usage      the CPU time and the memory of running processes and their descendants
     capacity   the processors, memory and threads that this machine or container offers
+    stop_limit how long after SIGTERM systemd or Kubernetes kills the executor
     gpus       the GPUs that this machine offers, and how tasks see them
     task_user  runs tasks as another user, and lets the agent access their files
     trees      safely removes and opens files that a task may have tampered with

@@ -118,11 +118,30 @@ class WorkerPool:
             run = process.run
             if run is None or process.memory.has_loaded:
                 del self.importing[process]
-            elif process.key == idle.key and idle in self._idle_for(run.assignment, idle.key) and process.withdraw():
-                del self.importing[process], self.busy[run.slot]
-                self.warming[process] = now() + LOAD_S_MAX
+            elif (
+                process.key == idle.key
+                and idle in self._idle_for(run.assignment, idle.key)
+                and self._withdraw(process)
+            ):
                 return run
         return None
+
+    def withdraw_unrepeatable(self) -> list[Run]:
+        """Take the batches with `at_most_once` from the importing processes, and return those batches."""
+        withdrawn = []
+        for process in list(self.importing):
+            run = process.run
+            if run is not None and run.assignment.spec.at_most_once and self._withdraw(process):
+                withdrawn.append(run)
+        return withdrawn
+
+    def _withdraw(self, process: WorkerProcess) -> bool:
+        run = process.run
+        if run is None or not process.withdraw():
+            return False
+        del self.importing[process], self.busy[run.slot]
+        self.warming[process] = now() + LOAD_S_MAX
+        return True
 
     def warming_for(self, assignment: Assignment) -> set[WorkerProcess]:
         """Return the warming processes that could run an assignment, or none if an idle process can run it now."""

@@ -86,6 +86,7 @@ class Leader:
             has_worker=self._has_worker,
             checks_deploy=self._checks_deploy,
             is_entry_late=self._proposer.is_entry_late,
+            has_missed_heartbeat=self.leases.has_missed_heartbeat,
         )
         self.refusals = Refusals(term, self.conditions, self.waits)
         self.dispatcher = Dispatcher(term, identity, secrets)

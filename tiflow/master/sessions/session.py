@@ -50,6 +50,8 @@ class Session:
         self.key = b""  #: see `security.task_tokens_and_tickets`
         self.machine = ""  #: see `store.holder.machine`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
+        self.silent_from_s = float("-inf")  #: time of the event loop from which a heartbeat counts as missed
+        self.was_passed_over = False  #: whether calls may be waiting for the missed heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
         self.certificate_due_ms = 0  #: see `pb.Heartbeat`
         self.hold = 0  #: revision of the hold that the executor has confirmed

@@ -497,6 +497,8 @@ def _conditions(
         yield "disk", wants, Reason.DISK, None
     if Reason.SHUNNED in obstacles:
         yield "lost", "no task was lost on it", Reason.SHUNNED, None
+    if Reason.MISSED_HEARTBEAT in obstacles:
+        yield "heartbeat", "a recent heartbeat", Reason.MISSED_HEARTBEAT, None
     yield "slots", "a free slot", Reason.SLOTS, None
     for name, amount in options.resources:
         yield "resource", f"{name}={amount_text(name, amount)} free", Reason.RESOURCE, name
@@ -606,6 +608,8 @@ def _sentence(one: Filter, alive: int) -> str:
             return f"{alive - one.removes} of {alive} executors have {one.wants}"
         case "lost":
             return f"{removed} are avoided for now, because tasks were lost there or they keep failing"
+        case "heartbeat":
+            return f"{removed} have missed a heartbeat, so they receive no tasks with at_most_once"
         case "reserved":
             owner = one.wants.removeprefix(_NOT_RESERVED)
             return f"{removed} have reserved their room for {owner}"

@@ -27,7 +27,8 @@ class Warmth(Struct):
 
 
 class Conditions(Struct, frozen=True):
-    """What only the leader knows. Call `Planner.wake_all` when an executor connects or a secret's key arrives."""
+    """What only the leader knows. Call `Planner.wake_all` when an executor connects, a missed heartbeat
+    arrives, or a secret's key arrives."""
 
     connected: Container[str]  #: the uids of the executors that have a session
     is_secret_usable: Callable[[str], bool] = lambda name: True
@@ -46,6 +47,8 @@ class Conditions(Struct, frozen=True):
     #: Returns whether the log entry that is being made has taken too long, because the leader is short of CPU. Each
     #: loop that adds to the entry then ends, once it has had ROUNDS_MIN rounds.
     is_entry_late: Callable[[], bool] = lambda: False
+    #: Returns whether an executor, by uid, is connected but may have died. It receives no calls with `at_most_once`.
+    has_missed_heartbeat: Callable[[str], bool] = lambda uid: False
 
 
 class Demand(Struct, frozen=True):

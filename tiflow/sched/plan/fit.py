@@ -127,6 +127,9 @@ def room_on(
         if executor.uid in conditions.full.get(demand.sched_class.project, ()):
             return Obstacle(Reason.DISK, demand.sched_class.project)
         return Obstacle(Reason.SHUNNED)
+    # This is no mismatch, because a short silence must not send a call to an executor that it shuns.
+    if demand.options.at_most_once and conditions.has_missed_heartbeat(executor.uid):
+        return Obstacle(Reason.MISSED_HEARTBEAT)
     room = free_room(load, demand)
     if not isinstance(room, int) or executor.uid not in conditions.reservations.by_executor:
         return room

@@ -34,6 +34,9 @@ class Reason(Enum):
     DEDICATED_PROJECTS = auto()  #: the executor is dedicated to other projects
     DEDICATED_LABEL = auto()  #: the label that the call would have to select, as NAME=VALUE
 
+    # This reason holds until the next heartbeat, and only for calls with `at_most_once`.
+    MISSED_HEARTBEAT = auto()
+
     # These reasons hold until other calls end.
     SLOTS = auto()
     RESOURCE = auto()  #: the name of the resource

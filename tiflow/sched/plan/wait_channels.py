@@ -3,9 +3,10 @@
 The queues of a project and a priority that have the same wait channel wait in one line, of which only the first is
 tried. So a channel must be specific enough that no queue in its line can start if the first one cannot.
 
-Besides SIGNIFICANT_BITS, there is one exception. A scheduling class may use reserved room if it has waited longer
+Besides SIGNIFICANT_BITS, there are two exceptions. A scheduling class may use reserved room if it has waited longer
 than the owner of the reservation, but it does not leave its line for that, because each new reservation would have to
-sort all lines again. Behind a younger class, it therefore waits until that one reservation has been used.
+sort all lines again. Behind a younger class, it therefore waits until that one reservation has been used. And
+behind a call with `at_most_once`, other calls also wait for the heartbeat of an executor that may have died.
 """
 
 from collections.abc import Hashable

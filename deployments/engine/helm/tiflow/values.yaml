@@ -155,9 +155,12 @@ executor:
     limits: {memory: 4Gi}
   antiAffinity: soft
   topologyKey: kubernetes.io/hostname
-  # When a pod is deleted, its running tasks have this long, minus taskGraceSeconds and 5 s, to finish. After that,
-  # they are stopped and restart elsewhere.
-  terminationGracePeriodSeconds: 60
+  # When a pod is deleted, its running tasks have this long to finish. After that, they are stopped and restart
+  # elsewhere. If you set only terminationGracePeriodSeconds, they have that long, minus taskGraceSeconds and 5 s.
+  # drainSeconds: 50
+  # Tasks that cannot run again, such as Celery tasks without acks_late, have nine minutes to finish. To allow more,
+  # raise both this value and shutdown-timeout in `config`.
+  # terminationGracePeriodSeconds: 600
   # Time that is reserved for stopped tasks to clean up. Set it to the longest `grace` of your tasks.
   taskGraceSeconds: 5
   # Maximum number of executors that are down for maintenance at the same time.
@@ -175,7 +178,8 @@ executor:
     # Only KEDA supports 0.
     minReplicas: 1
     maxReplicas: 10
-    # How long tasks may keep running on an executor that is being removed. Replaces terminationGracePeriodSeconds.
+    # How long tasks may keep running on an executor that is being removed. Replaces drainSeconds and
+    # terminationGracePeriodSeconds, which then covers this time, and is at least ten minutes.
     drainSeconds: 86400
     # spec.behavior of the HorizontalPodAutoscaler
     behavior: {}

@@ -92,10 +92,14 @@ class Termination:
                 actions.append(Skip(batch.slot, batch.number))  # revoked tasks are canceled when the batch has ended
         return actions
 
-    def release_all(self, now: float, *, at_once: bool) -> list[Action]:
-        """Stop all tasks for a shutdown."""
+    def release_all(self, now: float, *, at_once: bool, only_repeatable: bool) -> list[Action]:
+        """Stop the tasks for a shutdown.
+
+        Only calls with equal options share a process, so the stop of a repeatable task cannot hit another kind."""
         actions: list[Action] = []
         for lease in list(self._leases.by_fence.values()):
+            if only_repeatable and lease.assignment.spec.at_most_once:
+                continue
             lease.mark_ending("released", "shutdown")
             actions += self._stop_lease(lease, now, at_once=at_once)
         return actions

@@ -83,6 +83,7 @@ class ExecutorLeases:
         now_s = self._now_s()
         if not self.renew(session.executor_uid, session.incarnation):
             return
+        self.expect_heartbeat(session)
         self._absence.note_heartbeat(session.incarnation, now_s)
         self.table.confirm(session.executor_uid, beat.lease_left_ms / 1_000, now_s)
         grant = pb.LeaseGrant(seq=beat.seq, term=self._term.number, stretch_ms=self.stretch_ms)
@@ -90,6 +91,29 @@ class ExecutorLeases:
         self.hold.extend(grant, self._machine.state, now_s)
         self._grants.append((session, grant))
         self._has_grants.set()
+
+    def expect_heartbeat(self, session: Session) -> None:
+        """Note a hello or a heartbeat. The next heartbeat counts as missed once it is a whole interval late.
+
+        A heartbeat that comes even later extends that time by its delay. Otherwise, an overloaded leader that reads
+        its sessions only now and then could find every executor silent whenever it plans.
+        """
+        now_s = self._now_s()
+        allowed_s = 2 * (self.keepalive_s + self.stretch_ms / 1_000)
+        if -inf < session.silent_from_s < now_s:
+            allowed_s += min(now_s - session.silent_from_s, self.ttl_s)
+        session.silent_from_s = max(session.silent_from_s, now_s + allowed_s)
+        if session.was_passed_over:
+            session.was_passed_over = False
+            self._proposer.wake_planner()
+
+    def has_missed_heartbeat(self, uid: str) -> bool:
+        """See `Conditions.has_missed_heartbeat`. If the answer is True, the next heartbeat wakes the planner."""
+        session = self._term.sessions.get(uid)
+        if session is None or self._now_s() < session.silent_from_s:
+            return False
+        session.was_passed_over = True
+        return True
 
     def _committed_lease_ms(self, session: Session, beat: pb.Heartbeat) -> int:
         """Return how much of the cluster's lease an executor may rely on, and commit a setting that has changed."""

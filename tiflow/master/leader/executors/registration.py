@@ -84,6 +84,7 @@ class Registration:
         session = Session(executor.uid, executor.incarnation, executor.name, self._throttle)
         session.draining, session.relay = hello.draining, caller.forwarded
         session.caller, session.key, session.machine = caller, hello.key[:KEY_BYTES], hello.machine[:64]
+        self._leases.expect_heartbeat(session)
         self._sessions[executor.uid] = session
         self._welcome(session, executor, set(hello.held))
         origin = {"caller": caller.name} | ({"relay": session.relay} if session.relay else {})

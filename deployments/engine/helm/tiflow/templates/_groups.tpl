@@ -47,7 +47,16 @@ The enabled executor groups, by name. Each group's values are merged over the va
 {{- $_ := set $values "slots" ($values.slots | default (max 1 (floor $cores))) }}
 {{- end }}
 {{- with $limits.memory }}{{ $_ := set $offered "memory" (include "tiflow.quantity" . | float64 | printf "%.0fB") }}{{ end }}
-{{- $_ := set $values "terminationGracePeriodSeconds" (add $values.autoscaling.drainSeconds $values.taskGraceSeconds 5) }}
+{{- $_ := set $values "drainSeconds" $values.autoscaling.drainSeconds }}
+{{- $_ := set $values "terminationGracePeriodSeconds" (max 600 (add $values.drainSeconds $values.taskGraceSeconds 5)) }}
+{{- else }}
+{{- $period := $values.terminationGracePeriodSeconds | default 600 }}
+{{- if kindIs "invalid" $values.drainSeconds }}
+{{- /* a grace period that the user has chosen applies to all tasks, as it did before drainSeconds existed */}}
+{{- $rest := max 0 (sub $period (add $values.taskGraceSeconds 5)) }}
+{{- $_ := set $values "drainSeconds" (empty $values.terminationGracePeriodSeconds | ternary (min 50 $rest) $rest) }}
+{{- end }}
+{{- $_ := set $values "terminationGracePeriodSeconds" $period }}
 {{- end }}
 {{- $_ := set $values "offered" (mergeOverwrite $offered ($values.taskResources | default dict)) }}
 {{- $_ := set $groups $group $values }}

@@ -69,6 +69,8 @@ container:
   env:
     - name: POD_NAME
       valueFrom: {fieldRef: {fieldPath: metadata.name}}
+    # the executor ends its wait for tasks before Kubernetes kills it
+    - {name: TIFLOW_STOP_LIMIT_SECONDS, value: "{{ int $group.terminationGracePeriodSeconds }}"}
     # for tasks that submit jobs
     - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" . | quote }}}
   {{- if not $group.taskUser }}

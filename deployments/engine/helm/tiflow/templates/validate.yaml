@@ -55,10 +55,14 @@
   "data-dir" ""
   "security" "security"
   "slots" (printf "%s.slots" .key)
-  "drain-timeout" (printf "%s.%s" .key (.autoscaling.enabled | ternary "autoscaling.drainSeconds" "terminationGracePeriodSeconds")))) }}
+  "drain-timeout" (printf "%s.%s" .key (.autoscaling.enabled | ternary "autoscaling.drainSeconds" "drainSeconds")))) }}
 {{- $needed := add .taskGraceSeconds 5 }}
 {{- if lt (int .terminationGracePeriodSeconds) $needed }}
 {{- fail (printf "%s.taskGraceSeconds = %d: does not fit into the pod's grace period; raise %s.terminationGracePeriodSeconds to at least %d" $key (int .taskGraceSeconds) $key $needed) }}
+{{- end }}
+{{- $needed = add $needed .drainSeconds }}
+{{- if lt (int .terminationGracePeriodSeconds) $needed }}
+{{- fail (printf "%s.drainSeconds = %d: does not fit into the pod's grace period; raise %s.terminationGracePeriodSeconds to at least %d" $key (int .drainSeconds) $key $needed) }}
 {{- end }}
 
 {{- range $name, $value := .labels }}
