@@ -79,13 +79,47 @@ def test_a_shutdown_waits_for_every_kind_of_call(new_cluster: NewCluster, tmp_pa
         eventually(lambda: len(lines_of(ledger)) == 3)
         cluster.signal("e1", signal.SIGTERM)
         eventually(lambda: "executor_waiting_for_tasks" in cluster.log("e1"))
-        cluster.add_executor()
+        cluster.add_executor("e2")
 
         release.touch()
 
         assert [call.result(LONG_S) for call in calls] == ["job", "step", "submitted"]
     assert lines_of(ledger) == ["job", "step", "submitted"]
     assert cluster.wait("e1") == 0
+
+
+SLOW_APP = """
+import pathlib, time, tiflow
+
+GATE = pathlib.Path({gate!r})
+while GATE.exists():
+    GATE.with_name("importing").touch()
+    time.sleep(0.05)
+
+@tiflow.task(at_most_once=True, recycle_after=1)
+def send():
+    return "sent"
+"""
+
+
+def test_a_shutdown_releases_a_call_whose_app_is_still_being_imported(new_cluster: NewCluster, tmp_path: Path):
+    cluster: Cluster = new_cluster(masters=1, executors=1)
+    client, gate, root = cluster.client(), tmp_path / "gate", tmp_path / "app"
+    root.mkdir()
+    (root / "main.py").write_text(SLOW_APP.format(gate=str(gate)))
+    (root / "pyproject.toml").write_text('[tool.tiflow]\napp = "slow"\nmodules = ["main"]\nfork = false')
+    client.apps.deploy(root)
+    gate.touch()
+    cluster.kill("e1", signal.SIGTERM)  # ends the process that has checked the deploy
+    cluster.restart("e1")
+    job = client.function("slow/send").start()
+    eventually((tmp_path / "importing").exists)
+
+    assert cluster.kill("e1", signal.SIGTERM) == 0
+
+    gate.unlink()
+    cluster.restart("e1")
+    assert job.result(LONG_S) == "sent"
 
 
 def test_a_lost_result_raises_an_error(new_cluster: NewCluster):
