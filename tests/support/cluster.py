@@ -56,7 +56,6 @@ IN_TEST = "PYTEST_VERSION" in os.environ
 LOG_LINES = 30  #: number of lines per log that are shown on failure
 ASK_S = 0.5  #: time limit for an answer; a paused master never answers
 STOP_S = 20.0  #: time limit for a process to end after SIGTERM; covers the default `drain-timeout` and `grace`
-DRAIN_S = 11.0  #: the part of STOP_S that covers the default `drain-timeout`
 RUN = "import sys; from tiflow.cli.main import main; sys.exit(main(sys.argv[1:]))"
 #: A patch normally runs after the imports, like `monkeypatch`. One that contains this line runs before them, which
 #: costs a second of CPU time. It is for constants that other modules import by name, and for another release.
@@ -183,12 +182,13 @@ class Process:
 
     def wait_after_sigterm(self) -> int:
         """Like `wait`, but the tasks that cannot run again do not get their `shutdown-timeout`."""
-        try:
-            return self.wait(DRAIN_S)
-        except AssertionError:
-            if "executor_waiting_for_tasks" not in self.tail():
-                return self.wait(STOP_S - DRAIN_S)
-        self.signal(signal.SIGINT)
+        for _ in range(int(STOP_S)):
+            with suppress(AssertionError):
+                return self.wait(1)
+            if "executor_waiting_for_tasks" in self.tail().rpartition("executor_draining")[2]:
+                self.signal(signal.SIGINT)
+                return self.wait()
+        assert self.crash() is not None, f"{self.name} did not end within {STOP_S * SLOWDOWN:g} s"
         return self.wait()
 
     def crash(self) -> int | None:
