@@ -396,7 +396,7 @@ async def test_an_executor_names_only_real_apps_to_its_leader(start, leader, tas
 
     for fence, name in enumerate(["x" * 1_000, "shop"], start=1):
         app.env[APP_VARIABLE] = name
-        app.call(fence)
+        app.call(fence, project="default")
         await app.result(fence)
 
     await leader.until(lambda: any(beat.apps for beat in leader.beats))
