@@ -1,6 +1,7 @@
 """The short list of libraries that work in a fork although they have started threads or connections.
 
     Django         connects again after its connections were closed
+    Faker          gets a new seed
     NumPy          ends its threads before a fork, and gets a new seed
     OpenTelemetry  restarts the threads of its batch processors, with empty queues
     PyTorch        gets a new seed
@@ -13,6 +14,7 @@ server, and a worker that is forked during an export would inherit a lock that n
 
 import gc
 import threading
+from typing import Any
 
 from tiflow.base.startup import if_imported
 from tiflow.python import middleware, running
@@ -45,12 +47,18 @@ def before_forks() -> None:
         _stop_sentry_sender()
 
 
+def global_generators() -> list[Any]:
+    """Return the random generators that get a new seed in each fork."""
+    found = [
+        getattr(if_imported("numpy.random", "rand"), "__self__", None),
+        if_imported("torch", "default_generator"),
+        if_imported("faker.generator", "random"),
+    ]
+    return [generator for generator in found if generator is not None]
+
+
 def after_fork() -> None:
-    seed = if_imported("numpy.random", "seed")
-    if seed is not None:  # the module `random` does this by itself
-        seed()
-    generator = if_imported("torch", "default_generator")
-    if generator is not None:
+    for generator in global_generators():  # the module `random` does this by itself
         generator.seed()
 
 
