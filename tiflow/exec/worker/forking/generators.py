@@ -1,8 +1,8 @@
 """Finds the random generators that an app's modules hold. Every fork would draw the same numbers from them.
 
 The search follows the references that CPython itself knows, so it runs no code of the app, and evaluates no lazy
-object. It looks a few objects beyond each module's variables, which finds `Coupons.rng`, `pick = Random().choice`,
-the result of a cached function, and the generator of a Faker.
+object. It looks a few objects beyond each module's variables, which finds `Coupons.rng`, `pick = Random().choice`, and
+the result of a cached function.
 """
 
 import gc
@@ -14,6 +14,7 @@ from types import CellType, FunctionType, ModuleType
 from typing import Any
 
 from tiflow.base.startup import if_imported
+from tiflow.exec.worker.forking import libraries
 
 DEPTH_MAX = 4  #: objects from a module to a generator, without the plain containers between them
 OBJECTS_MAX = 200_000  #: the search takes less than a second for this many
@@ -27,8 +28,7 @@ def find(module_names: Collection[str]) -> str:
     kinds = (random.Random, *filter(None, (if_imported("numpy.random", name) for name in _NUMPY_KINDS)))
     namespaces = _namespaces()
     seen = {id(namespace) for namespace in namespaces.values()}
-    for function in (random.random, if_imported("numpy.random", "rand")):  # their generators get a new seed
-        seen.add(id(getattr(function, "__self__", None)))
+    seen.update(map(id, [getattr(random.random, "__self__", None), *libraries.global_generators()]))
     pending: deque[tuple[str, Any, int]] = deque()
     for module in sorted(namespaces.keys() & module_names):
         for name, value in namespaces[module].copy().items():

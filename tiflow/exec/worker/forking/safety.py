@@ -27,6 +27,7 @@ from tiflow.spec.model import TaskSpec
 
 _STATELESS = (os.devnull, "/dev/urandom", "/dev/random")
 _GEVENT = "gevent's monkey patches"
+_GENERATOR = "the random generator"
 _EPOLL = "anon_inode:[eventpoll]"
 _THREAD_EXIT_S = 0.2  #: the kernel still lists a thread for a moment after it was joined
 _OWN_NUMBERS = "create it on first use, or use the functions of the module `random` or `secrets`"
@@ -60,9 +61,11 @@ class ForkCheck:
             reason = f"have left {left}; create it on first use instead"
             if left == _GEVENT:
                 reason = f"have applied {left}"
+            elif not self._is_always and not left.startswith(_GENERATOR):
+                reason += ', or set fork = "always" if the app works with `gunicorn --preload`'
             return (
-                f"workers cannot be forked, so each imports the app itself: the imports or `setup` {reason}; to "
-                "accept this, set fork = false in [tool.tiflow]"
+                f"workers cannot be forked, so each imports the app itself: the imports or `setup` {reason}. "
+                "fork = false in [tool.tiflow] silences this warning, but workers then share no directories or locks"
             )
         generator = self._is_always and self._generator()
         if generator:
@@ -135,7 +138,7 @@ class ForkCheck:
         names = set(self._functions.modules.own_names())
         names.update(name for name in list(sys.modules) if name.partition(".")[0] in self._packages)
         variable = generators.find(names)
-        return variable and f"the random generator in {variable}"
+        return variable and f"{_GENERATOR} in {variable}"
 
 
 def _shared_memory() -> dict[str, str]:
