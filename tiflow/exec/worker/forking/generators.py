@@ -1,8 +1,8 @@
 """Finds the random generators that an app's modules hold. Every fork would draw the same numbers from them.
 
 The search follows the references that CPython itself knows, so it runs no code of the app, and evaluates no lazy
-object. It looks a few objects beyond each module's variables, which finds `Coupons.rng`, `pick = Random().choice`, and
-the result of a cached function.
+object. It looks a few objects beyond each module's variables, which finds `Coupons.rng`, `pick = Random().choice`,
+and the result of a cached function.
 """
 
 import gc
