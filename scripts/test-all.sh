@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long chaos bench celery mysql outbox k8s docker)
+release_parts=(long production chaos bench celery mysql outbox k8s docker)
 # These parts mostly compute, so they run beside the others, in the time that those spend waiting.
 background_parts=(seeds release pythons newest)
 
@@ -17,6 +17,13 @@ part_long() { # the tests that are marked as tier 3: most pages of the docs and 
     scripts/test-setup.sh 3
     scripts/deploy-tools.sh
     scripts/pytest-parallel.sh --tiers=3 --ignore-glob='*/test_library_holes_*' -o faulthandler_timeout=0 "$@"
+}
+
+part_production() { # the tests of apps, forks and Celery, with the executor settings and capabilities that we ship
+    scripts/test-setup.sh 2
+    scripts/pytest-parallel.sh --tiers=1,2,3 --production "$@" \
+        tests/system/jobs/test_{*apps,app_setup,calls_by_name,deployed_jobs}.py \
+        tests/system/{celery_apps,outbox,web_apps} tests/api
 }
 
 part_seeds() { # the simulations with the seeds that have failed in the past, and with their first 1,000 or 200 seeds

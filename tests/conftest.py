@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import tiflow.daemon.log  # noqa: F401  first, or structlog would draw each logged traceback with rich, which is slow
+from tests.support import production
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
 from tiflow.client import connect, connection
@@ -40,6 +41,10 @@ SLOW = (
 )
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--production", action="store_true", help="run executors with the settings of production (root)")
+
+
 def pytest_configure() -> None:
     """Handle signals as in a terminal. Shells start background commands with SIGINT ignored, nohup ignores SIGHUP.
     Tests that interrupt processes would then wait forever."""
@@ -61,6 +66,16 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Choose the settings of executors, before any fixture starts a cluster."""
+    is_marked = item.get_closest_marker("production") is not None
+    is_demanded = item.config.getoption("production")
+    if is_demanded and not production.is_possible():
+        pytest.exit("--production needs root, with the capability CAP_SYS_ADMIN")
+    Cluster.in_production = is_demanded or (is_marked and production.is_possible())
 
 
 def pytest_runtest_logfinish() -> None:
@@ -85,6 +100,24 @@ def pytest_runtest_makereport(
             cluster.failed = True
             report.sections.append(("logs of the cluster", cluster.tails()))
     return report
+
+
+@pytest.fixture(scope="session")
+def tmp_path_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[pytest.TempPathFactory]:
+    """Tests exchange files with their tasks in `tmp_path`, but other users cannot enter the directories of pytest.
+    So a test with the settings of production gets a directory elsewhere, in which its tasks can write."""
+    make_private = tmp_path_factory.mktemp
+
+    def make(basename: str, numbered: bool = True) -> Path:
+        if not Cluster.in_production:
+            return make_private(basename, numbered)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"tiflow-{basename}-")))
+        production.share_with_tasks(directory)
+        return directory
+
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tmp_path_factory, "mktemp", make)
+        yield tmp_path_factory
 
 
 @pytest.fixture(scope="session")

@@ -30,7 +30,7 @@ from uuid import uuid4
 import grpc
 
 import tiflow
-from tests.support import forked, imports
+from tests.support import forked, imports, production
 from tests.support.leftovers import remove_cgroup
 from tests.support.network import Network
 from tests.support.ports import free_port, free_ports
@@ -124,6 +124,7 @@ class Process:
         """`forks`: start the process as `forked.Forked`, which is faster."""
         self.name = name
         self.patch = ""  #: Python code that runs before `main`, from the next start on
+        self.prelude = ""  #: Python code that runs before the patch
         self._prefix = prefix
         self._forks = forks
         self.argv = argv
@@ -134,7 +135,8 @@ class Process:
     def start(self) -> None:
         assert self._popen is None, f"{self.name} is running"
         with self.log.open("ab") as log:
-            program = ["-c", f"{self.patch}\n{RUN}"] if self.patch else ["-m", "tiflow"]
+            patch = self.prelude + self.patch
+            program = ["-c", f"{patch}\n{RUN}"] if patch else ["-m", "tiflow"]
             if self._forks and (code := self._imports()):
                 args = [*program, *self.argv]
                 self._popen = forked.Forked(code, args, cwd=self.log.parent, env=self._env, stdout=log, stderr=log)
@@ -195,6 +197,9 @@ class Cluster:
     """Masters m1, m2 … and executors e1, e2 …. They run inside a `with` block, or between start() and stop()."""
 
     living: ClassVar[weakref.WeakSet["Cluster"]] = weakref.WeakSet()  #: clusters that were started and not stopped
+    #: Whether new clusters run their executors as `tests.support.production` describes. The option `--production` and
+    #: the mark `production` set this.
+    in_production: ClassVar[bool] = False
 
     def __init__(
         self,
@@ -231,6 +236,9 @@ class Cluster:
         self._shared = shared
         self.failed = False  #: whether the test has failed; then the directory is kept
         self._own_directory = data_dir is None
+        self._is_production = Cluster.in_production
+        if self._is_production and data_dir is None:
+            data_dir = production.new_cluster_directory()
         self.directory = Path(data_dir or tempfile.mkdtemp(prefix="tiflow-cluster-"))
         self.directory.mkdir(parents=True, exist_ok=True)
         self._token = uuid4().hex
@@ -379,6 +387,11 @@ class Cluster:
         self._processes[name] = Process(name, argv, self.directory / f"{name}.log", self._env, forks=self._forks)
         self._processes[name].start()
 
+    def let_tasks_change(self, path: Path) -> None:
+        """Let tasks write to a file that the test has created, such as a database, even if they run as another user."""
+        if self._is_production:
+            production.share_with_tasks(path)
+
     # ---- properties
 
     @property
@@ -482,6 +495,9 @@ class Cluster:
             return True
 
         eventually(connected, within_s, retry=(AssertionError, grpc.RpcError))
+        if self._is_production:
+            for executor in self._executors():
+                production.check_labels(executor.labels)
 
     def cli(
         self, *args: str, timeout_s: float = 30.0, check: bool = False, input: str | None = None
@@ -595,7 +611,11 @@ class Cluster:
             flags["--data-dir"] = str(data_dir)
         if labels:
             flags["--labels"] = ",".join(f"{key}={value}" for key, value in labels.items())
+        if self._is_production:
+            flags["--sandbox-user"] = production.TASK_USER
         self._add(name, "executor", {**self._executor_config, **(config or {})}, flags)
+        if self._is_production:
+            self._processes[name].prelude = production.PRELUDE
 
     def _add(self, name: str, kind: str, config: Config, flags: Mapping[str, str]) -> None:
         assert name not in self._processes, name

@@ -36,6 +36,7 @@ class WebApp:
         self.root = directory / name
         self.log = directory / "server.log"
         self._name = name
+        self._cluster = cluster
         shutil.copytree(self.sources / name, self.root, ignore=shutil.ignore_patterns("__pycache__", ".*"))
         shared = {"SHOP_DATA_DIR": str(directory / "data"), **(env or {})}
         project: Any = tomlkit.parse((self.root / "pyproject.toml").read_text())
@@ -64,6 +65,7 @@ class WebApp:
         return str(done.stdout)
 
     def deploy(self) -> None:
+        self._cluster.let_tasks_change(self.root.parent)  # the migrations have created a database there
         self.python("-m", "tiflow", "deploy")
 
     def start_server(self) -> None:

@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -17,18 +16,20 @@ def test_only_the_broker_url_changes_and_each_error_is_reported_once(new_cluster
     cluster = new_cluster(masters=1, executors=1)
     client = cluster.client()
     root = shutil.copytree(Path(__file__).parent / "django_site", tmp_path / "site")
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as data:
-        settings = f'[tool.tiflow]\napp = "site"\ncelery = "celery_app"\nbeat = true\nenv.DATA = "{data}"\n'
-        settings += f'env.MAIL_FROM = "{mail_from}"\n'
-        (root / "pyproject.toml").write_text(settings)
-        client.apps.deploy(root)
-        assert client.apps.function("site/beat.celery.backend_cleanup").cron == "0 4 * * *"
+    database = tmp_path / "db"
+    database.touch()
+    cluster.let_tasks_change(database)
+    settings = f'[tool.tiflow]\napp = "site"\ncelery = "celery_app"\nbeat = true\nenv.DATA = "{tmp_path}"\n'
+    settings += f'env.MAIL_FROM = "{mail_from}"\n'
+    (root / "pyproject.toml").write_text(settings)
+    client.apps.deploy(root)
+    assert client.apps.function("site/beat.celery.backend_cleanup").cron == "0 4 * * *"
 
-        env = os.environ | {"DATA": data, "CELERY_BROKER_URL": f"tiflow://site?masters={cluster.master_addrs}"}
-        output = subprocess.check_output([sys.executable, "web.py"], cwd=root, env=env, text=True, timeout=180)
-        assert output.split() == ["6", "ValueError", "KeyError", "WorkerLostError", "TimeLimitExceeded"]
+    env = os.environ | {"DATA": str(tmp_path), "CELERY_BROKER_URL": f"tiflow://site?masters={cluster.master_addrs}"}
+    output = subprocess.check_output([sys.executable, "web.py"], cwd=root, env=env, text=True, timeout=180)
+    assert output.split() == ["6", "ValueError", "KeyError", "WorkerLostError", "TimeLimitExceeded"]
 
-        eventually(lambda: not client.jobs(state=["waiting", "running", "retrying"]))
-        assert Path(data, "sentry").read_text().split() == ["ValueError", "WorkerLostError", "TimeLimitExceeded"]
-        mails = "".join(file.read_text() for file in Path(data, "mail").iterdir())
-        assert mails.count("\nSubject: ") == 3
+    eventually(lambda: not client.jobs(state=["waiting", "running", "retrying"]))
+    assert (tmp_path / "sentry").read_text().split() == ["ValueError", "WorkerLostError", "TimeLimitExceeded"]
+    mails = "".join(file.read_text() for file in (tmp_path / "mail").iterdir())
+    assert mails.count("\nSubject: ") == 3

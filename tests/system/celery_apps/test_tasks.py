@@ -16,6 +16,8 @@ from tests.system.celery_apps.deployed import Shop
 from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc.outage_probes import Outage
 
+pytestmark = pytest.mark.production
+
 WAIT_S = 60
 SETTINGS = """
 env.CELERY_LOG_LEVEL = "INFO"

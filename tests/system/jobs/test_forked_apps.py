@@ -12,7 +12,7 @@ import pytest
 import tiflow
 from tests.support.cluster import Cluster, eventually
 
-pytestmark = pytest.mark.tier(2)
+pytestmark = [pytest.mark.tier(2), pytest.mark.production]
 
 PRELUDE = """
 import os, tiflow
@@ -199,6 +199,7 @@ def private():
 
     app.client.secrets.put("default/key", "open-sesame")
     deploy("unused")
+    eventually(lambda: len(imports("unused")) == 2)  # the check, and the app's most common combination
     deploy("old")
     app.call("pids")
     app.call("private")
@@ -217,7 +218,7 @@ def private():
     eventually(lambda: len(imports("elsewhere")) >= 2)
     app.call("pids")
     assert [line.split()[1] for line in imports("elsewhere")] == ["None", "None"]
-    assert len(imports("unused")) == 1
+    assert len(imports("unused")) == 2
 
 
 def test_an_app_with_the_patches_of_gevent_is_not_forked(app: App):

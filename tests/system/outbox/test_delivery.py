@@ -57,6 +57,7 @@ class App:
         self._env = os.environ | cluster.client_environment() | {"TIFLOW_APP": "team:shop"}
         (self.root / "database.py").write_text(DATABASE.format(path=self.path))
         self.write("")
+        cluster.let_tasks_change(self.path)
         self.client.projects.set("team")
         self.client.apps.deploy(self.root, project="team")
         self.client.schedules.pause("team:shop.tiflow_outbox_sweep")

@@ -1,0 +1,48 @@
+"""Runs executors as the systemd unit, docker-compose and the Helm chart do.
+
+Such an executor has four capabilities, runs its tasks as another user, and keeps its data outside /tmp. It cannot create
+namespaces, so Landlock confines its tasks. Only root can start it.
+"""
+
+import os
+import pwd
+import stat
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from tiflow.exec.linux import syscalls
+
+TASK_USER = "nobody"
+#: runs in the process of the executor, before the executor
+PRELUDE = "from tests.system.security import machine; machine.enter('container')\n"
+
+
+def is_possible() -> bool:
+    return bool(syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1)
+
+
+def new_cluster_directory() -> str:
+    """Create a directory that tasks can pass through. Landlock could not hide a data directory below /tmp."""
+    directory = tempfile.mkdtemp(prefix="tiflow-cluster-", dir="/var/tmp")
+    os.chmod(directory, 0o711)
+    return directory
+
+
+def share_with_tasks(top: Path) -> None:
+    """Give the group of tasks the rights of the owner to a file, or to a directory with its content."""
+    gid = pwd.getpwnam(TASK_USER).pw_gid
+    for path in (top, *top.rglob("*")):
+        mode = path.stat().st_mode
+        os.chown(path, -1, gid)
+        path.chmod(mode | (mode & stat.S_IRWXU) >> 3)
+
+
+def check_labels(labels: Mapping[str, str]) -> None:
+    """Fail unless the labels of an executor show the sandbox of production. Older kernels lack further guarantees."""
+    level, _, gaps = labels["sandbox"].partition("-without-")
+    missing = gaps.split(".")
+    assert level == "user", labels
+    assert {"uid", "tmp"} <= {*missing}, f"tasks must share one uid, and have no mounts: {labels}"
+    if "landlock" in labels["sandbox.kernel"]:
+        assert "files" not in missing, f"the data directory must be hidden: {labels}"
