@@ -112,7 +112,7 @@ def tmp_path_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[pytes
         if not Cluster.in_production:
             return make_private(basename, numbered)
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"tiflow-{basename}-")))
-        production.share_with_tasks(directory)
+        production.share_new_files(directory)
         return directory
 
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:

@@ -388,7 +388,7 @@ class Cluster:
         self._processes[name].start()
 
     def let_tasks_change(self, path: Path) -> None:
-        """Let tasks write to a file that the test has created, such as a database, even if they run as another user."""
+        """Let tasks of another user change files that only their owner may change, such as SQLite databases."""
         if self._is_production:
             production.share_with_tasks(path)
 

@@ -1,12 +1,13 @@
 """Runs executors as the systemd unit, docker-compose and the Helm chart do.
 
-Such an executor has four capabilities, runs its tasks as another user, and keeps its data outside /tmp. It cannot create
-namespaces, so Landlock confines its tasks. Only root can start it.
+Such an executor has four capabilities, runs its tasks as another user, and keeps its data outside /tmp. It cannot
+create namespaces, so Landlock confines its tasks. Only root can start it.
 """
 
 import os
 import pwd
 import stat
+import struct
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,6 +17,10 @@ from tiflow.exec.linux import syscalls
 TASK_USER = "nobody"
 #: runs in the process of the executor, before the executor
 PRELUDE = "from tests.system.security import machine; machine.enter('container')\n"
+#: The rights of the owner, the group and others, by their tags in linux/posix_acl.h. They replace the umask, which
+#: must stay as it is, because executors inherit it.
+_DEFAULT_ACL = {0x01: 0o7, 0x04: 0o7, 0x20: 0o5}
+_ACL_VERSION = 2
 
 
 def is_possible() -> bool:
@@ -27,6 +32,14 @@ def new_cluster_directory() -> str:
     directory = tempfile.mkdtemp(prefix="tiflow-cluster-", dir="/var/tmp")
     os.chmod(directory, 0o711)
     return directory
+
+
+def share_new_files(directory: Path) -> None:
+    """Let tasks change a directory, and whatever a test later creates in it with the usual modes."""
+    share_with_tasks(directory)
+    directory.chmod(directory.stat().st_mode | stat.S_ISGID)
+    entries = [struct.pack("<HHi", tag, rights, -1) for tag, rights in _DEFAULT_ACL.items()]
+    os.setxattr(directory, "system.posix_acl_default", struct.pack("<I", _ACL_VERSION) + b"".join(entries))
 
 
 def share_with_tasks(top: Path) -> None:

@@ -16,9 +16,7 @@ def test_only_the_broker_url_changes_and_each_error_is_reported_once(new_cluster
     cluster = new_cluster(masters=1, executors=1)
     client = cluster.client()
     root = shutil.copytree(Path(__file__).parent / "django_site", tmp_path / "site")
-    database = tmp_path / "db"
-    database.touch()
-    cluster.let_tasks_change(database)
+    (tmp_path / "db").touch()  # SQLite would create a file that tasks of another user cannot change
     settings = f'[tool.tiflow]\napp = "site"\ncelery = "celery_app"\nbeat = true\nenv.DATA = "{tmp_path}"\n'
     settings += f'env.MAIL_FROM = "{mail_from}"\n'
     (root / "pyproject.toml").write_text(settings)

@@ -44,7 +44,6 @@ def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[App]:
     shutil.copy(Path(__file__).with_name("hooked_tasks.py"), root / "tasks.py")
     with Cluster(masters=1, executors=1, slots=2) as cluster:
         client = cluster.client()
-        cluster.let_tasks_change(notes)
         client.apps.deploy(root)
         yield App(client, notes)
 
