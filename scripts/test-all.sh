@@ -20,10 +20,12 @@ part_long() { # the tests that are marked as tier 3: most pages of the docs and 
 }
 
 part_production() { # the tests of apps, forks and Celery, with the executor settings and capabilities that we ship
+    local api_tests
+    mapfile -t api_tests < <(grep -l 'deploy(' tests/api/test_*.py)
     scripts/test-setup.sh 2
     scripts/pytest-parallel.sh --tiers=1,2,3 --production "$@" \
         tests/system/jobs/test_{*apps,app_setup,calls_by_name,deployed_jobs}.py \
-        tests/system/{celery_apps,outbox,web_apps} tests/api
+        tests/system/{celery_apps,outbox,web_apps} "${api_tests[@]}"
 }
 
 part_seeds() { # the simulations with the seeds that have failed in the past, and with their first 1,000 or 200 seeds
