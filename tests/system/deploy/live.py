@@ -24,6 +24,7 @@ from tests.system.deploy.closed import (
     check_strangers_are_refused,
     check_tasks_are_apart,
 )
+from tests.system.deploy.django_app import Deployment, check_django_app
 from tests.system.deploy.engine import (
     COMPOSE,
     IMAGE,
@@ -220,6 +221,21 @@ def keep_tasks_apart(cluster: Cluster) -> None:
     check_tasks_are_apart(cluster, EXECUTOR)
 
 
+def run_a_django_app(cluster: Cluster) -> None:
+    container = cluster.container(EXECUTOR.name)
+    list_data = f"docker cp {container}:{EXECUTOR.data_dir}/. - | tar -t"  # root in the container cannot list all
+    check_django_app(
+        Deployment(
+            marks=MARKS,
+            on_client=cluster.shell_on_host,
+            on_executor=lambda script: cluster.docker("exec", container, "sh", "-c", script),
+            list_data=lambda: cluster.engine.run("bash", "-o", "pipefail", "-c", list_data),
+            restart_executor=lambda: cluster.docker("restart", container),
+            has_cgroups=False,
+        )
+    )
+
+
 def call_from_the_host(cluster: Cluster) -> None:
     cluster.tiflow_on_host("job", "run", str(REPOSITORY / "examples/command.toml"))
     cluster.tiflow_on_host("--master-addrs", "localhost:12240", "token", "list")
@@ -366,6 +382,7 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         refuse_strangers,
         keep_keys_private,
         keep_tasks_apart,
+        run_a_django_app,
         call_from_the_host,
         call_from_the_host_without_the_first_master,
         read_results_outside_the_network,

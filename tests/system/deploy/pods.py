@@ -88,6 +88,12 @@ class Cluster:
         environment = self._environment | {"PYTHONPATH": str(REPOSITORY)}
         return self._docker.run(sys.executable, "-m", "tiflow", *argv, env=environment)
 
+    def shell_on_host(self, script: str) -> str:
+        """Run a script that calls `tiflow` in MARKS outside the containers, and return its stdout and stderr."""
+        environment = self._environment | {"PYTHONPATH": str(REPOSITORY)}
+        prelude = f'exec 2>&1; cd {MARKS}; tiflow() {{ "$0" -m tiflow "$@"; }}'
+        return self._docker.run("sh", "-ec", f"{prelude}\n{script}", sys.executable, env=environment)
+
     def container(self, service: str) -> str:
         return f"tiflow-{service}-1"
 
