@@ -10,6 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from tests.system.deploy.closed import HAS_LANDLOCK
 from tests.system.deploy.pods import until
 
 DATA_DIR: Final = "/var/lib/tiflow/executor"
@@ -26,11 +27,11 @@ env = {{ DJANGO_SETTINGS_MODULE = "settings", PYTHONPATH = "/marks/packages", RE
 
 
 class Deployment(NamedTuple):
-    """A cluster with one executor that has at least two slots. The scripts return their stdout and stderr."""
+    """A cluster with one executor that has at least two slots."""
 
     marks: Path  #: the directory that the executor knows as /marks
-    on_client: Callable[[str], str]  #: runs a script in `marks`, in which `tiflow` calls the cluster
-    on_executor: Callable[[str], str]
+    on_client: Callable[[str], str]  #: runs a script in `marks`, where `tiflow` calls the cluster; returns all output
+    on_executor: Callable[[str], str]  #: runs a script beside the executor, and returns its stdout
     list_data: Callable[[], str]  #: lists all files in the data directory of the executor, relative to that directory
     restart_executor: Callable[[], object]
     has_cgroups: bool  #: whether the executor has the memory controller; without it, workers get no cgroups
@@ -102,7 +103,9 @@ def _check_stranger_sees_nothing(site: Deployment, holder: Any) -> None:
     files = [f"{holder['base_dir']}/written", f"{holder['tmp']}/site.lock"]
     assert site.look("site", *files)["readable"] == files
     stranger = site.look("stranger", *files, *(f"/proc/{holder['pid']}/root{path}" for path in files))
-    assert (stranger["has_file"], stranger["is_locked"], stranger["readable"]) == (False, False, []), stranger
+    assert (stranger["has_file"], stranger["is_locked"]) == (False, False), stranger
+    if HAS_LANDLOCK:
+        assert not stranger["readable"], stranger
 
 
 def _exceed_memory(site: Deployment) -> Any:

@@ -1,6 +1,7 @@
 """Runs the systemd units under a real systemd, which is the first process of a machine with its own namespaces."""
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -18,7 +19,7 @@ from tests.system.docs.reader import blocks
 
 pytestmark = [
     pytest.mark.tier(3),
-    pytest.mark.skipif(os.geteuid() != 0 or not Path("/lib/systemd/systemd").exists(), reason="needs root and systemd"),
+    pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("systemctl"), reason="needs root and systemd"),
 ]
 
 WITHIN_S = 120
