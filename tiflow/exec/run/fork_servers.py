@@ -36,7 +36,7 @@ from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
 from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
 from tiflow.spec import names
-from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, sharing_app
+from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, is_app_name, sharing_app
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Python
 
@@ -200,7 +200,7 @@ class ForkServers:
         if sharing_app(spec):
             return ""
         if spec.files is not None:
-            return "each worker needs its own copy of the files; an app of release 0.2 must be deployed again"
+            return "each worker needs its own copy of the files; if release 0.2 has deployed the app, deploy it again"
         if sandboxes.policy.has_own_tmp:
             return "each worker has its own /tmp"
         return ""
@@ -383,10 +383,12 @@ def work_of(assignment: Assignment) -> Python:
 
 def app_of(assignment: Assignment) -> str:
     """Return the key of the app whose code an assignment runs or checks; "" if there is none."""
-    work, app = assignment.spec.work, assignment.spec.env.get(APP_VARIABLE)
-    if not (app and type(work) is Python and work.program.is_deployed):
+    spec, work = assignment.spec, assignment.spec.work
+    if not (type(work) is Python and work.program.is_deployed):
         return ""
-    return names.key_of(assignment.project, sharing_app(assignment.spec) or app)
+    # The variable comes last, because a caller can set it to anything.
+    app = sharing_app(spec) or work.deployed.partition("/")[0] or spec.env.get(APP_VARIABLE, "")
+    return names.key_of(assignment.project, app) if is_app_name(app) else ""
 
 
 def is_check(assignment: Assignment) -> bool:
@@ -434,5 +436,5 @@ def import_settings(assignment: Assignment) -> object:
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (assignment.container, spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits),
+        (spec.threads, spec.ulimits, sharing_app(spec)),
     )
