@@ -147,6 +147,31 @@ def test_job_stack_reaches_a_function_in_a_container(cluster: Cluster):
     job.cancel()
 
 
+APP = """
+import os, pathlib, tempfile, tiflow
+
+@tiflow.task(recycle_after=1)
+def append():
+    paths = pathlib.Path("notes"), pathlib.Path(tempfile.gettempdir(), "notes")
+    for path in paths:
+        with path.open("a") as file:
+            file.write("+")
+    return [path.read_text() for path in paths]
+"""
+
+
+def test_the_containers_of_an_app_share_its_directories(cluster: Cluster, tmp_path: Path):
+    (tmp_path / "notes.py").write_text(APP)
+    (tmp_path / "pyproject.toml").write_text(f'[tool.tiflow]\napp = "notes"\nmodules = ["notes"]\nimage = "{PYTHON}"')
+    client = cluster.client()
+    assert not client.apps.deploy(tmp_path).warnings
+
+    results = [client.function("notes/append").start().result(timeout=60) for _ in range(2)]
+
+    assert results == [["+", "+"], ["++", "++"]]  # the process that has checked the deploy keeps the directories
+    eventually(lambda: len(list(cluster.data_dir("e1").glob("work/*.container"))) == 1)
+
+
 def test_the_steps_of_a_workflow_inherit_its_image(cluster: Cluster):
     @tiflow.task
     def is_in_image() -> bool:

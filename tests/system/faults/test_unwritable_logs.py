@@ -57,6 +57,7 @@ def test_a_hanging_reader_of_stderr_blocks_no_process(new_cluster: NewCluster):
 
 def test_the_last_lines_before_a_restart_and_an_exit_are_written(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=1, patches={"e1": SLOW_LOG})
+    eventually(lambda: "executor_registered" in cluster.log("e1"))  # the leader knows the executor a moment earlier
     reaper = eventually(lambda: re.search(r"supervisor=(\d+)", cluster.log("e1")))[1]
     with open(f"/proc/{reaper}/task/{reaper}/children") as children:
         os.kill(int(children.read()), signal.SIGKILL)
