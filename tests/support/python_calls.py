@@ -27,7 +27,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from tests.support.cluster import REPOSITORY, Cluster, descendants
+from tests.support.cluster import REPOSITORY, Cluster, descendants, eventually
 from tiflow.client.calls import conversation
 
 #: The budgets are fixed ceilings that do not follow the measured counts, so the remaining margin can be small.
@@ -88,6 +88,16 @@ def limited(order):
 @tiflow.workflow
 def three_steps(order):
     return [handle(order), handle(order), handle(order)]
+"""
+#: A forked worker gets its final pid only after the handlers that were registered before its fork server's.
+IN_FORKS = """
+import os, sitecustomize
+BORN = os.getpid()
+os.register_at_fork(after_in_child=sitecustomize._begin)
+
+@tiflow.task
+def is_forked():
+    return os.getpid() != BORN
 """
 #: The argument of every call, which has 2 KB as JSON.
 ORDER = {"id": 7, "lines": [{"sku": f"sku-{n:04}", "count": n, "note": "x" * 56} for n in range(20)]}
@@ -179,7 +189,7 @@ def counted_cluster() -> Iterator[CountedCluster]:
         (directory / "sitecustomize.py").write_text(RECORDER + IN_CHILDREN)
         app = directory / "app"
         app.mkdir()
-        (app / "jobs.py").write_text(APP)
+        (app / "jobs.py").write_text(APP + IN_FORKS)
         (app / "pyproject.toml").write_text('[tool.tiflow]\napp = "shop"\nmodules = ["jobs"]\n')
 
         env = {"PYTHONPATH": f"{directory}{os.pathsep}{REPOSITORY}"}
@@ -188,6 +198,8 @@ def counted_cluster() -> Iterator[CountedCluster]:
             try:
                 with patch.object(conversation, "LATER_S", BATCH_PERIOD_S), cluster.client() as client:
                     client.apps.deploy(app)
+                    # the process that has checked the deploy takes the first calls
+                    eventually(lambda: client.function("shop/is_forked").start().result(), within_s=60)
                     deployed, limited = client.function("shop/handle"), client.function("shop/limited")
                     operations: dict[str, Callable[[], object]] = {
                         "submit": lambda: script.handle.submit(ORDER).result(),
