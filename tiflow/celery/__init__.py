@@ -9,10 +9,10 @@ In a process that sends tasks, `transport` is the kombu transport behind ``tiflo
 a sender learns the deployed tasks and the options of their queues. `messages` encodes the argument of a job, and
 `previews` makes it readable.
 
-In a worker process, importing `functions` loads the application (`worker`), and defines the functions of its tasks
-and of its schedules (`beat`, `beat_schedules`). `attempts` gives each message to Celery's `Request`, which runs it in
-`pool`. If a job ends where Celery cannot see it, as after a crash, `aborts` tells Celery in a job of its own. During
-a deploy, `deploy_checks` names what cannot work.
+In a worker process, importing `functions` loads the application (`worker`, `bootsteps`), and defines the functions of
+its tasks and of its schedules (`beat`, `beat_schedules`). `attempts` gives each message to Celery's `Request`, which
+runs it in `pool`. If a job ends where Celery cannot see it, as after a crash, `aborts` tells Celery in a job of its
+own. During a deploy, `deploy_checks` names what cannot work. `no_backend` refuses tiflow as a result backend.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

@@ -8,17 +8,16 @@ import celery
 from celery import signals
 from celery.backends.rpc import RPCBackend
 
+from tiflow.celery import no_backend
+from tiflow.celery.bootsteps import Bootsteps
 from tiflow.celery.catalog import Catalog
 from tiflow.client.apps.celery_settings import CelerySettings
 from tiflow.errors import InvalidArgument
 
-VERSIONS = ((5, 5), (5, 7))  #: the oldest and the newest supported series, as in the extra `celery`
+VERSIONS = ((5, 4), (5, 7))  #: the oldest and the newest supported series, as in the extra `celery`
 _NAMES_MAX = 5
 _ORDERS = {"redis": "Redis's order, in which 0 runs first", "rabbitmq": "RabbitMQ's order, in which 0 runs last"}
-_UNSENT_SIGNALS = (
-    *("worker_before_create_process", "worker_shutting_down", "worker_shutdown"),
-    *("heartbeat_sent", "task_unknown", "task_rejected"),
-)
+_UNSENT_SIGNALS = ("worker_shutting_down", "worker_shutdown", "heartbeat_sent", "task_unknown", "task_rejected")
 _IGNORED_SETTINGS = {
     "worker_concurrency": "executors have slots, and a queue in [tool.tiflow.queues] can have a concurrency",
     "worker_max_memory_per_child": "give the queues a memory in [tool.tiflow.queues]",
@@ -41,7 +40,9 @@ def check_version() -> None:
 def refusals(app: Any, settings: CelerySettings) -> Iterator[str]:
     """Yield the reasons for which tasks or results would be lost."""
     conf = app.conf
-    if isinstance(app.backend, RPCBackend):
+    if str(conf.result_backend).startswith("tiflow://"):
+        yield no_backend.REFUSAL
+    elif isinstance(app.backend, RPCBackend):
         yield "result_backend = rpc:// needs a broker's queues; use Redis, a database or no result backend"
     if conf.task_protocol != 2:
         yield f"task_protocol = {conf.task_protocol} is not supported; remove this setting"
@@ -65,6 +66,8 @@ def warnings(app: Any, settings: CelerySettings, catalog: Catalog) -> Iterator[s
                 "beat = true does not send the periodic tasks in the database of django-celery-beat; if you have "
                 "any, remove beat = true, and keep running `celery beat`"
             )
+        if signals.beat_init.receivers:
+            yield "beat = true does not send the signal beat_init; if you need it, keep running `celery beat`"
     elif app.conf.beat_schedule:
         yield "beat_schedule is not deployed; keep running `celery beat`, or set beat = true in [tool.tiflow]"
     limited = [name for name, entry in catalog.tasks.items() if entry.limit]
@@ -92,10 +95,17 @@ def _queue_warnings(app: Any, catalog: Catalog) -> Iterator[str]:
             yield f"these arguments of the queue {queue.name} have no effect: {_listed(ignored)}"
 
 
+def bootstep_warnings(steps: Bootsteps) -> Iterator[str]:
+    if steps.skipped:
+        yield (
+            f"these bootsteps need a Celery worker, and do not run: {_listed(steps.skipped)}; use the signal "
+            "worker_ready or worker_process_init"
+        )
+    for name, error in steps.failed.items():
+        yield f"the constructor of the bootstep {name} has failed; its parent has only app and hostname: {error}"
+
+
 def _worker_warnings(app: Any) -> Iterator[str]:
-    steps = [getattr(step, "__name__", str(step)) for kind in ("worker", "consumer") for step in app.steps[kind]]
-    if steps:
-        yield f"bootsteps and custom consumers do not run: {_listed(steps)}; use the signal worker_process_init"
     for name, default in _IGNORED_CLASSES.items():
         if app.conf[name] != default:
             yield f"{name} = {app.conf[name]} has no effect; each worker process runs one task at a time"
@@ -106,7 +116,7 @@ def _worker_warnings(app: Any) -> Iterator[str]:
     if unsent:
         yield f"these signals have receivers, but are never sent: {', '.join(unsent)}"
     if signals.worker_ready.receivers:
-        yield "the signal worker_ready is now sent in each worker process, before its first task"
+        yield "the signal worker_ready is sent before the first task on each executor, not when the executor starts"
 
 
 def _listed(names: Iterable[str]) -> str:

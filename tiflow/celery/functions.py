@@ -32,7 +32,11 @@ def tiflow_describe() -> Integration:
     if refusals:
         raise InvalidArgument(". ".join(refusals))
     catalog = build_catalog(_worker.app_name, _worker.app, _settings)
-    return Integration(msgpack.encode(catalog), tuple(deploy_checks.warnings(_worker.app, _settings, catalog)))
+    warnings = (
+        *deploy_checks.warnings(_worker.app, _settings, catalog),
+        *deploy_checks.bootstep_warnings(_worker.bootsteps),
+    )
+    return Integration(msgpack.encode(catalog), warnings)
 
 
 def _define_all() -> None:

@@ -1,4 +1,8 @@
-"""Loads the application as `celery worker` does, and sends the signals of its start-up."""
+"""Loads the application as `celery worker` does, and sends the signals of its start-up.
+
+The signals that configure a process are sent with each import, because every process needs their effects. Receivers
+of `worker_ready` act on the outside world instead, so that signal is sent once for each executor and version.
+"""
 
 import atexit
 import logging
@@ -7,7 +11,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from celery import signals
@@ -16,6 +20,7 @@ from celery.app.utils import find_app
 from celery.exceptions import Retry
 from celery.utils.log import LoggingProxy, get_logger
 
+from tiflow.celery.bootsteps import Bootsteps
 from tiflow.celery.broker import Broker, broker_for
 from tiflow.errors import TaskStopped
 from tiflow.python import middleware, running
@@ -44,7 +49,10 @@ class CeleryWorker:
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
         signals.worker_init.send(sender=self)
         self._set_up_logging()
+        self.bootsteps = Bootsteps(app, self)
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
+        # A fork server runs none of the application's code between its forks, so this precedes all of them.
+        signals.worker_before_create_process.send(sender=self)
         if broker_for.cache_info().currsize:  # a check at start-up has connected, which would prevent forks
             self.broker.client.close()
             broker_for.cache_clear()
@@ -69,7 +77,7 @@ class CeleryWorker:
             yield
 
     def prepare_process(self) -> None:
-        """Do what a process of Celery's pool does before its first task."""
+        """Do what a process of Celery's pool does before its first task, and wait until the app is ready."""
         pid = os.getpid()
         if self._ready_pid == pid:
             return
@@ -78,10 +86,16 @@ class CeleryWorker:
 
             connections.close_all()  # Celery would treat a native task's connections as inherited, and break them
         self.app.loader.init_worker_process()
-        signals.worker_process_init.send(sender=self.hostname)
-        signals.worker_ready.send(sender=self)
-        atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=pid, exitcode=0)
+        _send_before_task(signals.worker_process_init, self.hostname)
+        atexit.register(self._announce_exit, pid)
         self._ready_pid = pid
+        if signals.worker_ready.receivers:
+            running.once_per_version(partial(_send_before_task, signals.worker_ready, self))
+        _raise_if_stopped()  # a receiver may have swallowed the stop
+
+    def _announce_exit(self, pid: int) -> None:
+        if os.getpid() == pid:  # a child that a task has forked inherits the exit functions
+            signals.worker_process_shutdown.send(sender=self.hostname, pid=pid, exitcode=0)
 
     def task(self, name: str) -> Any:
         """Return a task that is ready to run."""
@@ -92,6 +106,16 @@ class CeleryWorker:
             task.__trace__ = trace.build_tracer(name, task, self.app.loader, self.hostname, app=self.app)
             self._traced.add(name)
         return task
+
+
+def _send_before_task(signal: Any, sender: object) -> None:
+    """Celery logs the exceptions of receivers. An exit is logged too, or the job would end without its task."""
+    try:
+        signal.send(sender=sender)
+    except TaskStopped:
+        raise
+    except SystemExit:
+        get_logger("celery.worker").exception("A receiver of %s has tried to end the worker", signal.name)
 
 
 def _keep_stops(task: Any) -> None:

@@ -194,6 +194,10 @@ workflow_loop: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any] | None] = Co
 )
 #: set by a worker process: returns why the task with this fence and index is being stopped, or None
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
+#: Set by a worker process, for the main thread of a task that has the process to itself. Calls a function, unless
+#: a process of this version has begun to do so since the executor started. In that case, waits until that call has
+#: ended or its process has died. The time limit of the task begins afterwards.
+once_per_version: Callable[[Callable[[], object]], object] = operator.call
 attempt_pid = 0  #: the process that has called the function of the newest attempt, as opposed to its children
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 #: in the process that checks a new version: returns a warning about the forks of its workers, or ""

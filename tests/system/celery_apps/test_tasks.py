@@ -71,11 +71,6 @@ def test_the_deploy_names_the_differences(shop):
     assert "have left" not in text, "the integration must not prevent forks"
 
 
-def test_signals_of_start_up(shop):
-    expected = ["celeryd_init", "worker_init", "celeryd_after_setup", "worker_process_init", "worker_ready"]
-    assert shop.s("signals_of_start_up").delay().get(WAIT_S) == expected
-
-
 def test_printed_text_passes_through_the_handlers_of_logging(shop):
     result = shop.s("say", "hello").delay()
     shop.settle()

@@ -5,7 +5,9 @@ import tomllib
 from types import ModuleType
 
 import pytest
-from celery import Celery, bootsteps
+from celery import Celery
+from celery.app.backends import BACKEND_ALIASES
+from celery.exceptions import ImproperlyConfigured
 from celery.utils.saferepr import saferepr
 from kombu import Queue
 from kombu.common import Broadcast
@@ -57,6 +59,7 @@ def test_invalid_settings(table, error):
     ("conf", "named"),
     [
         ({"result_backend": "rpc://"}, "rpc://"),
+        ({"result_backend": "tiflow://shop"}, "set result_backend to its old URL"),
         ({"task_protocol": 1}, "task_protocol"),
         ({"broker_transport": "redis"}, "another broker"),
         ({"task_annotations": {"f": {"Strategy": "batches:strategy"}}}, "base class for f"),
@@ -90,13 +93,12 @@ def test_beat_warns_about_the_entries_of_django_celery_beat(monkeypatch):
     assert "database of django-celery-beat" in " ".join(warnings)
 
 
-def test_a_bootstep_is_named():
-    class Probe(bootsteps.Step):
-        pass
-
-    app = new_app()
-    app.steps["worker"].add(Probe)
-    assert "do not run: Probe" in warnings_of(app)[0]
+@pytest.mark.parametrize("project", ["pyproject.toml", "packaging/client/pyproject.toml"])
+def test_a_sender_learns_that_tiflow_is_no_result_backend(project, monkeypatch):
+    entry_points = tomllib.loads((REPOSITORY / project).read_text())["project"]["entry-points"]
+    monkeypatch.setitem(BACKEND_ALIASES, "tiflow", entry_points["celery.result_backends"]["tiflow"])
+    with pytest.raises(ImproperlyConfigured, match="set result_backend to its old URL"):
+        new_app(result_backend="tiflow://shop").AsyncResult("id")
 
 
 def test_an_entry_of_beat_needs_a_known_task():

@@ -110,7 +110,9 @@ class Stage(IntEnum):
     STARTING = 0  #: a new process starts its interpreter and enters its directory, within the task's time limit
     LOADING = 1  #: it copies the files, imports the modules, calls `setup` and loads the arguments
     RUNNING = 2
-    TRANSFERRING = 3  #: it stores or reads a large value of a step, which must wait during an outage
+    #: No time limit expires. It stores or reads a large value of a step, which must wait during an outage, or it is
+    #: in `running.once_per_version`.
+    TRANSFERRING = 3
 
 
 class EndedAttempt(Struct, frozen=True):

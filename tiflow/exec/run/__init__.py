@@ -16,6 +16,7 @@ routes the supervisor's events to the driver that owns the child. Drivers tell t
     start_gate          holds a batch back until its GPUs are free, or until a process is warm
     process_leases      tells the supervisor which processes have long leases
     ready_apps          keeps a fork server for the current version of each app that runs here
+    start_ups           lets one process run the start-up of a deployed version, while the others wait
     pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader
     durable_results     copies a durable result to two machines before its task is reported

@@ -42,6 +42,7 @@ from tiflow.exec.run.fork_servers import (
     shared_sandbox,
     work_of,
 )
+from tiflow.exec.run.start_ups import StartUps
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.sandboxes.pool import Sandbox, SandboxGroup
@@ -84,6 +85,7 @@ class WorkerPool:
         self.warming: dict[WorkerProcess, float] = {}  #: with the time at which each is taken to hang
         self.on_use: UseListener = lambda assignment, is_first_fork: None
         self._context = context
+        self._start_ups = StartUps()
         self._supervisor = context.supervisor
         self._slots = context.agent.slots.count
         self._on_ends = on_ends
@@ -244,7 +246,9 @@ class WorkerPool:
         self.forked += 1
         token = f"w{self.forked}"
         sandbox = sandbox or self._context.sandboxes.take(token)
-        process = WorkerProcess(self._context, token, self._on_ends, self.step_calls, self._perform, sandbox)
+        process = WorkerProcess(
+            self._context, token, self._on_ends, self.step_calls, self._start_ups, self._perform, sandbox
+        )
         self.processes[token] = process
         start, fds = self._supervisor.start_worker, process.child_fds
         if server is not None:

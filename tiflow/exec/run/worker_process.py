@@ -24,10 +24,11 @@ from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.driver import identity_variables
 from tiflow.exec.run.pipes import OutputPipes
+from tiflow.exec.run.start_ups import StartUps
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.worker.protocol.memory import DamagedMemory, SharedMemory, TaskPosition, create_file
-from tiflow.exec.worker.protocol.messages import ASK, LENGTH, SHARE, STACK_SIGNAL, BatchTasks, Template
+from tiflow.exec.worker.protocol.messages import ASK, LENGTH, SHARE, STACK_SIGNAL, START_UP, BatchTasks, Template
 from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
 from tiflow.spec.failures import cut
@@ -78,10 +79,12 @@ class WorkerProcess:
         token: str,
         on_ends: Callable[["WorkerProcess"], None],
         step_calls: StepCalls,
+        start_ups: StartUps,
         perform: Perform,
         sandbox: Sandbox,
     ) -> None:
         self._step_calls = step_calls
+        self._start_ups = start_ups
         self._perform = perform
         self._held_reply = b""  #: for a workflow that has yielded, until it has a slot again
         self._received = bytearray()  #: the beginning of a request of a workflow
@@ -527,6 +530,7 @@ class WorkerProcess:
         self._close_logs()
         self._step_calls.forget(self._call_id)
         asyncio.get_running_loop().remove_reader(self.sock)
+        self._start_ups.leave(self._send)
         self._sending.cancel()
         self._cancel_next_try()
         self.sock.close()
@@ -544,7 +548,11 @@ class WorkerProcess:
             data = b""
         if not data:  # the supervisor reports the reason
             asyncio.get_running_loop().remove_reader(self.sock)
-        elif not (self._received or ASK in data) or self._take_request(data):
+        elif not (self._received or ASK in data):
+            if START_UP in data and self.run is not None:
+                self._start_ups.ask(self._send, self.run.assignment)
+            self._on_ends(self)
+        elif self._take_request(data):
             self._on_ends(self)
 
     def _take_request(self, data: bytes) -> bool:

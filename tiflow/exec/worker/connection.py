@@ -2,7 +2,7 @@
 
 import os
 
-from tiflow.exec.worker.protocol.messages import ASK, LENGTH, NOTIFY
+from tiflow.exec.worker.protocol.messages import ASK, LENGTH, NOTIFY, START_UP
 
 
 class AgentConnection:
@@ -37,10 +37,16 @@ class AgentConnection:
         os.write(self.fd, NOTIFY)
 
     def ask(self, request: bytes) -> bytes:
-        """Send a request of a workflow, and return the reply.
+        """Send a request of a workflow, and return the reply."""
+        return self._exchange(ASK + LENGTH.pack(len(request)) + request)
 
-        If the agent has died, the process exits. The workflow would handle an exception, and might undo its work."""
-        data = memoryview(ASK + LENGTH.pack(len(request)) + request)
+    def ask_about_start_up(self) -> bytes:
+        """Send START_UP, and return the reply."""
+        return self._exchange(START_UP)
+
+    def _exchange(self, question: bytes) -> bytes:
+        """If the agent has died, the process exits. A workflow would handle an exception, and might undo its work."""
+        data = memoryview(question)
         try:
             while data:
                 data = data[os.write(self.fd, data) :]

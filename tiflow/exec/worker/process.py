@@ -13,7 +13,7 @@ from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.outcomes import Outcomes
 from tiflow.exec.worker.protocol.memory import SharedMemory
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import IS_FIRST, Batch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.recycling import Lifetime
 from tiflow.exec.worker.stops import StopHandler
@@ -65,6 +65,7 @@ class Worker:
         self.has_program = False  #: whether a first batch has dedicated the process to its program
         self._module_count = 0  #: the size of `sys.modules` when the last task was loaded; 0 before the first task
         self._is_first_task = True
+        running.once_per_version = self._once_per_version
         if loaded is not None:
             self.functions = loaded.functions
             self.workspace.inherit(loaded.directory, loaded.written_files)
@@ -127,6 +128,24 @@ class Worker:
                     raise Withdrawn
         self.memory.begin_function()
         return found
+
+    def _once_per_version(self, start_up: Callable[[], object]) -> None:
+        """See `running.once_per_version`."""
+        assert not running.is_shared, "the event loop of a shared process reads the agent's socket"
+        self.memory.enter_stage(Stage.TRANSFERRING)
+        try:
+            if self.connection.ask_about_start_up() == IS_FIRST:
+                self._run_start_up(start_up)
+        finally:
+            self.memory.begin_function()
+
+    def _run_start_up(self, start_up: Callable[[], object]) -> None:
+        try:
+            start_up()
+        finally:
+            if self.connection.is_in_child:  # the start-up has forked, and the task must not run twice
+                exit_process()
+            self.connection.ask_about_start_up()
 
     def takes_calls(self) -> bool:
         """Whether this process may begin another call. Otherwise it is replaced once it is idle."""

@@ -23,7 +23,6 @@ app.conf.beat_schedule = {
     "every year": {"task": "shop.record", "schedule": 365 * 86_400, "args": ("tick", "beat")},
     "new-year": {"task": "shop.add", "schedule": crontab(0, 0, day_of_month=1, month_of_year=1), "args": (1, 2)},
 }
-start_up = []
 
 
 def note(key, value):
@@ -33,15 +32,6 @@ def note(key, value):
 def wait_for(gate):
     while not store.exists(gate):
         time.sleep(0.02)
-
-
-@signals.celeryd_init.connect
-@signals.worker_init.connect
-@signals.celeryd_after_setup.connect
-@signals.worker_process_init.connect
-@signals.worker_ready.connect
-def note_start_up(signal, **_):
-    start_up.append(signal.name)
 
 
 @signals.worker_init.connect
@@ -95,11 +85,6 @@ def record_error(request, error, traceback):
 @app.task(base=Doubling, rate_limit="600/m")
 def doubled(x):
     return x
-
-
-@app.task
-def signals_of_start_up():
-    return start_up
 
 
 @app.task(bind=True, autoretry_for=[ConnectionError], default_retry_delay=0)

@@ -4,7 +4,7 @@ The agent sends messages, each preceded by its LENGTH. A message contains a batc
 has changed. Prefetched calls of other jobs may follow in the same message, as batches of one task each.
 
 The worker sends NOTIFY when the shared `memory` has news. A workflow also sends its requests for the leader, and the
-agent's next message is then the reply.
+agent's next message is then the reply. The agent answers START_UP in the same way.
 """
 
 import signal
@@ -23,6 +23,9 @@ LENGTH = struct.Struct("<I")
 SHARE = b"+"  #: a message instead of the first batch, after which both sides use the messages of `shared_calls`
 NOTIFY = b"."
 ASK = b"?"  #: precedes the length of a request
+#: Asks whether this process must run the start-up of its version. If the reply is IS_FIRST, the process sends
+#: START_UP again when it has done so. Every other reply is IS_OVER.
+START_UP, IS_FIRST, IS_OVER = b"!", b"1", b"0"
 #: Makes `faulthandler` write the stacks of all threads to stderr. A process without a handler ignores this signal, so
 #: it cannot kill a worker that is still starting, or the programs that a task runs.
 STACK_SIGNAL = signal.SIGURG
