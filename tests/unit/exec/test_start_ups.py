@@ -1,6 +1,6 @@
 """One worker process runs the start-up of a version, while the others wait."""
 
-from unittest.mock import Mock
+from types import SimpleNamespace
 
 import pytest
 
@@ -24,7 +24,8 @@ def hang(i):
 def ask(start_ups, version, project="web"):
     """Ask as a new process. Return the list that receives its replies."""
     replies = []
-    start_ups.ask(replies.append, Mock(project=project, spec=TaskSpec(Python("a:b", program=Program(version)))))
+    spec = TaskSpec(Python("a:b", program=Program(version)))
+    start_ups.ask(replies.append, SimpleNamespace(project=project, spec=spec))
     return replies
 
 
@@ -50,5 +51,5 @@ async def test_the_time_limit_of_a_task_begins_after_the_start_up(start, leader,
     leader.assign(python(1, "slow:hang", path=[tasks], timeout_ms=TASK_TIMEOUT_MS))
     await leader.until(lambda: leader.ends(1))
 
-    assert leader.ends(1)[0].error == TIMED_OUT
+    assert [end.error for end in leader.ends(1).values()] == [TIMED_OUT]
     assert "started up" in executor.logs(1)["0.1.out"]
