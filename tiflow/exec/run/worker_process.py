@@ -549,7 +549,7 @@ class WorkerProcess:
         if not data:  # the supervisor reports the reason
             asyncio.get_running_loop().remove_reader(self.sock)
         elif not (self._received or ASK in data):
-            if START_UP in data and self.run is not None:
+            if data[-1:] == START_UP and self.run is not None:
                 self._start_ups.ask(self._send, self.run.assignment)
             self._on_ends(self)
         elif self._take_request(data):
