@@ -58,12 +58,12 @@ class App:
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.client = cluster.client()
         self.name = f"app{next(_numbers)}"
-        self._root, self._imports = directory / "app", directory / "imports"
+        self._root, self.imports_file = directory / "app", directory / "imports"
         self._root.mkdir()
         (self._root / "notes.txt").write_text("sent")
 
     def deploy(self, code: str = "", settings: str = "") -> tuple[str, ...]:
-        (self._root / "main.py").write_text(f"IMPORTS = {str(self._imports)!r}{APP}{code}")
+        (self._root / "main.py").write_text(f"IMPORTS = {str(self.imports_file)!r}{APP}{code}")
         table = f'[tool.tiflow]\napp = "{self.name}"\nmodules = ["main"]\n{settings}'
         (self._root / "pyproject.toml").write_text(table)
         return self.client.apps.deploy(self._root).warnings
@@ -72,7 +72,7 @@ class App:
         return self.client.function(f"{self.name}/{function}").start().result(timeout=60)
 
     def imports(self) -> list[int]:
-        return list(map(int, self._imports.read_text().split()))
+        return list(map(int, self.imports_file.read_text().split()))
 
     def wait_for_server(self, imports: int) -> int:
         """Wait until there have been this many imports, and only the process of the last one is left."""
@@ -117,6 +117,25 @@ def test_no_call_waits_for_the_import_of_an_app(cluster: Cluster, app: App):
     app.call("pids")
     check_ready(7)
     assert len(list(cluster.data_dir("e1").glob("work/*/w*/main.py"))) == 1
+
+
+SLOW_SERVER = """
+import time
+from celery import Celery
+app = Celery("shop")
+while open(IMPORTS).read().count("\\n") > 1 and not os.path.exists(IMPORTS + ".go"):
+    time.sleep(0.01)
+"""
+
+
+def test_the_process_that_has_checked_a_deploy_takes_calls_until_the_fork_server_is_ready(app: App):
+    app.deploy(SLOW_SERVER, 'celery = "main:app"')
+
+    _, worker = app.call("append")
+
+    assert worker == app.imports()[0]
+    Path(f"{app.imports_file}.go").touch()
+    app.wait_for_server(2)
 
 
 def test_only_the_first_deploy_that_shares_directories_says_so(app: App):

@@ -36,7 +36,7 @@ from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
 from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
 from tiflow.spec import names
-from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, is_app_name, sharing_app
+from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, MIDDLEWARE_VARIABLE, is_app_name, sharing_app
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Python
 
@@ -433,8 +433,10 @@ def import_settings(assignment: Assignment) -> object:
     if spec.files is not None:
         shared_packs = [pack for pack in assignment.packs if not pack.stop]
         files = spec.files.working_dir, spec.files.start, shared_packs
+    # The check of a deploy lacks this variable, but has imported these modules, so its process can take calls.
+    env = spec.env | {MIDDLEWARE_VARIABLE: ""} if work.program.is_deployed else spec.env
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
-        (assignment.container, spec.env, assignment.variables, spec.secrets, assignment.secrets),
+        (assignment.container, env, assignment.variables, spec.secrets, assignment.secrets),
         (spec.threads, spec.ulimits, sharing_app(spec)),
     )
