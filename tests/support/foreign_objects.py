@@ -59,7 +59,7 @@ PLAIN = re.compile(
     r"|last|version|replaces|concurrency|arguments|options|filter|holder|blobs|client)"
     r"|(SendSignal|WatchValues|SetLimit|ListLimits|\w+Executor(Tasks)?)\.name|SendSignal\.data|StartCall\.target"
     r"|RetryJob\.(tasks|from_step|confirm)|WatchJob\.from_row|RerunLost\.others_from|ListJobs\.before_uid"
-    r"|ChangeJobs\.(action|cutoff|cursor)"
+    r"|ChangeJobs\.(action|cutoff|cursor)|ListMessages\.(stage|queue|celery_id)"
     r"|CreateSchedule\.(cron|timezone|overlap|missed|paused)|GetSchedule\w*\.(times|columns)|StartBackfill\.(end|only)"
     r"|DeployApp\.(commit|files)|GetApp\.(deploy|against)|GetFunction\.function|SetProject\.weight"
     r"|SetLimit\.(rate|paused)|ReadExecutor\.(uid|method)|RaftTransfer\.to|HoldCluster\.new_masters|WatchEvents\.tail"
@@ -148,6 +148,9 @@ def _attacks_on_field(own: Any, name: str, scene: Scene) -> Iterator[Attack]:
             yield Attack("spec JobSpec.project", replace(own, spec=JobSpec("new", TASK, project="red")))
             if type(own) is not CreateSchedule:  # it ignores the id
                 yield Attack("JobSpec.id", replace(own, spec=JobSpec("red:new", TASK)))
+        case "queued_for", _:
+            purge = ChangeJobs("cancel", JobFilter(q="theirs"), scene.uid + 1, "all:0", queued_for="red:theirs")
+            yield Attack(name, purge, HIDDEN)
         case "author", _:
             yield Attack("author Author.job_id", replace(own, author=author))
         case "batch", _:

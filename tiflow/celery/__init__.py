@@ -7,12 +7,13 @@ Celery task is a function of the app, and each message is a job.
 In a process that sends tasks, `transport` is the kombu transport behind ``tiflow://APP``. It passes tasks to
 `sending`, and remote commands to `remote_control`. `broker` holds the connection and the app's `catalog`, from which
 a sender learns the deployed tasks and the options of their queues. `messages` encodes the argument of a job, and
-`previews` makes it readable.
+`previews` makes it readable. For monitoring, `queues` counts, lists and purges messages, and `nodes` finds the
+executors that answer in place of workers.
 
 In a worker process, importing `functions` loads the application (`worker`), and defines the functions of its tasks
 and of its schedules (`beat`, `beat_schedules`). `attempts` gives each message to Celery's `Request`, which runs it in
 `pool`. If a job ends where Celery cannot see it, as after a crash, `aborts` tells Celery in a job of its own. During
-a deploy, `deploy_checks` names what cannot work.
+a deploy, `deploy_checks` names what cannot work. `waits` frees the slot of a task that waits for a result.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

@@ -56,6 +56,8 @@ def _run(worker: CeleryWorker, message: Message) -> str:
         return result_preview(pool.result_text)
     if isinstance(pool.error, Ignore):  # as after `Task.replace`
         return "ignored"
+    if origin.continued_as and _is_poll_of_chord(message, pool.error):
+        return f"the chord is not ready; job {origin.continued_as} checks it again"
     if origin.continued_as and isinstance(pool.error, Retry | Reject | WorkerLostError):
         with suppress(ResourceExhausted):  # the task's own error matters more
             attempt.save({CONTINUED_AS: origin.continued_as})
@@ -63,6 +65,12 @@ def _run(worker: CeleryWorker, message: Message) -> str:
         report_failure(message.task, pool.error, attempt.job_id)
     middleware.skip_report(pool.error)
     raise pool.error
+
+
+def _is_poll_of_chord(message: Message, error: BaseException) -> bool:
+    """Unless a backend counts the parts of a chord, Celery polls by retrying a task. Only a retry that carries an
+    exception, such as an error of the backend, shows that something is wrong."""
+    return message.task == "celery.chord_unlock" and isinstance(error, Retry) and error.exc is None
 
 
 def _saved_continuation() -> str:

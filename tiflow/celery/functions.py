@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import json, msgpack
 
-from tiflow.celery import aborts, attempts, beat, deploy_checks, remote_control
+from tiflow.celery import aborts, attempts, beat, deploy_checks, remote_control, waits
 from tiflow.celery.catalog import build_catalog, function_name, rate_limit_of
 from tiflow.celery.messages import digest
 from tiflow.celery.worker import CeleryWorker
@@ -97,4 +97,5 @@ if CELERY_VARIABLE in os.environ:
     middleware.installing_modules[__name__] = None  # native tasks need the application too, to send Celery tasks
     _settings = json.decode(os.environ[CELERY_VARIABLE], type=CelerySettings)
     _worker = CeleryWorker(os.environ[APP_VARIABLE], _settings.target)
+    waits.install(_worker.url)
     _define_all()

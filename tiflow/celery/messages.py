@@ -9,8 +9,8 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-
-ID_LABEL, QUEUE_LABEL = "celery-id", "celery-queue"
+from tiflow.spec.deployed.apps import ID_LABEL as ID_LABEL
+from tiflow.spec.deployed.apps import QUEUE_LABEL as QUEUE_LABEL
 
 
 class Message(Struct, frozen=True):

@@ -1,23 +1,26 @@
-"""Celery's remote control. The sender carries a command out itself, and answers in the name of the executors."""
+"""Celery's remote control. The sender carries a command out itself, and answers in the name of the executors.
 
+A reply leaves out the keys whose values the cluster does not know, so that reading them raises an error.
+"""
+
+import time
 from collections import defaultdict
+from datetime import UTC, datetime
 from typing import Any
 
 from celery.utils.functional import maybe_list
-from kombu.matcher import match
 
+from tiflow.celery import nodes, queues
 from tiflow.celery.broker import Broker
-from tiflow.celery.catalog import function_name
-from tiflow.celery.messages import ID_LABEL, digest, safe_name
-from tiflow.errors import NotFound
+from tiflow.celery.messages import ID_LABEL, QUEUE_LABEL, digest, safe_name
+from tiflow.rpc.api.apps import ListedMessage, Stage
 from tiflow.spec import names
-from tiflow.spec.parse import parse_selector
-from tiflow.spec.selectors import matches
+from tiflow.views.records import ExecutorInfo
 
 REVOKE = "tiflow_celery_revoke"  #: the function whose jobs record the revoked ids
-_RUNNING = ("running", "pausing", "canceling")
-_UNFINISHED = ("waiting", "retrying", "paused", *_RUNNING)
-_METHODS = ("ping", "revoke", "registered", "active_queues", "active", "query_task")
+_UNFINISHED = ("waiting", "retrying", "paused", "running", "pausing", "canceling")
+_STAGES: tuple[Stage, ...] = ("scheduled", "reserved", "active")  #: in the order in which a message passes them
+_METHODS = ("ping", "stats", "registered", "active_queues", *_STAGES, "query_task", "revoke")
 
 
 def perform(broker: Broker, command: dict[str, Any]) -> list[dict[str, Any]]:
@@ -33,59 +36,91 @@ def perform(broker: Broker, command: dict[str, Any]) -> list[dict[str, Any]]:
             _revoke(broker, str(celery_id), terminate=bool(arguments.get("terminate")))
     if "reply_to" not in command:
         return []
-    running = {}
-    if method in ("active", "query_task"):
-        running = _running_tasks(broker, maybe_list(arguments.get("ids")))
-    replies = []
-    for executor in broker.client.admin.executors():
-        node = f"celery@{executor.name}"
-        if executor.state == "alive" and _is_addressed(node, command):
-            replies.append({node: _reply(broker, method, executor.labels, running.get(node, []))})
-    return replies
+    live = nodes.live_executors(broker)
+    if not live:
+        return []
+    answers = _Answers(broker, live, method, arguments)
+    return [{node: answers.of(node, executors)} for node, executors in nodes.addressed(broker, live, command).items()]
 
 
-def _running_tasks(broker: Broker, ids: list[str] | None) -> dict[str, list[dict[str, Any]]]:
-    """Describe the running tasks of each node. With `ids`, only the tasks with these Celery ids count."""
-    task_names = {function_name(name): name for name in broker.catalog().tasks}
-    running = defaultdict(list)
-    for job in broker.jobs({}, _RUNNING):
-        celery_id = job.labels.get(ID_LABEL)
-        name = task_names.get(job.function.rpartition("/")[2])
-        if name is None or (ids is not None and celery_id not in ids):
-            continue
-        try:
-            tasks = broker.client.job(job.id, uid=job.uid).tasks(state=("placed", "running"))
-        except NotFound:  # the job has ended meanwhile, and is not kept
-            continue
-        for task in tasks:
-            node = f"celery@{task.executor}"
-            running[node].append({"id": celery_id, "name": name, "hostname": node})
-    return running
+class _Answers:
+    """The answers of all nodes to one command. `live` are the executors that can answer."""
+
+    def __init__(self, broker: Broker, live: list[ExecutorInfo], method: str, arguments: dict[str, Any]) -> None:
+        self._broker = broker
+        self._live = live
+        self._method = method
+        self._held: defaultdict[str, list[tuple[Stage, ListedMessage]]] = defaultdict(list)  #: by executor
+        self._holders: dict[str, str] = {}  #: by queue; see `_holder_of`
+        for stage in _STAGES:
+            if method == stage:
+                self._add(stage, queues.all_messages(broker, stage))
+            elif method == "query_task":
+                for celery_id in maybe_list(arguments["ids"]):
+                    self._add(stage, queues.all_messages(broker, stage, str(celery_id)))
+
+    def _add(self, stage: Stage, messages: tuple[ListedMessage, ...]) -> None:
+        for message in messages:
+            executor = message.executor or self._holder_of(message.labels[QUEUE_LABEL])
+            self._held[executor].append((stage, message))
+
+    def _holder_of(self, queue: str) -> str:
+        """The masters hold the scheduled messages. One executor lists each of them, so that sums are right."""
+        if queue not in self._holders:
+            takers = (executor for executor in self._live if nodes.takes_queue(self._broker, executor, queue))
+            self._holders[queue] = next(takers, self._live[0]).name
+        return self._holders[queue]
+
+    def of(self, node: str, executors: list[ExecutorInfo]) -> object:
+        held = [entry for executor in executors for entry in self._held[executor.name]]
+        match self._method:
+            case "ping":
+                return {"ok": "pong"}
+            case "revoke":
+                return {"ok": "tasks flagged as revoked"}
+            case "stats":
+                return _stats(executors)
+            case "registered":
+                return [name for name in self._broker.catalog().tasks if not name.startswith("celery.")]
+            case "active_queues":
+                return self._active_queues(executors)
+            case "query_task":
+                return {one.labels[ID_LABEL]: [stage, self._request(node, one)] for stage, one in held}
+            case "scheduled":
+                return [{"eta": _eta(message), "request": self._request(node, message)} for _, message in held]
+            case _:
+                return [self._request(node, message) for _, message in held]
+
+    def _active_queues(self, executors: list[ExecutorInfo]) -> list[dict[str, str]]:
+        return [
+            {"name": queue}
+            for queue in self._broker.catalog().queues
+            if any(nodes.takes_queue(self._broker, executor, queue) for executor in executors)
+        ]
+
+    def _request(self, node: str, message: ListedMessage) -> dict[str, Any]:
+        """Describe a task like Celery's `Request.info`. The queue is the routing key on the default exchange."""
+        name = queues.task_name(self._broker, message)
+        return {
+            "id": message.labels.get(ID_LABEL),
+            "name": name,
+            "type": name,
+            "hostname": node,
+            "time_start": None if message.slot_at_ms is None else message.slot_at_ms / 1_000,
+            "delivery_info": {"exchange": "", "routing_key": message.labels[QUEUE_LABEL]},
+        }
 
 
-def _is_addressed(node: str, command: dict[str, Any]) -> bool:
-    if command.get("destination"):
-        return node in command["destination"]
-    return not command.get("pattern") or bool(match(node, command["pattern"], command.get("matcher")))
+def _eta(message: ListedMessage) -> str:
+    return datetime.fromtimestamp(message.due_at_ms / 1_000, UTC).isoformat()
 
 
-def _reply(broker: Broker, method: str, labels: dict[str, str], running: list[dict[str, Any]]) -> object:
-    if method == "ping":
-        return {"ok": "pong"}
-    if method == "revoke":
-        return {"ok": "tasks flagged as revoked"}
-    if method == "active":
-        return running
-    if method == "query_task":
-        return {task["id"]: ["active", task] for task in running}
-    if method == "registered":
-        return [name for name in broker.catalog().tasks if not name.startswith("celery.")]
-    queues = []
-    for name, options in broker.catalog().queues.items():
-        selectors = tuple(parse_selector(text, "selectors") for text in options.get("selectors", ()))
-        if matches(selectors, labels):
-            queues.append({"name": name})
-    return queues
+def _stats(executors: list[ExecutorInfo]) -> dict[str, Any]:
+    registered_at_ms = min(executor.registered_at_ms for executor in executors)
+    return {
+        "uptime": max(0, round(time.time() - registered_at_ms / 1_000)),
+        "pool": {"implementation": "tiflow", "max-concurrency": sum(executor.slots for executor in executors)},
+    }
 
 
 def _revoke(broker: Broker, celery_id: str, *, terminate: bool) -> None:

@@ -1,8 +1,6 @@
 """The kombu transport. Tasks become jobs, and only the replies of remote control pass through queues in memory."""
 
 from collections.abc import Callable
-from itertools import islice
-from types import SimpleNamespace
 from typing import Any
 
 from kombu import Producer, serialization
@@ -12,10 +10,10 @@ from kombu.utils.encoding import str_to_bytes
 import tiflow
 from tiflow.celery import remote_control, sending
 from tiflow.celery.broker import Broker, broker_for
-from tiflow.celery.messages import QUEUE_LABEL, Message
+from tiflow.celery.messages import Message
+from tiflow.celery.queues import Declared, RedisClient, length, purge
 from tiflow.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
 
-COUNTED_JOBS_MAX = 10_000  #: the length of a longer queue is reported as this number
 _MAILBOX = ".pidbox"  #: the suffix of the exchanges and queues of remote control
 
 
@@ -29,9 +27,8 @@ class Channel(memory.Channel):  # type: ignore[misc]
         return broker_for(self.connection.client.hostname)
 
     @property
-    def client(self) -> SimpleNamespace:
-        """Applications commonly ask the client of their Redis channel for the length of a queue."""
-        return SimpleNamespace(llen=self._count_waiting)
+    def client(self) -> RedisClient:
+        return RedisClient(self.broker)
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any) -> None:
         if "task" in message["headers"]:
@@ -55,19 +52,27 @@ class Channel(memory.Channel):  # type: ignore[misc]
         raise _no_consumers(queue)
 
     def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:
-        declared = super().queue_declare(queue, **kwargs)
-        if passive:
-            return declared._replace(message_count=self._count_waiting(queue))
+        if queue.endswith(_MAILBOX):
+            return super().queue_declare(queue, **kwargs)
+        declared = Declared(self.connection.client.hostname, queue)
+        if passive:  # this only asks, so the count and its errors must not wait until they are read
+            _ = declared.message_count
         return declared
 
-    def queue_purge(self, queue: str, **kwargs: Any) -> None:
-        raise NotImplementedError(
-            f"purge is not supported; run `tiflow job cancel --all --no-running --label {QUEUE_LABEL}={queue}`"
-        )
+    def queue_purge(self, queue: str, **kwargs: Any) -> Any:
+        if queue.endswith(_MAILBOX):
+            return super().queue_purge(queue, **kwargs)
+        return purge(self.broker, queue)
 
-    def _count_waiting(self, queue: str) -> int:
-        jobs = self.broker.jobs({QUEUE_LABEL: queue}, ("waiting",))
-        return sum(1 for _ in islice(jobs, COUNTED_JOBS_MAX))
+    def queue_delete(self, queue: str, *args: Any, **kwargs: Any) -> None:
+        if not queue.endswith(_MAILBOX):
+            raise NotImplementedError(f"queue {queue} is only a label of jobs, and cannot be deleted; purge it")
+        super().queue_delete(queue, *args, **kwargs)
+
+    def _size(self, queue: str) -> Any:
+        if queue.endswith(_MAILBOX):
+            return super()._size(queue)
+        return length(self.broker, queue)
 
     def _publish_task(self, raw: dict[str, Any], exchange: str, routing_key: str) -> None:
         properties = {**raw["properties"], "delivery_info": {"exchange": exchange, "routing_key": routing_key}}

@@ -559,8 +559,10 @@ class ExecutorInfo(Struct, frozen=True):
     #: see
     dedicated_projects: tuple[str, ...] = ()
     dedicated_label: str = ""  #: name of the label that a task must select to run on the executor; "" if none
+    #: whether the executor has missed several heartbeats. A dead machine can stay connected until its lease ends
+    silent: bool = False
 
-    __added_fields__ = ("dedicated_projects", "dedicated_label")  # see `digests._record_values`
+    __added_fields__ = ("dedicated_projects", "dedicated_label", "silent")  # see `digests._record_values`
 
 
 class PeerInfo(Struct, frozen=True):

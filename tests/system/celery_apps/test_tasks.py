@@ -227,8 +227,8 @@ def test_find_and_terminate_a_running_task(shop):
     shop.settle()
     result = begin_blocked(shop, "terminated")
     inspect = shop.app.control.inspect(["celery@e1"])
-    task = {"id": result.id, "name": "shop.blocked", "hostname": "celery@e1"}
-    assert inspect.active() == {"celery@e1": [task]}
+    (task,) = inspect.active()["celery@e1"]
+    assert task.items() >= {"id": result.id, "name": "shop.blocked", "hostname": "celery@e1"}.items()
     assert inspect.query_task(result.id) == {"celery@e1": {result.id: ["active", task]}}
     assert inspect.query_task("other") == {"celery@e1": {}}
     result.revoke(terminate=True)
@@ -368,7 +368,5 @@ def test_what_cannot_work_raises(shop):
         shop.s("add", 1, 2).apply_async(exchange="all", routing_key="any")
     with pytest.raises(NotImplementedError, match="not pool_grow"):
         shop.app.control.pool_grow()
-    with pytest.raises(NotImplementedError, match="tiflow job cancel"):
-        shop.app.control.purge()
     with shop.app.connection() as connection, pytest.raises(NotImplementedError, match="cannot be consumed"):
         shop.app.amqp.TaskConsumer(connection).consume()

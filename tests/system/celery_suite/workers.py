@@ -1,7 +1,7 @@
 """The two ways to run the tasks of the suite. Like the suite's own worker, both run one task at a time.
 
 Each function sets TEST_BROKER, and provides the cleanup that follows a test: drop the waiting tasks, and wait for the
-running ones. The suite's own cleanup needs `purge`, which tiflow does not have.
+running ones. On tiflow, that includes the delayed tasks, which `purge` would spare.
 """
 
 import os

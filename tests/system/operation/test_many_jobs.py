@@ -35,6 +35,7 @@ from tiflow.rpc.api.apps import (
     GetCatalog,
     GetFunction,
     ListApps,
+    ListMessages,
     PauseApp,
     ResumeApp,
     RollbackApp,
@@ -251,6 +252,7 @@ def use_app(ask: Ask) -> None:
     ask(GetArguments("call"))
     ask(GetLongPreview("call"))
     ask(GetCatalog("shop"))
+    ask(ListMessages("shop"))
     ask(GetFunction("shop", "f"))
     ask(StartCall("shop/w", JsonArguments(b"[[], {}]"), "run", *token()))
     for request in (UpgradeJob("run"), CancelJob("run"), DeleteJob("run")):

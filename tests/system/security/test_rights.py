@@ -55,7 +55,7 @@ PATHS = {name: codec.path(kind) for name, kind in METHODS.items()} | {
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
-    "|ReadKeptLog|GetScheduleGrid|GetApp|GetCatalog|GetSignalTypes|GetFunction|ListApps"
+    "|ReadKeptLog|GetScheduleGrid|GetApp|GetCatalog|ListMessages|GetSignalTypes|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Backfill)"

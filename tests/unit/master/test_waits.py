@@ -12,6 +12,7 @@ from tiflow.master.leader import waiting_tasks
 from tiflow.master.leader.full_disks import AVOIDED_S, Refusals
 from tiflow.master.leader.gpu_deadlocks import INDIRECT_DEADLOCK_S
 from tiflow.master.leader.waiting_tasks import Waits
+from tiflow.rpc.api.jobs import UNKNOWN_JOB
 from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions import attempts, submissions
 from tiflow.sched.state.calls import CallRequest, Phase
@@ -112,6 +113,33 @@ def test_a_wait_above_the_limit_fails_unless_the_awaited_tasks_are_running():
     world.wait(second, first)
     with pytest.raises(ResourceExhausted, match="no slot is free"):
         world.wait(second, third)
+
+
+def test_a_task_that_waits_for_unknown_jobs_is_blocked_until_it_says_otherwise():
+    world = World()
+    task = CallingTask("here", world.start(), 0, 1)
+    world.waits.set_unknown_wait(task, is_waiting=True)
+    assert world.log_changes() == [1]
+
+    world.waits.set_unknown_wait(task, is_waiting=False)
+    assert world.log_changes() == [0]
+
+
+def test_a_wait_for_unknown_jobs_above_the_limit_fails_only_if_such_waits_hold_all_slots_for_a_while():
+    world = World(slots=2, blocked_max=0)
+    *parents, last = [world.start() for _ in range(4)]
+
+    def keep_waiting(duration_s: float, *uids: int) -> None:
+        for _ in range(int(duration_s)):
+            for uid in uids:
+                world.wait(uid, UNKNOWN_JOB)
+            world.log_changes(1)
+
+    keep_waiting(1, *parents[:2])
+    keep_waiting(2 * waiting_tasks.DEADLOCK_S, *parents)  # the last task may be what they wait for
+    keep_waiting(waiting_tasks.DEADLOCK_S, *parents, last)
+    with pytest.raises(ResourceExhausted, match="no slot is free"):
+        keep_waiting(2, *parents, last)
 
 
 def test_a_task_cannot_wait_for_a_call_that_needs_its_own_limit():

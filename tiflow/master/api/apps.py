@@ -14,16 +14,20 @@ from tiflow.master.views.apps import functions as views
 from tiflow.master.views.apps import versions as app_views
 from tiflow.master.views.apps.deploy_warnings import deploy_warnings
 from tiflow.master.views.apps.versions import app_info, changes, function_info, running_calls
+from tiflow.master.views.celery_queues import has_id, listed_message, stage_of
 from tiflow.master.work import apps, payloads
 from tiflow.master.work.apps import AdmittedVersion, find_app
 from tiflow.master.work.named_calls import find_function
 from tiflow.rpc.api.apps import (
+    LISTED_MESSAGES_MAX,
     DeleteApp,
     DeployApp,
     GetApp,
     GetCatalog,
     GetFunction,
     ListApps,
+    ListMessages,
+    MessageList,
     PauseApp,
     ResumeApp,
     RollbackApp,
@@ -34,11 +38,12 @@ from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
+from tiflow.spec.deployed.apps import ID_LABEL
 from tiflow.spec.model import TOKEN_CHARS_MAX
 from tiflow.spec.rules import Length
 from tiflow.views.apps import AppInfo, Comparison, Deployment, FunctionDetails, FunctionError, FunctionInfo, Last
-from tiflow.views.job_filter import JobFilter
-from tiflow.views.records import JobInfo
+from tiflow.views.job_filter import STATES, JobFilter
+from tiflow.views.records import ENDED, JobInfo
 
 #: How many failed jobs one request groups by their errors, how many of them it reads from the archive, and how many
 #: failed calls it takes from them. A bulk action accepts the same number of jobs.
@@ -155,6 +160,28 @@ class AppService:
         state = await self._context.read()
         app = find_app(state, request.name)
         return payloads.code_of(state.releases[app.name, app.versions[0]]).catalog
+
+    async def list_messages(self, request: ListMessages, caller: Caller) -> MessageList:
+        context = self._context
+        await context.job_index.catch_up()
+        app = find_app(await context.read(), request.name)
+        total, uids = self._find_messages(replace(request, name=app.name))
+        messages = []
+        async for uid in in_slices(uids):
+            job = context.state.calls.get(uid)
+            if job is not None and stage_of(job) == request.stage:  # it may have moved on since an earlier slice
+                messages.append(listed_message(context.state, job))
+        return MessageList(total, tuple(messages))
+
+    def _find_messages(self, request: ListMessages) -> tuple[int, list[int]]:
+        """Return the number of messages that match, and the uids to list."""
+        state, index = self._context.state, self._context.job_index
+        if not request.celery_id:
+            return index.celery_queues().first(request.name, request.stage, request.queue, request.limit)
+        wanted = JobFilter(label=(f"{ID_LABEL}={request.celery_id}",))
+        candidates = index.newest(wanted, set(STATES) - set(ENDED), 0, LISTED_MESSAGES_MAX)
+        uids = [uid for uid in candidates if has_id(state.calls[uid], request)]
+        return len(uids), uids[: request.limit]
 
     async def get_function(self, request: GetFunction, caller: Caller) -> FunctionDetails:
         state = await self._context.read()

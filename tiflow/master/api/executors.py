@@ -19,6 +19,8 @@ from tiflow.views.records import (
     ExecutorInfo,
 )
 
+SILENT_BEATS = 4  #: see `ExecutorInfo.silent`. Health checks read it, so one late heartbeat must not count
+
 
 class ExecutorService:
     def __init__(self, context: Context, activity: Activity) -> None:
@@ -34,18 +36,20 @@ class ExecutorService:
         if leader:
             sessions, now_ms = leader.sessions, self._proposer.now_ms()
             ages_ms, census = leader.leases.ages_ms(), leader.blobs.census
+            silent_ms = SILENT_BEATS * (1_000 * leader.leases.keepalive_s + leader.leases.stretch_ms)
             reserved = reserved_rooms(
                 state, leader.conditions.reservations, caller.principal, self._proposer.wall_ms()
             )
         else:
             sessions, now_ms = {}, state.clock.now_ms
-            ages_ms, census, reserved = {}, None, {}
+            ages_ms, silent_ms, census, reserved = {}, 0, None, {}
         return [
             replace(
                 _with_blobs(
                     executor_info(state, executor, sessions.get(executor.uid), now_ms, caller.principal), leader
                 ),
                 lease_age_ms=ages_ms.get(executor.uid),
+                silent=ages_ms.get(executor.uid, 0) > silent_ms,
                 failed_last_hour=failed[executor.uid],
                 data_bytes=census.holder_bytes(executor.uid) if census and executor.uid in sessions else None,
                 reservations=tuple(reserved.get(executor.uid, ())) if leader else None,

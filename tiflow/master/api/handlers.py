@@ -146,6 +146,7 @@ class Services:
             apps.RollbackApp: self.apps.rollback_app,
             apps.GetApp: self.apps.get_app,
             apps.GetCatalog: self.apps.get_catalog,
+            apps.ListMessages: self.apps.list_messages,
             apps.GetFunction: self.apps.get_function,
             apps.ListApps: self.apps.list_apps,
             apps.PauseApp: self.apps.pause_app,

@@ -39,6 +39,7 @@ from tiflow.master.work.input_jobs import find_sources
 from tiflow.master.work.outcomes import plain_result
 from tiflow.rpc.api.jobs import (
     ENDED_JOBS_MAX,
+    UNKNOWN_JOB,
     CancelJob,
     CheckJob,
     CloneJob,
@@ -274,6 +275,8 @@ class JobService:
             return None
 
         def has_ended(uid: int) -> bool:
+            if uid == UNKNOWN_JOB:
+                return request.waiter is None
             job = visible(uid)
             return job is None or job.outcome is not None
 
@@ -281,6 +284,8 @@ class JobService:
         for uid in filter(visible, request.uids):
             self._check_can_wait(request.waiter, uid)
             context.record_wait(request.waiter, uid)
+        if request.waiter is not None:
+            context.leader.waits.set_unknown_wait(request.waiter, is_waiting=UNKNOWN_JOB in request.uids)
         await context.leader.watchers.until_any(request.uids, has_ended, request.wait_ms / 1_000)
         state = await context.read(start)
         ended = {uid: visible(uid) for uid in islice(filter(has_ended, request.uids), ENDED_JOBS_MAX)}

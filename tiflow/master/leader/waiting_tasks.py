@@ -5,6 +5,9 @@ and the job has unfinished tasks, the waiting task is blocked: it holds no slot,
 run. Only the result is logged (`Lease.blocked`). A new leader keeps tasks blocked until clients have had time to
 contact it.
 
+A task may also wait for jobs that it cannot name, as a Celery task does at its result backend. Its client then
+follows UNKNOWN_JOB, which always has unfinished tasks, and tells the leader when the wait is over.
+
 A task is *stalled* while it holds a value for which there is no room. It is blocked, too, so that other projects can
 use its slot.
 """
@@ -14,6 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import NamedTuple, NoReturn
 
 import structlog
@@ -23,6 +27,7 @@ from tiflow.errors import NoSpace, ResourceExhausted
 from tiflow.master.leader.gpu_deadlocks import GpuDeadlocks, queued_calls
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.work.locations import location_of, running_call
+from tiflow.rpc.api.jobs import UNKNOWN_JOB
 from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions import attempts, limits
 from tiflow.sched.actions.busy import held_workflows
@@ -36,6 +41,9 @@ STALL_TTL_S = 15.0  #: the same for a stalled task, from the end of its pause
 STALL_PAUSE_S_MIN, STALL_PAUSE_S_MAX = 1.0, 10.0  #: the pause between two tries of a stalled task
 BLOCK_DELAY_S = 0.05  #: a task must wait this long before it is blocked, in seconds
 BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
+#: How long all slots must be held by tasks that cannot be blocked before a wait for UNKNOWN_JOB fails, in seconds.
+#: A blocked task whose result has arrived needs some time to notice that, and to make room.
+DEADLOCK_S = 15.0
 
 log = structlog.get_logger()
 
@@ -77,6 +85,7 @@ class Waits:
         self._waits: dict[tuple[CallingTask, int], _Wait] = {}  #: by the task and the uid of the awaited job
         self._stalls: dict[tuple[int, int], _Stall] = {}  #: by fence and index
         self._added = asyncio.Event()
+        self._deadlock_at_s = inf  #: see `_is_deadlocked`
         self._blocked: set[int] = set()  #: the fences of all leases that may have blocked items
         for fence, uid in term.state.index.fences.items():
             lease = term.state.calls[uid].lease
@@ -153,6 +162,13 @@ class Waits:
         if caller.lease.seat.devices:
             self._gpus.check(state, caller, self._awaited(), now_s)
 
+    def set_unknown_wait(self, task: CallingTask, *, is_waiting: bool) -> None:
+        """Record whether a task waits for UNKNOWN_JOB. Raises the errors of `record_wait`."""
+        if is_waiting:
+            self.record_wait(task, UNKNOWN_JOB)
+        else:
+            self._waits.pop((task, UNKNOWN_JOB), None)
+
     def _awaited(self) -> dict[int, set[int]]:
         """Return the uids of the jobs that tasks wait for, by the fence of the task."""
         found: defaultdict[int, set[int]] = defaultdict(set)
@@ -207,9 +223,24 @@ class Waits:
             if (items, is_stalled) != (lease.blocked, lease.is_stalled):
                 changes.append(Blocking(call.uid, fence, items, is_stalled))
 
-        for (_, job_uid), wait in self._waits.items():  # a job whose tasks are all running will end anyway
-            wait.is_refused = wait.fence in refused and _has_tasks_without_lease(state, job_uid)
+        is_deadlocked = self._is_deadlocked(len(refused), now_s)
+        for (_, job_uid), wait in self._waits.items():
+            if job_uid == UNKNOWN_JOB:
+                wait.is_refused = wait.fence in refused and is_deadlocked
+            else:  # a job whose tasks are all running will end anyway
+                wait.is_refused = wait.fence in refused and _has_tasks_without_lease(state, job_uid)
         return changes
+
+    def _is_deadlocked(self, refused: int, now_s: float) -> bool:
+        """Whether `refused` tasks, which wait but cannot be blocked, have held all slots for DEADLOCK_S.
+
+        An unknown job may be running in any other slot, so no smaller number shows that a wait cannot end.
+        """
+        if not refused or refused < _total_slots(self._term.state):
+            self._deadlock_at_s = inf
+        else:
+            self._deadlock_at_s = min(self._deadlock_at_s, now_s + DEADLOCK_S)
+        return now_s >= self._deadlock_at_s
 
     def _waiting_items(self, now_s: float) -> tuple[dict[int, int], set[int]]:
         """Forget the waits that are over. Return the items to block by fence, and the fences of stalled tasks."""
@@ -237,8 +268,14 @@ def _is_running(state: State, fence: int, bit: int) -> bool:
     return call is not None and call.lease is not None and bool(call.lease.left & bit)
 
 
+def _total_slots(state: State) -> int:
+    return sum(state.executors[uid].slots for uid in state.index.executors.values())
+
+
 def _has_unfinished_tasks(state: State, uid: int) -> bool:
     """Whether a job has unfinished tasks. The submissions of a client may have none for a while."""
+    if uid == UNKNOWN_JOB:
+        return True
     job = state.calls.get(uid)
     if job is None or job.outcome is not None:
         return False

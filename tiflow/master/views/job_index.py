@@ -10,6 +10,7 @@ from msgspec import Struct, msgpack
 
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.master.views.celery_queues import CeleryQueues
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.job_properties import Change, JobProperties, update_sets
 from tiflow.master.views.jobs import job_state, job_type
@@ -77,6 +78,7 @@ class JobIndex:
         #: rows. No set is empty.
         self._uids: dict[_Key, SortedSet[int]] = {}
         self._properties = JobProperties()
+        self._queues = CeleryQueues()
         #: The workflows and maps that are indexed as "running" or "retrying". Their calls can change that state.
         self._active_states: dict[int, str] = {}
         self._notifications: set[int] = set()
@@ -172,6 +174,8 @@ class JobIndex:
         add_to(self._app_jobs.setdefault(app, {}), job.version, sign)
         if not self._app_jobs[app]:
             del self._app_jobs[app]
+        if request.overrides is not None and request.overrides.values.labels:
+            self._queues.count(job, sign)
         if job.version and job.kind is Kind.WORKFLOW:
             update_sets(self._workflows, [((app, job.version), job.uid, sign)])
         if job.version or job.owner or request.cause is not None:
@@ -247,6 +251,11 @@ class JobIndex:
             if phase is Phase.DELAYED:
                 due[project] -= count
         return +due
+
+    def celery_queues(self) -> CeleryQueues:
+        """Return the queues, which are valid until the next entry is applied."""
+        self._index()
+        return self._queues
 
     def jobs_of_app(self, app: str) -> Counter[str]:
         """Return the number of unfinished jobs by version. The jobs under "" will get the current version."""

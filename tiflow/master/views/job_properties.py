@@ -9,7 +9,7 @@ from tiflow.master.work import payloads
 from tiflow.meta import job_terms
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.loads import add_to
-from tiflow.sched.state.sorted_set import SortedSet
+from tiflow.sched.state.sorted_set import SortedSet, Value
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Python, TaskSpec
 from tiflow.views.job_filter import JobFilter
@@ -68,7 +68,7 @@ class JobProperties:
         return found
 
 
-def update_sets(sets: dict[Key, SortedSet[int]], changes: Iterable[tuple[Key, int, int]]) -> None:
+def update_sets(sets: dict[Key, SortedSet[Value]], changes: Iterable[tuple[Key, Value, int]]) -> None:
     """Apply changes, each of which has the key of a set, a uid, and a sign. An empty set is deleted."""
     for key, uid, sign in changes:
         uids = sets.get(key)

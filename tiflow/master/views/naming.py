@@ -81,6 +81,8 @@ def with_keys(request: Any, caller: Caller) -> Any:
         return _with(request, right.project, _own_project(caller.principal, attrgetter(right.project)(request)))
     if type(request) is WatchEvents:
         return _with(request, "job", names.resolve(request.job, current))
+    if type(request) is ChangeJobs:
+        request = _with(request, "queued_for", names.resolve(request.queued_for, current))
     if type(request) in (ListJobs, ChangeJobs):
         if len(request.filter.project) == 1:
             (current,) = request.filter.project

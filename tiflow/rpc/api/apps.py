@@ -1,10 +1,21 @@
 """Requests that deploy, inspect and manage apps."""
 
+from typing import Annotated, Literal, TypeAlias
+
+from msgspec import Meta, Struct
+
 from tiflow.rpc.api.request import SAFE, SAFE_DELETE, Count, Request, Text
 from tiflow.security.principal import SUBMITTER, VIEWER
 from tiflow.security.rights import Right
 from tiflow.spec.deployed.apps import AppVersion, Commit
+from tiflow.spec.model import Millis
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
+
+LISTED_MESSAGES_MAX = 10_000  #: in a reply to `ListMessages`: about 1.5 MB
+
+#: Where a Celery message is, in Celery's terms. It is "scheduled" during its delay, "queued" until an executor
+#: receives it, "reserved" while it is prefetched, and "active" while it has a slot.
+Stage: TypeAlias = Literal["scheduled", "queued", "reserved", "active"]
 
 
 class DeployApp(Request[Deployment], frozen=True):
@@ -74,6 +85,31 @@ class GetCatalog(Request[bytes], frozen=True):
     right = Right(VIEWER, app="name")
     reads = True
     name: Text  #: name of the app
+
+
+class ListedMessage(Struct, frozen=True, array_like=True, gc=False):
+    function: str  #: without the name of the app
+    labels: dict[str, str]
+    due_at_ms: Millis  #: the end of its delay, or else the time at which it was sent
+    executor: str  #: the name of the executor that has it; "" if none does
+    slot_at_ms: Millis | None  #: when it received its slot
+
+
+class MessageList(Struct, frozen=True):
+    total: int  #: includes the messages beyond the limit
+    messages: tuple[ListedMessage, ...]
+
+
+class ListMessages(Request[MessageList], frozen=True):
+    """Count the Celery messages of an app, and list those that are due first. A count takes constant time."""
+
+    right = Right(VIEWER, app="name")
+    reads = True
+    name: Text  #: name of the app
+    stage: Stage = "queued"
+    queue: Text | None = None  #: None: all queues
+    limit: Annotated[int, Meta(ge=0, le=LISTED_MESSAGES_MAX)] = 0
+    celery_id: Text = ""  #: only the messages with this id, in any queue
 
 
 class ListApps(Request[tuple[AppInfo, ...]], frozen=True):

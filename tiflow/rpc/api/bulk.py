@@ -21,3 +21,4 @@ class ChangeJobs(Request[BulkSlice], frozen=True):
     force: bool = False  #: see `CancelJob`
     running: bool = True  #: see `CancelJob`
     same_version: bool = False  #: see `RetryJob`
+    queued_for: Text = ""  #: the name of an app, to cancel only its calls in the `Stage` "queued"

@@ -14,6 +14,7 @@ from tiflow.views.records import EventPage, JobInfo, JobPage, JobStory, JobUpdat
 WAITED_JOBS_MAX = 2_000
 ENDED_JOBS_MAX = 200  #: in a reply to `WaitJobs`
 NO_ROWS = 1 << 53  #: the `from_row` of a watch that needs no rows
+UNKNOWN_JOB = 1 << 53  #: in `WaitJobs`, the uid that stands for jobs which the waiting task cannot name
 
 
 class CloneJob(Request[JobInfo], frozen=True):
@@ -117,6 +118,9 @@ class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
     """Wait up to `wait_ms` until one of the jobs has ended, and return some of the ended jobs.
 
     A job that is archived, deleted or in another project counts as ended, and only its `uid` is returned.
+
+    With a `waiter`, UNKNOWN_JOB never ends, and the task waits for it until the task sends a request without it.
+    Masters of 0.2 take that uid for a deleted job, so the task keeps its slot there.
     """
 
     right = Right(VIEWER, is_filtered=True)

@@ -8,8 +8,9 @@ import time
 from contextlib import suppress
 
 import redis
-from celery import Celery, Task, signals
+from celery import Celery, Task, group, signals
 from celery.exceptions import Reject, SoftTimeLimitExceeded
+from celery.result import allow_join_result
 from celery.schedules import crontab
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -133,6 +134,19 @@ def blocked(gate):
     except SoftTimeLimitExceeded:
         return "soft"
     return gate
+
+
+@app.task
+def waiter(how, gate):
+    """Wait for a chain whose first task is retried, and then for a gate."""
+    steps = flaky.si(f"{gate}-tries") | record.s(f"{gate}-steps")
+    with allow_join_result():
+        if how == "get":
+            value = steps.delay().get()
+        else:
+            value, _ = getattr(group(steps, add.s(1, 2)).delay(), how)()
+    blocked(gate)
+    return value
 
 
 @app.task

@@ -3,6 +3,7 @@
 from typing import Final
 
 from tiflow.master.api.job_list import JobMatcher
+from tiflow.master.views.celery_queues import app_of, stage_of
 from tiflow.master.views.jobs import job_state
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.sched.actions.repairs.run_now import can_run_now
@@ -30,6 +31,7 @@ class Selection:
         self.filter = request.filter
         self.cutoff = request.cutoff
         self._action = request.action
+        self._queued_for = request.queued_for
         self._matcher = JobMatcher(request.filter)
         self._named = selected_states(request.action, request.filter.state, force=request.force)
         self.states = set(self._named)
@@ -45,6 +47,8 @@ class Selection:
     def has_state(self, state: State, job: Call) -> bool:
         """Check the part of `includes` that can change between the search and the log entry."""
         if self._action == "run_now" and not can_run_now(state, job):
+            return False
+        if self._queued_for and (app_of(job) != self._queued_for or stage_of(job) != "queued"):
             return False
         return self._state_at_cutoff(state, job) in self._named and not self._is_late(job.ended_at_ms)
 

@@ -86,6 +86,7 @@ def _check_options(request: ChangeJobs) -> None:
         ("reason", bool(request.reason), ("cancel", "pause", "resume")),
         ("force", request.force, ("cancel",)),
         ("running", not request.running, ("cancel",)),
+        ("queued_for", bool(request.queued_for), ("cancel",)),
         ("same_version", request.same_version, ("retry",)),
     ):
         if is_given and request.action not in actions:

@@ -1,0 +1,116 @@
+"""Answers questions about the messages of an app from the masters' index, and purges queues.
+
+As with a broker whose workers are running, a queue contains the messages that are due and that no worker has
+received. Every sender imports this module, so it imports what only monitoring needs on demand.
+"""
+
+import json
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Any
+
+from kombu.utils.encoding import bytes_to_str
+
+from tiflow.celery.broker import Broker, broker_for
+from tiflow.celery.catalog import function_name
+from tiflow.celery.messages import ID_LABEL, QUEUE_LABEL
+from tiflow.errors import FailedPrecondition
+from tiflow.rpc.api.apps import LISTED_MESSAGES_MAX, ListedMessage, ListMessages, MessageList, Stage
+
+
+def length(broker: Broker, queue: str) -> int:
+    return _queued(broker, queue, 0).total
+
+
+def _queued(broker: Broker, queue: str, limit: int) -> MessageList:
+    return _ask(broker, ListMessages(broker.app, "queued", queue, limit))
+
+
+def all_messages(broker: Broker, stage: Stage, celery_id: str = "") -> tuple[ListedMessage, ...]:
+    """Return the messages of all queues in a stage, or those with an id. Raises FailedPrecondition for too many."""
+    found = _ask(broker, ListMessages(broker.app, stage, limit=LISTED_MESSAGES_MAX, celery_id=celery_id))
+    if found.total > LISTED_MESSAGES_MAX:
+        raise FailedPrecondition(
+            f"app {broker.app} has {found.total:,} {stage} tasks, and `inspect` lists at most "
+            f"{LISTED_MESSAGES_MAX:,}; use `tiflow job list` instead"
+        )
+    return found.messages
+
+
+def _ask(broker: Broker, request: ListMessages) -> MessageList:
+    broker.client._masters.refuse_in_outage()  # a page that asks for many queues must not wait for each of them
+    return broker.client._masters.call(request)
+
+
+def task_name(broker: Broker, message: ListedMessage) -> str:
+    tasks = broker.catalog().tasks
+    if message.function in tasks:
+        return message.function
+    return next((name for name in tasks if function_name(name) == message.function), message.function)
+
+
+def purge(broker: Broker, queue: str) -> int:
+    """Cancel the messages that `length` counts, and return their number. Later messages are spared."""
+    from tiflow.client.admin import bulk
+    from tiflow.rpc.api.bulk import ChangeJobs
+    from tiflow.views.job_filter import JobFilter
+
+    wanted = JobFilter(label=(f"{QUEUE_LABEL}={queue}",))
+    request = ChangeJobs("cancel", wanted, reason="purged through Celery", queued_for=broker.app)
+    count = 0
+    for answer in bulk.slices(broker.client, request, progress=False):
+        count += len(answer.jobs)
+        if answer.errors:
+            refused = answer.errors[0]
+            raise FailedPrecondition(f"purge ended after {count:,} tasks at job {refused.id}: {refused.message}")
+    return count
+
+
+class Declared:
+    """The answer to `queue_declare`, which acts like kombu's named tuple.
+
+    Every sender declares its queues and ignores the answer, so each number is fetched when it is first read.
+    """
+
+    def __init__(self, url: str, queue: str) -> None:
+        self._url = url
+        self.queue = queue
+
+    @cached_property
+    def message_count(self) -> int:
+        return length(broker_for(self._url), self.queue)
+
+    @cached_property
+    def consumer_count(self) -> int:
+        from tiflow.celery import nodes
+
+        broker = broker_for(self._url)
+        return sum(nodes.takes_queue(broker, executor, self.queue) for executor in nodes.live_executors(broker))
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter((self.queue, self.message_count, self.consumer_count))
+
+    def __getitem__(self, index: int | slice) -> Any:
+        return tuple(self)[index]
+
+    def __len__(self) -> int:
+        return 3
+
+
+class RedisClient:
+    """The commands with which applications ask the client of their Redis channel about a queue."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+
+    def llen(self, name: str | bytes) -> int:
+        return length(self._broker, bytes_to_str(name))
+
+    def lindex(self, name: str | bytes, index: int) -> bytes | None:
+        """Describe the message that has waited longest. `created` is the Unix time at which it became due."""
+        if index != -1:
+            raise NotImplementedError(f"lindex: index = {index} is not supported; use -1, or `tiflow job list`")
+        for message in _queued(self._broker, bytes_to_str(name), 1).messages:
+            headers = {"id": message.labels.get(ID_LABEL), "task": task_name(self._broker, message)}
+            return json.dumps({"headers": headers, "created": message.due_at_ms / 1_000}).encode()
+        return None
