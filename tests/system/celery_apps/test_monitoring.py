@@ -194,7 +194,7 @@ def test_a_dead_executor_does_not_answer_although_its_lease_lasts(one_slot, shop
         try:
             eventually(lambda: not ping(), WAIT_S)
             assert ping(own_node) == []
-            assert [executor.state for executor in shop.client.admin.executors()] == ["alive"]
+            assert [(one.state, one.silent) for one in shop.client.admin.executors()] == [("alive", True)]
         finally:
             one_slot.resume("e1")
     eventually(ping, WAIT_S)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
-from celery.backends.asynchronous import AsyncBackendMixin
+from celery.backends.asynchronous import AsyncBackendMixin, Drainer
 from celery.backends.base import SyncBackendMixin
 
 from tiflow.celery import waits
@@ -58,7 +58,8 @@ def masters(monkeypatch: pytest.MonkeyPatch) -> Masters:
 
 
 @pytest.fixture(params=["cache+memory://", "rpc://"])
-def app(request: pytest.FixtureRequest) -> Iterator[Celery]:
+def app(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
+    monkeypatch.setattr(Drainer, "wait_for", lambda _, promise, wait, timeout: wait(timeout=0.001))  # instead of 1 s
     with Celery(broker="memory://", backend=request.param, set_as_current=False, fixups=[]) as app:
         app.conf.broker_transport_options = {"polling_interval": 0.001}
         yield app
