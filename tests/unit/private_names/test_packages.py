@@ -198,6 +198,14 @@ def test_the_threads_of_sentry_and_opentelemetry_do_not_prevent_forks(run_script
     """)
 
 
+def test_a_channel_of_kombu_counts_its_queue_with_size():
+    from kombu import Connection
+
+    with Connection("memory://") as connection, connection.SimpleQueue("counted") as queue:
+        queue.put("message")
+        assert connection.default_channel._size("counted") == queue.clear() == 1
+
+
 def test_a_message_from_our_transport_runs_through_the_tracer_of_celery(run_script):
     output = run_script("""
         from unittest.mock import patch
