@@ -11,7 +11,7 @@ from tiflow.base.threads import OwnThread
 from tiflow.client.threads import OnDemandThreads, fail, resolve
 from tiflow.python import running
 from tiflow.python.future import JobFuture
-from tiflow.rpc.api.jobs import UNKNOWN_JOB, WAITED_JOBS_MAX, GetResults, WaitJobs
+from tiflow.rpc.api.jobs import WAITED_JOBS_MAX, GetResults, WaitJobs
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.request_timeouts import Wait
@@ -54,8 +54,7 @@ class JobWaiter:
         return future
 
     def _run(self) -> None:
-        request = None
-        while request := self._next_request(request):
+        while request := self._next_request():
             with self._lock:
                 asked = [future for uid in request.uids for future in self._waits[uid]]
             try:
@@ -84,7 +83,7 @@ class JobWaiter:
             return {}
         return self._masters.call(GetResults(uids), wait=Wait(is_wanted=self._is_awaited))
 
-    def _next_request(self, previous: WaitJobs | None) -> WaitJobs | None:
+    def _next_request(self) -> WaitJobs | None:
         """Drop the canceled futures, and return the request for the rest, or None if the thread can exit."""
         task, waiter = own_task(), None
         with self._lock:
@@ -96,8 +95,6 @@ class JobWaiter:
                     uids.append(uid)
                 if any(wait.task == task for wait in waits.values()):  # not a later task of this worker process
                     waiter = task
-            if not self._waits and previous is not None and UNKNOWN_JOB in previous.uids:
-                return WaitJobs((), 0, previous.waiter)  # the leader cannot see the end of this wait by itself
             if not self._waits:
                 self._thread = None
                 return None

@@ -92,8 +92,14 @@ def test_a_task_takes_its_slot_again_after_its_wait(shop):
     eventually(lambda: shop.notes("afterwards-begun"), WAIT_S)
 
     def is_slot_taken():
-        (job,) = shop.jobs(shop.s("add", 1, 2).delay())
-        return "slot" in " ".join(job.waiting)
+        probe = shop.s("add", 1, 2).delay()
+        return eventually(lambda: fate_of(probe), WAIT_S) == "waits"
+
+    def fate_of(probe):
+        (job,) = shop.jobs(probe)
+        if any(reason.waits_for == "a free slot" for reason in job.explanations):
+            return "waits"
+        return job.ended
 
     eventually(is_slot_taken, WAIT_S)
     shop.redis.set("afterwards", 1)
@@ -120,8 +126,8 @@ def test_each_way_to_ask_counts_the_due_tasks_of_one_queue_and_purge_cancels_the
         assert oldest["headers"] == {"id": due[0].id, "task": "shop.add"}
         assert oldest["created"] == pytest.approx(sent_at_s, abs=WAIT_S)
 
-        assert shop.app.control.purge() == 3
         assert (channel.queue_purge("video"), channel.queue_purge("video")) == (1, 0)
+        assert shop.app.control.purge() == 3
         assert (channel.client.llen("celery"), channel.client.lindex("celery", -1)) == (0, None)
         assert [shop.jobs(result)[0].state for result in (running, later)] == ["running", "waiting"]
     later.revoke()

@@ -23,28 +23,25 @@ WAIT_S = 60
 
 
 class Masters:
-    """Holds each request for UNKNOWN_JOB open until the test provides its answer."""
+    """Holds each request open until the test provides its answer."""
 
     def __init__(self) -> None:
-        self.requests: SimpleQueue[WaitJobs] = SimpleQueue()
+        self.requests: list[tuple[tuple[int, ...], CallingTask | None]] = []
         self.answers: SimpleQueue[Any] = SimpleQueue()
         self.was_asked = threading.Event()
 
     def call(self, request: WaitJobs, **_: object) -> Any:
-        self.requests.put(request)
+        self.requests.append((request.uids, request.waiter))
+        self.thread = threading.current_thread()
         self.was_asked.set()
-        answer = self.answers.get(timeout=WAIT_S) if request.uids else ()
+        answer = self.answers.get(timeout=WAIT_S)
         if isinstance(answer, Exception):
             raise answer
         return answer
 
-    def next_request(self) -> tuple[tuple[int, ...], CallingTask | None]:
-        request = self.requests.get(timeout=WAIT_S)
-        return request.uids, request.waiter
-
 
 @pytest.fixture
-def masters(monkeypatch: pytest.MonkeyPatch) -> Masters:
+def masters(monkeypatch: pytest.MonkeyPatch) -> Iterator[Masters]:
     masters: Any = Masters()
     broker = SimpleNamespace(client=SimpleNamespace(_job_waiter=JobWaiter(masters)))
     monkeypatch.setattr(waits, "broker_for", lambda _: broker)
@@ -54,7 +51,8 @@ def masters(monkeypatch: pytest.MonkeyPatch) -> Masters:
         for name in ("wait_for_pending", "iter_native"):
             monkeypatch.setattr(mixin, name, getattr(mixin, name))  # so that the end of the test restores it
     waits.install("tiflow://shop")
-    return masters
+    yield masters
+    masters.answers.put(())  # a request may still be open
 
 
 @pytest.fixture(params=["cache+memory://", "rpc://"])
@@ -81,8 +79,9 @@ def test_each_kind_of_backend_follows_the_unknown_job_only_while_it_blocks(app, 
     assert join(app, masters, request.node.name) == [42]
 
     masters.answers.put(())
-    assert masters.next_request() == ((UNKNOWN_JOB,), TASK)
-    assert masters.next_request() == ((), TASK)
+    masters.thread.join(WAIT_S)
+    assert masters.requests == [((UNKNOWN_JOB,), TASK)]
+    assert not masters.thread.is_alive()
 
 
 @pytest.mark.parametrize("answer", [(JobInfo(uid=UNKNOWN_JOB),), PermissionDenied()], ids=["release-0.2", "error"])

@@ -115,14 +115,15 @@ def test_a_wait_above_the_limit_fails_unless_the_awaited_tasks_are_running():
         world.wait(second, third)
 
 
-def test_a_task_that_waits_for_unknown_jobs_is_blocked_until_it_says_otherwise():
+def test_a_task_that_waits_for_unknown_jobs_is_blocked_while_it_repeats_its_request():
     world = World()
     task = CallingTask("here", world.start(), 0, 1)
-    world.waits.set_unknown_wait(task, is_waiting=True)
-    assert world.log_changes() == [1]
+    world.waits.record_unknown_wait(task, 0.25)
+    assert world.log_changes(0.25) == [], "the result may have been ready"
 
-    world.waits.set_unknown_wait(task, is_waiting=False)
-    assert world.log_changes() == [0]
+    world.waits.record_unknown_wait(task, 0.25)
+    assert world.log_changes(0.25) == [1]
+    assert world.log_changes(waiting_tasks.UNKNOWN_TTL_S) == [0]
 
 
 def test_a_wait_for_unknown_jobs_above_the_limit_fails_only_if_such_waits_hold_all_slots_for_a_while():
@@ -135,11 +136,11 @@ def test_a_wait_for_unknown_jobs_above_the_limit_fails_only_if_such_waits_hold_a
                 world.wait(uid, UNKNOWN_JOB)
             world.log_changes(1)
 
-    keep_waiting(1, *parents[:2])
+    keep_waiting(2, *parents[:2])
     keep_waiting(2 * waiting_tasks.DEADLOCK_S, *parents)  # the last task may be what they wait for
     keep_waiting(waiting_tasks.DEADLOCK_S, *parents, last)
     with pytest.raises(ResourceExhausted, match="no slot is free"):
-        keep_waiting(2, *parents, last)
+        keep_waiting(3, *parents, last)
 
 
 def test_a_task_cannot_wait_for_a_call_that_needs_its_own_limit():

@@ -284,8 +284,8 @@ class JobService:
         for uid in filter(visible, request.uids):
             self._check_can_wait(request.waiter, uid)
             context.record_wait(request.waiter, uid)
-        if request.waiter is not None:
-            context.leader.waits.set_unknown_wait(request.waiter, is_waiting=UNKNOWN_JOB in request.uids)
+        if request.waiter is not None and UNKNOWN_JOB in request.uids:
+            context.leader.waits.record_unknown_wait(request.waiter, request.wait_ms / 1_000)
         await context.leader.watchers.until_any(request.uids, has_ended, request.wait_ms / 1_000)
         state = await context.read(start)
         ended = {uid: visible(uid) for uid in islice(filter(has_ended, request.uids), ENDED_JOBS_MAX)}

@@ -6,7 +6,7 @@ run. Only the result is logged (`Lease.blocked`). A new leader keeps tasks block
 contact it.
 
 A task may also wait for jobs that it cannot name, as a Celery task does at its result backend. Its client then
-follows UNKNOWN_JOB, which always has unfinished tasks, and tells the leader when the wait is over.
+follows UNKNOWN_JOB, and only the client's silence shows that the wait is over.
 
 A task is *stalled* while it holds a value for which there is no room. It is blocked, too, so that other projects can
 use its slot.
@@ -38,6 +38,7 @@ from tiflow.sched.state.state import State
 #: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
 WAIT_TTL_S = 7.0
 STALL_TTL_S = 15.0  #: the same for a stalled task, from the end of its pause
+UNKNOWN_TTL_S = 0.5  #: the same for a wait for UNKNOWN_JOB, from the end of its request
 STALL_PAUSE_S_MIN, STALL_PAUSE_S_MAX = 1.0, 10.0  #: the pause between two tries of a stalled task
 BLOCK_DELAY_S = 0.05  #: a task must wait this long before it is blocked, in seconds
 BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
@@ -53,6 +54,7 @@ class _Wait(Struct):
     bit: int  #: the task among the items of its lease
     until_s: float
     idle_s: float  #: when the awaited job was last seen without unfinished tasks
+    renewed_s: float = -inf  #: when the client last repeated its request
     is_refused: bool = False  #: whether the task cannot give up its slot, although the job may need that slot
 
 
@@ -134,7 +136,7 @@ class Waits:
             return None
         return call
 
-    def record_wait(self, task: CallingTask, job_uid: int) -> None:
+    def record_wait(self, task: CallingTask, job_uid: int, ttl_s: float = WAIT_TTL_S) -> None:
         """Record that a client in `task` follows a job.
 
         Raises:
@@ -147,11 +149,11 @@ class Waits:
         wait = self._waits.get((task, job_uid))
         if wait is None or wait.fence != caller.lease.fence:
             bit = 1 << (task.index - location_of(state, caller).index)
-            self._waits[task, job_uid] = _Wait(caller.lease.fence, bit, now_s + WAIT_TTL_S, now_s)
+            self._waits[task, job_uid] = _Wait(caller.lease.fence, bit, now_s + ttl_s, now_s)
             self._added.set()
             return
 
-        wait.until_s = now_s + WAIT_TTL_S
+        wait.renewed_s, wait.until_s = now_s, now_s + ttl_s
         if job_uid != task.job_uid:
             _check_limits(state, caller, job_uid)
         if wait.is_refused:
@@ -162,12 +164,9 @@ class Waits:
         if caller.lease.seat.devices:
             self._gpus.check(state, caller, self._awaited(), now_s)
 
-    def set_unknown_wait(self, task: CallingTask, *, is_waiting: bool) -> None:
-        """Record whether a task waits for UNKNOWN_JOB. Raises the errors of `record_wait`."""
-        if is_waiting:
-            self.record_wait(task, UNKNOWN_JOB)
-        else:
-            self._waits.pop((task, UNKNOWN_JOB), None)
+    def record_unknown_wait(self, task: CallingTask, request_s: float) -> None:
+        """Like `record_wait`, for a request that follows UNKNOWN_JOB for `request_s` seconds."""
+        self.record_wait(task, UNKNOWN_JOB, request_s + UNKNOWN_TTL_S)
 
     def _awaited(self) -> dict[int, set[int]]:
         """Return the uids of the jobs that tasks wait for, by the fence of the task."""
@@ -256,6 +255,9 @@ class Waits:
         for (task, job_uid), wait in list(self._waits.items()):
             if now_s >= wait.until_s or not _is_running(state, wait.fence, wait.bit):
                 del self._waits[task, job_uid]
+            elif job_uid == UNKNOWN_JOB:  # the wait is known to have lasted only until the newest request
+                if wait.renewed_s >= wait.idle_s + BLOCK_DELAY_S:
+                    wanted[wait.fence] = wanted.get(wait.fence, 0) | wait.bit
             elif not _has_unfinished_tasks(state, job_uid):
                 wait.idle_s = now_s
             elif now_s >= wait.idle_s + BLOCK_DELAY_S:
@@ -274,8 +276,6 @@ def _total_slots(state: State) -> int:
 
 def _has_unfinished_tasks(state: State, uid: int) -> bool:
     """Whether a job has unfinished tasks. The submissions of a client may have none for a while."""
-    if uid == UNKNOWN_JOB:
-        return True
     job = state.calls.get(uid)
     if job is None or job.outcome is not None:
         return False

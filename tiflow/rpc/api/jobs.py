@@ -119,7 +119,7 @@ class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
 
     A job that is archived, deleted or in another project counts as ended, and only its `uid` is returned.
 
-    With a `waiter`, UNKNOWN_JOB never ends, and the task waits for it until the task sends a request without it.
+    With a `waiter`, UNKNOWN_JOB never ends, and the task waits for it as long as one request follows another.
     Masters of 0.2 take that uid for a deleted job, so the task keeps its slot there.
     """
 
