@@ -116,14 +116,14 @@ def test_tasks_that_only_add_files_share_a_process(cluster: Cluster, project: Pa
     assert len(set(job.results())) < 20
 
 
-def test_a_forked_replacement_finds_the_files_as_the_import_has_left_them(cluster: Cluster, project: Path):
+def test_a_replacement_finds_the_files_as_the_import_has_left_them(cluster: Cluster, project: Path):
     body = "seen = os.listdir('out'), get('data'); put('out/x' if i % 4 else 'data', '2'); return BORN, *seen"
     write({"m.py": f"{HELPERS}os.mkdir('out')\nBORN = os.getpid()\ndef f(i): {body}", "data": "1"})
 
     results = list(start_map(cluster.client(), "m:f", range(1, 13), working_dir=".", recycle_after=1).results())
 
     assert [list(result[1:]) for result in results] == [[[], "1"]] * 12
-    assert len({result[0] for result in results}) < 12
+    assert len({result[0] for result in results}) == 12  # a fork could not have its own copy at the imported path
 
 
 def test_a_log_file_keeps_the_process_warm_unless_it_may_be_an_output(cluster: Cluster, project: Path):

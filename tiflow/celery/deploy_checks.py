@@ -78,6 +78,11 @@ def warnings(app: Any, settings: CelerySettings, catalog: Catalog) -> Iterator[s
             f'priorities follow {_ORDERS[catalog.priorities]}; to choose, set priorities = "redis" or "rabbitmq" in '
             "[tool.tiflow]"
         )
+    if app.conf.task_acks_late and "airflow" in sys.modules:
+        yield (
+            "task_acks_late = True: a restart of an executor stops these tasks after its drain-timeout, and Airflow "
+            "does not run them again; set task_acks_late = False in the section [celery] of Airflow's settings"
+        )
     if app.conf.task_always_eager:
         yield "task_always_eager is set on the executors, so the tasks that a task sends run in its own process"
     yield from _queue_warnings(app, catalog)

@@ -84,7 +84,7 @@ def test_output_cannot_control_the_terminal(workspace: Workspace, capsys):
 def test_only_copies_of_existing_files_are_renamed(workspace: Workspace, tmp_path: Path):
     (tmp_path / "a.py").touch()
 
-    for copy in ("/data/e0/work/3/w12", "/data/e1/work/3.forks/4/w0"):
+    for copy in ("/data/e0/work/3/w12", "/data/e1/work/482019374655/w4"):
         assert workspace.with_own_paths(f'"{copy}/a.py" "{copy}/b.py"') == f'"{tmp_path}/a.py" "{copy}/b.py"'
 
 
