@@ -1,6 +1,7 @@
 """SQLAlchemy integration: an outbox, which starts a task if and only if the application's transaction commits."""
 
 import asyncio
+import sys
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -17,7 +18,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.outbox.relay import Relay, deliver_eagerly
 from tiflow.outbox.rows import DEFAULT_NAME, PAGE_ROWS, Keys, OpenTable, Row
 from tiflow.outbox.sweeper import BaseOutbox
-from tiflow.outbox.writing import find_obstacle, is_eager, new_row
+from tiflow.outbox.writing import find_obstacle, has_tiflow_broker, is_celery_eager, is_eager, new_row, now_ms
 from tiflow.python.runner import Function
 
 if TYPE_CHECKING:  # this module needs greenlet, which other applications may lack
@@ -29,7 +30,7 @@ P = ParamSpec("P")
 _Bind: TypeAlias = sa.Engine | sa.Connection
 _Work: TypeAlias = Callable[[sa.Connection], Any]
 
-_WRITTEN = "tiflow.outbox"  #: the key in `Session.info` for the ids of the transaction's rows, by outbox and bind
+_WRITTEN = "tiflow.outbox"  #: the key in `Session.info` for the functions that deliver the transaction's rows
 _LONG_TEXT = sa.Text().with_variant(LONGTEXT(), "mysql", "mariadb")  #: their TEXT holds only 64 KiB
 
 
@@ -106,11 +107,14 @@ class Outbox(BaseOutbox):
         With ``task.options(...)``, a call can have `id`, `delay`, `expires`, `priority`, `labels` and `headers`. Its
         times count from now.
 
+        `task` can also be a Celery task or signature, which is called like ``task.delay(*args, **kwargs)``. Celery
+        builds the messages and sends its signals now, and this method returns the Celery id.
+
         Raises:
             FailedPrecondition: TIFLOW_APP is not set.
             InvalidArgument: The call has another option, or the task has `unique` or a `keep` under one day. Or the
                 arguments do not match the function, cannot be pickled, or exceed 1 MiB. Or the session uses another
-                database than the outbox.
+                database than the outbox. Or the broker of a Celery task is not tiflow.
             TypeError: `session` is not a plain session, or `task` is not a task or a workflow.
         """
         if isinstance(session, scoped_session):
@@ -120,24 +124,60 @@ class Outbox(BaseOutbox):
                 f"outbox.start needs a Session, got {type(session).__name__}; with an AsyncSession, write "
                 "`await outbox.astart(session, ...)`"
             )
+        if _is_of_celery(task):
+            return self._start_celery(session, task, args, kwargs)
         if not isinstance(task, Function):
             raise TypeError(f"the outbox needs a task, got {task!r:.80}; write outbox.start(session, send, order.id)")
         obstacle = find_obstacle(task)
         if obstacle:
             raise InvalidArgument(obstacle)
         row = new_row(uuid.uuid4().hex, task, args, kwargs, self._all_keys)
+        bind = self._insert(session, [row], is_test=is_eager())
+        _after_end(session, partial(self._deliver, bind, row.id))
+        return row.job_id
+
+    def _start_celery(self, session: Session, task: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
+        from tiflow.outbox import celery_messages
+
+        if is_celery_eager(task.app):
+            return self._start_celery_eagerly(session, task, args, kwargs)
+        if not has_tiflow_broker(task.app):
+            raise InvalidArgument(
+                f"broker_url: the outbox can send {task.name} only to tiflow; set it to tiflow://APP"
+            )
+        result, messages = celery_messages.capture(task.app, partial(task.delay, *args, **kwargs))
+        rows = [celery_messages.new_row(message, self._all_keys) for message in messages]
+        if rows:  # a group may be empty
+            self._insert(session, rows, is_test=False)
+        for row, message in zip(rows, messages, strict=True):
+            _after_end(session, partial(self._relay.add, [row.id], message.broker.client))
+        return str(result.id)
+
+    def _start_celery_eagerly(self, session: Session, task: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
+        """An eager task has no message, so its row shows only whether the call was committed."""
+        celery_id = str(uuid.uuid4())
+        row = Row(uuid.uuid4().hex, celery_id, task.name, now_ms(), "")
+        table = _Table(self.table, partial(_transact, self._insert(session, [row], is_test=True)))
+
+        def run_if_committed() -> None:
+            if table.read([row.id]):
+                table.delete([row.id])
+                task.apply_async(args, kwargs, task_id=celery_id)
+
+        _after_end(session, run_if_committed)
+        return celery_id
+
+    def _insert(self, session: Session, rows: Sequence[Row], *, is_test: bool) -> _Bind:
         insert = self.table.insert()
         try:
             bind = session.get_bind(clause=insert)
         except UnboundExecutionError:  # the session has an engine for each model
             bind = self._engine
         connection = session.connection(bind_arguments={"bind": bind})
-        if not is_eager():  # tests often replace the database
+        if not is_test:  # tests often replace the database
             self._check_database(connection)
-        connection.execute(insert, asdict(row))
-        written = session.info.setdefault(_WRITTEN, {})
-        written.setdefault((self, bind), []).append(row.id)
-        return row.job_id
+        connection.execute(insert, [asdict(row) for row in rows])
+        return bind
 
     async def astart(
         self,
@@ -174,11 +214,11 @@ class Outbox(BaseOutbox):
             location += f" (schema {schema})"
         return location
 
-    def _deliver(self, bind: _Bind, ids: Sequence[str]) -> None:
+    def _deliver(self, bind: _Bind, id: str) -> None:
         if is_eager():  # only this bind may be able to see the test's data
-            deliver_eagerly(_Table(self.table, partial(_transact, bind)), ids, self._all_keys)
+            deliver_eagerly(_Table(self.table, partial(_transact, bind)), [id], self._all_keys)
         else:
-            self._relay.add(ids)
+            self._relay.add([id])
 
     def _keys(self) -> Keys:
         return self._all_keys
@@ -206,8 +246,21 @@ class Outbox(BaseOutbox):
 def _after_transaction(session: Session, transaction: SessionTransaction) -> None:
     """The database knows which rows were committed, so there is no need to follow rollbacks and savepoints."""
     if transaction.parent is None:
-        for (outbox, bind), ids in session.info.pop(_WRITTEN, {}).items():
-            outbox._deliver(bind, ids)
+        for deliver in session.info.pop(_WRITTEN, ()):
+            deliver()
+
+
+def _after_end(session: Session, deliver: Callable[[], None]) -> None:
+    session.info.setdefault(_WRITTEN, []).append(deliver)
+
+
+def _is_of_celery(task: object) -> bool:
+    if "celery" not in sys.modules:
+        return False
+    from celery import Task
+    from celery.canvas import Signature
+
+    return isinstance(task, Task | Signature)
 
 
 def _transact(bind: _Bind, work: _Work) -> Any:

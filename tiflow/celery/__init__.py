@@ -7,7 +7,8 @@ Celery task is a function of the app, and each message is a job.
 In a process that sends tasks, `transport` is the kombu transport behind ``tiflow://APP``. It passes tasks to
 `sending`, and remote commands to `remote_control`. `broker` holds the connection and the app's `catalog`, from which
 a sender learns the deployed tasks and the options of their queues. `messages` encodes the argument of a job, and
-`previews` makes it readable.
+`previews` makes it readable. `groups` sends the members of a group in batches, and `capturing` keeps messages back
+for an outbox.
 
 In a worker process, importing `functions` loads the application (`worker`), and defines the functions of its tasks
 and of its schedules (`beat`, `beat_schedules`). `attempts` gives each message to Celery's `Request`, which runs it in

@@ -97,6 +97,6 @@ def record_revocation(worker: CeleryWorker, celery_id: str) -> None:
     backend = worker.app.backend
     if _state_of(backend, celery_id) != states.PENDING:
         return
-    has_job = any(worker.broker.jobs({ID_LABEL: celery_id}))
+    has_job = any(worker.broker.jobs({ID_LABEL: celery_id}, of_all_apps=True))  # its queue may belong to another app
     if not has_job:
         backend.mark_as_revoked(celery_id, "revoked")

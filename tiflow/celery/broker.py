@@ -4,14 +4,14 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from msgspec import msgpack
 
 from tiflow.base.values import suggest
-from tiflow.celery.catalog import Catalog
+from tiflow.celery.catalog import Binding, Catalog
 from tiflow.client.by_name import NamedFunction
 from tiflow.client.client import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
@@ -30,7 +30,7 @@ _PAGE_JOBS = 1_000
 class Broker:
     """All connections of a process with one URL share this object. Thread-safe, and usable after a fork."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, client: Client | None = None) -> None:
         parts = urlsplit(url)
         app = parts.netloc.rpartition("@")[2] + parts.path.rstrip("/")
         check_app_name("the APP in the broker URL tiflow://APP", app)
@@ -41,7 +41,7 @@ class Broker:
         self._project = given.pop("project", "")
         self.app = names.qualified(app, self._project)
         token = unquote(parts.password or "")
-        self.client = Client(given.pop("masters", None), token=token, _is_of_app=True, **given)
+        self.client = client or Client(given.pop("masters", None), token=token, _is_of_app=True, **given)
         self._catalog: Catalog | None = None
         self._fetched_s = -math.inf
 
@@ -58,12 +58,59 @@ class Broker:
             self._fetched_s = time.monotonic()
         return self._catalog
 
+    def consumer_of(self, queue: str, *, refresh: bool = False) -> "Broker":
+        """Return the app that runs the messages of a queue. Raises NotFound and FailedPrecondition."""
+        broker, catalog = self, self.catalog(refresh=refresh)
+        visited = [self.app]
+        while name := catalog.queues.get(queue, {}).get("app"):
+            broker = self._sibling(name)
+            if broker.app in visited:
+                raise FailedPrecondition(
+                    f"queues.{queue}.app: no app consumes this queue, because {' and '.join(visited)} pass it on in "
+                    "a circle; remove the key from the app that has its tasks, and deploy that app"
+                )
+            try:
+                catalog = broker.catalog(refresh=refresh)
+            except NotFound:
+                raise NotFound(
+                    f'queues.{queue}.app = "{name}": this app is not deployed; deploy it in the same project, or '
+                    f"correct the key in the app {visited[-1]}"
+                ) from None
+            visited.append(broker.app)
+        return broker
+
+    def reachable(self) -> list["Broker"]:
+        """Return this app, and each deployed app in which its messages or their successors can run."""
+        found = [self]
+        for broker in found:
+            for name in broker.catalog().other_apps().values():
+                other = self._sibling(name)
+                if any(other.app == known.app for known in found):
+                    continue
+                with suppress(NotFound, FailedPrecondition):  # nothing can be sent to such an app either
+                    other.catalog()
+                    found.append(other)
+        return found
+
+    def bindings(self) -> list[Binding]:
+        """Return this app's bindings, and the bindings that other apps declare for their queues in its table."""
+        found = list(self.catalog().bindings)
+        for queue in self.catalog().other_apps():
+            with suppress(NotFound, FailedPrecondition):  # the other queues must keep working
+                found += [one for one in self.consumer_of(queue).catalog().bindings if one.queue == queue]
+        return found
+
+    def _sibling(self, name: str) -> "Broker":
+        return broker_of_app(self.client, names.qualified(name, self._project))
+
+    def function(self, name: str, options: dict[str, Any], texts: Described | None = None) -> NamedFunction:
+        options = check_caller_options(options)
+        return NamedFunction(self.client, f"{self.app}/{name}", options, _texts=texts, _inherits=False)
+
     def start(self, function: str, argument: object, options: dict[str, Any], texts: Described | None = None) -> None:
         """Start a job, unless a job with its `id` exists."""
-        options = check_caller_options(options)
-        named = NamedFunction(self.client, f"{self.app}/{function}", options, _texts=texts, _inherits=False)
         with suppress(AlreadyExists):
-            named.start(argument)
+            self.function(function, options, texts).start(argument)
 
     def has_job(self, job_id: str) -> bool:
         try:
@@ -72,9 +119,11 @@ class Broker:
             return False
         return True
 
-    def jobs(self, labels: dict[str, str], states: tuple[str, ...] = ()) -> Iterator[JobInfo]:
-        """Yield the app's jobs that have these labels."""
-        prefix = f"{names.bare(self.app)}/"
+    def jobs(
+        self, labels: dict[str, str], states: tuple[str, ...] = (), *, of_all_apps: bool = False
+    ) -> Iterator[JobInfo]:
+        """Yield the jobs that have these labels, either of this app or of all apps in its project."""
+        prefix = "" if of_all_apps else f"{names.bare(self.app)}/"
         before_uid = 0
         while True:
             page = self.client.jobs(
@@ -90,3 +139,9 @@ class Broker:
 
 
 broker_for = cache(Broker)
+
+
+@lru_cache(maxsize=100)
+def broker_of_app(client: Client, app: str) -> Broker:
+    """Return a broker that uses an existing client. `app` is APP or PROJECT:APP."""
+    return Broker(f"tiflow://{names.bare(app)}?project={names.project_in(app, '')}", client)

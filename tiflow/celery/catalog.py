@@ -32,10 +32,16 @@ class Catalog(Struct, frozen=True):
     """Versions store this record across upgrades, so a new field needs a default."""
 
     tasks: dict[str, TaskEntry]
-    queues: dict[str, dict[str, Any]]  #: the options of each known queue; `limit` is a list
+    #: The options of each known queue; `limit` is a list. The queue of another app has only `app`. A sender of 0.2.0
+    #: refuses that as an unknown option, and so never runs the message in the wrong app.
+    queues: dict[str, dict[str, Any]]
     bindings: tuple[Binding, ...]
     priorities: str
     event_exchange: str
+
+    def other_apps(self) -> dict[str, str]:
+        """Return the name of the consuming app for each queue that this app does not consume."""
+        return {queue: options["app"] for queue, options in self.queues.items() if "app" in options}
 
     def options_for(self, task: str, queue: str, priority: int) -> dict[str, Any]:
         """Return the options that a message needs in addition to the options of its function."""
@@ -85,13 +91,16 @@ def build_catalog(app_name: str, app: Any, settings: CelerySettings) -> Catalog:
         name: _queue_options(app_name, name, settings.queues.get(name, {}))
         for name in (*app.amqp.queues, *settings.queues)
     }
-    bindings = tuple(
+    return Catalog(tasks, queues, bindings_of(app), priorities_of(app, settings), app.conf.event_exchange)
+
+
+def bindings_of(app: Any) -> tuple[Binding, ...]:
+    return tuple(
         Binding(bound.exchange.name, bound.exchange.type, bound.routing_key, queue.name)
         for queue in app.amqp.queues.values()
         for bound in (queue, *queue.bindings)
         if bound.exchange is not None
     )
-    return Catalog(tasks, queues, bindings, priorities_of(app, settings), app.conf.event_exchange)
 
 
 def _queue_options(app_name: str, queue: str, written: dict[str, Any]) -> dict[str, Any]:

@@ -30,7 +30,8 @@ def perform(broker: Broker, command: dict[str, Any]) -> list[dict[str, Any]]:
         )
     if method == "revoke":
         for celery_id in maybe_list(arguments["task_id"]):
-            _revoke(broker, str(celery_id), terminate=bool(arguments.get("terminate")))
+            for app in broker.reachable():
+                _revoke(app, str(celery_id), terminate=bool(arguments.get("terminate")))
     if "reply_to" not in command:
         return []
     running = {}

@@ -2,20 +2,21 @@
 
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from msgspec.structs import replace
 
 from tiflow.base.values import suggest
 from tiflow.celery.broker import Broker
-from tiflow.celery.catalog import Catalog, function_name
+from tiflow.celery.catalog import function_name
 from tiflow.celery.messages import ID_LABEL, QUEUE_LABEL, Message
 from tiflow.celery.previews import arguments_preview
 from tiflow.errors import NotFound
+from tiflow.python.previews import Described
 
 #: When kombu or Celery publish a message again after an error, only the dictionary of its headers is still the same
 #: object. So the id of the job is noted there until the job has started. The note itself is never sent.
@@ -46,8 +47,8 @@ def sending_for(origin: Origin) -> Iterator[None]:
         _origin = None
 
 
-def publish(broker: Broker, message: Message) -> None:
-    """Send a message that Celery has built. Raises NotFound for an unknown task, and the errors of `start`."""
+def publish(broker: Broker, message: Message, send: Callable[[Broker, Message, str], None]) -> None:
+    """Choose the job id for a message that Celery has built, and pass both to `send`, which works like `start`."""
     origin = _origin
     identity = (message.task, message.id, message.retries, message.queue)
     noted_identity, job_id = message.headers.pop(_JOB_HEADER, (None, ""))
@@ -55,7 +56,7 @@ def publish(broker: Broker, message: Message) -> None:
         job_id = _new_job_id(message, origin)
     may_be_revoked = origin is not None and (origin.has_canvas or origin.celery_id == message.id)
     try:
-        start(broker, replace(message, may_be_revoked=may_be_revoked), job_id)
+        send(broker, replace(message, may_be_revoked=may_be_revoked), job_id)
     except BaseException:
         message.headers[_JOB_HEADER] = identity, job_id
         raise
@@ -71,21 +72,49 @@ def _new_job_id(message: Message, origin: Origin | None) -> str:
     return message.job_id(origin.job_id, repeats)
 
 
+class Destination(NamedTuple):
+    """How the job of a message is started."""
+
+    broker: Broker  #: the app that consumes the message's queue
+    function: str
+    options: dict[str, Any]
+    texts: Described
+
+
 def start(broker: Broker, message: Message, job_id: str) -> None:
+    """Start the job of a message now. Raises NotFound for an unknown task, and the errors of `Task.start`."""
+    destination = destination_of(broker, message, job_id)
     try:
-        _start(broker, broker.catalog(), message, job_id)
-    except NotFound:  # a deploy may just have added the task, or removed its limit
-        _start(broker, broker.catalog(refresh=True), message, job_id)
+        _start(destination, message)
+    except NotFound:  # a deploy may just have removed the task's limit, or moved its queue
+        _start(_look_up(broker, message, job_id, refresh=True), message)
     origin = _origin
     if origin is not None and origin.celery_id == message.id:
         origin.continued_as = job_id
 
 
-def _start(broker: Broker, catalog: Catalog, message: Message, job_id: str) -> None:
+def _start(to: Destination, message: Message) -> None:
+    to.broker.start(to.function, message.encode(), to.options, to.texts)
+
+
+def destination_of(broker: Broker, message: Message, job_id: str) -> Destination:
+    """Raises NotFound for an unknown task or app, and the errors of `Broker.consumer_of`."""
+    try:
+        return _look_up(broker, message, job_id, refresh=False)
+    except NotFound:  # a deploy may just have added the task
+        return _look_up(broker, message, job_id, refresh=True)
+
+
+def _look_up(sender: Broker, message: Message, job_id: str, *, refresh: bool) -> Destination:
+    broker = sender.consumer_of(message.queue, refresh=refresh)
+    catalog = broker.catalog()
     entry = catalog.tasks.get(message.task)
     if entry is None:
         remedy = suggest(message.task, list(catalog.tasks), "its tasks are:")
-        raise NotFound(f"app {broker.app} has no Celery task {message.task} (if it is new, deploy it); {remedy}")
+        raise NotFound(
+            f"app {broker.app} has no Celery task {message.task} (if it is new, deploy it; if it belongs to another "
+            f'app, set queues.{message.queue}.app = "NAME" in [tool.tiflow]); {remedy}'
+        )
     options: dict[str, Any] = {"id": job_id, "labels": {ID_LABEL: message.id, QUEUE_LABEL: message.queue}}
     options |= catalog.options_for(message.task, message.queue, int(message.properties.get("priority") or 0))
     if message.headers.get("eta"):
@@ -94,4 +123,4 @@ def _start(broker: Broker, catalog: Catalog, message: Message, job_id: str) -> N
     if time_limit:
         options["timeout"] = time_limit
     texts = arguments_preview(message.headers, entry.parameters)
-    broker.start(function_name(message.task), message.encode(), options, texts)
+    return Destination(broker, function_name(message.task), options, texts)

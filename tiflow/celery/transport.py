@@ -1,6 +1,6 @@
 """The kombu transport. Tasks become jobs, and only the replies of remote control pass through queues in memory."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any
@@ -10,10 +10,11 @@ from kombu.transport import memory, virtual
 from kombu.utils.encoding import str_to_bytes
 
 import tiflow
-from tiflow.celery import remote_control, sending
+from tiflow.celery import capturing, groups, remote_control, sending
 from tiflow.celery.broker import Broker, broker_for
+from tiflow.celery.catalog import Binding, bindings_of
 from tiflow.celery.messages import QUEUE_LABEL, Message
-from tiflow.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
+from tiflow.errors import InvalidArgument, Unavailable
 
 COUNTED_JOBS_MAX = 10_000  #: the length of a longer queue is reported as this number
 _MAILBOX = ".pidbox"  #: the suffix of the exchanges and queues of remote control
@@ -40,7 +41,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
             super().basic_publish(message, exchange, routing_key, **kwargs)
         elif exchange.endswith(_MAILBOX):
             self._publish_command(message)
-        elif exchange != self.broker.catalog().event_exchange:  # a broker also drops events that nobody consumes
+        elif exchange != self._event_exchange():  # a broker also drops events that nobody consumes
             raise NotImplementedError(
                 f"the message for {exchange or routing_key!r} is not a Celery task with task_protocol = 2, and "
                 "tiflow carries no other messages; send it through a connection to your old broker"
@@ -66,7 +67,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
         )
 
     def _count_waiting(self, queue: str) -> int:
-        jobs = self.broker.jobs({QUEUE_LABEL: queue}, ("waiting",))
+        jobs = self.broker.consumer_of(queue).jobs({QUEUE_LABEL: queue}, ("waiting",))
         return sum(1 for _ in islice(jobs, COUNTED_JOBS_MAX))
 
     def _publish_task(self, raw: dict[str, Any], exchange: str, routing_key: str) -> None:
@@ -74,26 +75,41 @@ class Channel(memory.Channel):  # type: ignore[misc]
         queue = self._route(exchange, routing_key)
         body = str_to_bytes(raw["body"])
         message = Message(body, raw["content-type"], raw["content-encoding"], raw["headers"], properties, queue)
-        sending.publish(self.broker, message)
+        capture = capturing.current.get()
+        sending.publish(self.broker, message, groups.send if capture is None else capture.add)
+
+    def _event_exchange(self) -> str:
+        capture = capturing.current.get()
+        if capture is not None:
+            return str(capture.app.conf.event_exchange)
+        return self.broker.catalog().event_exchange
 
     def _route(self, exchange: str, routing_key: str) -> str:
         """Return the queue of a message, from the bindings that the sender or the deployed application declare."""
         if not exchange:
             return routing_key
-        for binding in self.broker.catalog().bindings:
-            if binding.exchange == exchange:
-                if exchange not in self.state.exchanges:
-                    self.exchange_declare(exchange, binding.exchange_type)
-                self.queue_bind(binding.queue, exchange, binding.routing_key)
-        queues: list[str] = []
-        if self.state.exchanges.get(exchange, {}).get("type") in ("direct", "topic"):
-            queues = sorted(self.typeof(exchange).lookup(self.get_table(exchange), exchange, routing_key, None))
+        queues = []
+        capture = capturing.current.get()
+        if capture is not None:  # an outbox asks the cluster only if the sender's own bindings lead nowhere
+            queues = self._bound_queues(bindings_of(capture.app), exchange, routing_key)
+        if not queues:
+            queues = self._bound_queues(self.broker.bindings(), exchange, routing_key)
         if len(queues) != 1:
             raise InvalidArgument(
                 f"exchange = {exchange!r}, routing_key = {routing_key!r}: must lead through a direct or topic "
                 f"exchange to exactly one queue, got {queues}; tiflow cannot broadcast a task, so use queue=NAME"
             )
         return queues[0]
+
+    def _bound_queues(self, bindings: Iterable[Binding], exchange: str, routing_key: str) -> list[str]:
+        for binding in bindings:
+            if binding.exchange == exchange:
+                if exchange not in self.state.exchanges:
+                    self.exchange_declare(exchange, binding.exchange_type)
+                self.queue_bind(binding.queue, exchange, binding.routing_key)
+        if self.state.exchanges.get(exchange, {}).get("type") not in ("direct", "topic"):
+            return []
+        return sorted(self.typeof(exchange).lookup(self.get_table(exchange), exchange, routing_key, None))
 
     def _publish_command(self, raw: dict[str, Any]) -> None:
         content_type = raw["content-type"]
@@ -116,7 +132,7 @@ class Transport(memory.Transport):  # type: ignore[misc]
     driver_type = driver_name = "tiflow"
     can_parse_url = True
     #: kombu publishes again after these errors, and finally raises its OperationalError
-    connection_errors = (*memory.Transport.connection_errors, Unavailable, OutcomeUnknown, ResourceExhausted)
+    connection_errors = (*memory.Transport.connection_errors, *groups.TEMPORARY_ERRORS)
 
     def __init__(self, client: Any, **options: Any) -> None:
         # tiflow's client has already tried all masters, so kombu must not make a web request sleep for seconds.
@@ -127,5 +143,9 @@ class Transport(memory.Transport):  # type: ignore[misc]
         return tiflow.__version__
 
     def establish_connection(self) -> Any:
-        broker_for(self.client.hostname).catalog()  # health checks expect that connecting can fail
+        if capturing.current.get() is None:  # an outbox must work during an outage
+            broker_for(self.client.hostname).catalog()  # health checks expect that connecting can fail
         return super().establish_connection()
+
+
+groups.install()

@@ -179,24 +179,35 @@ def start_many(
 
 
 def _send_rows(batch: Batch, add: Callable[[Batch, tuple[Any, ...]], None], rows: Iterable[tuple[Any, ...]]) -> None:
-    size, answered_s = FIRST_JOBS, time.monotonic()
+    pace = Pace()
     try:
         for row in rows:
             add(batch, row)
-            now_s = time.monotonic()
-            is_slow = now_s - answered_s >= QUICK_S  # a generator may take hours to fill a batch
-            if len(batch.waiting) < size and not is_slow:
-                continue
-            batch.send()
-            answered_s = time.monotonic()
-            size = _next_size(size, answered_s - now_s)
+            if pace.is_due(len(batch.waiting)):
+                pace.send(batch.send)
     except Exception:
         batch.send()  # as in a loop, the items before an invalid item start, wherever the batch happens to end
         raise
     batch.send()
 
 
-def _next_size(size: int, took_s: float) -> int:
-    if took_s < QUICK_S:
-        return min(2 * size, STARTS_MAX)
-    return max(size // 2, 1)
+class Pace:
+    """Decides when the jobs that a caller has collected are sent. See `FIRST_JOBS`."""
+
+    def __init__(self) -> None:
+        self._size = FIRST_JOBS
+        self._answered_s = time.monotonic()
+
+    def is_due(self, count: int) -> bool:
+        is_slow = time.monotonic() - self._answered_s >= QUICK_S  # a generator may take hours to fill a batch
+        return count >= self._size or is_slow
+
+    def send(self, send: Callable[[], None]) -> None:
+        """Call `send`, and derive the size of the next batch from its duration."""
+        began_s = time.monotonic()
+        send()
+        self._answered_s = time.monotonic()
+        if self._answered_s - began_s < QUICK_S:
+            self._size = min(2 * self._size, STARTS_MAX)
+        else:
+            self._size = max(self._size // 2, 1)

@@ -128,13 +128,18 @@ def start_with_transaction(call: PreparedCall, using: str | None) -> None:
         if not obstacle:
             outbox.write(connection, call.id, call.task, call.arguments, call.announce)
             return
-        message = f"{name} bypasses the outbox, so a crash or an outage can lose the call: {obstacle}"
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
+        warn_of_bypass(name, obstacle, stacklevel=3)
 
     if connection is None:
         call.start()
     else:
         connection.on_commit(_Start(connection, f"{name} (job {call.job_id})", call.start))
+
+
+def warn_of_bypass(name: str, obstacle: str, stacklevel: int) -> None:
+    """`stacklevel` counts from the caller of this function."""
+    message = f"{name} bypasses the outbox, so a crash or an outage can lose the call: {obstacle}"
+    warnings.warn(message, RuntimeWarning, stacklevel=stacklevel + 1)
 
 
 def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PreparedCall:

@@ -9,11 +9,13 @@ the row only after the job exists. They take no locks: if both start a row, the 
 repeat. The receipt of the start does the same for a job that was deleted early. The cluster keeps neither forever, so
 a row records when it may first have become a job, and is refused if the cluster has dropped receipts of that time.
 
-    rows       the row, its signature, and the interface of a table
-    writing    checks a call and turns it into a row, without a cluster
-    delivery   starts the jobs of some rows, and deletes those rows
-    relay      the thread that delivers after a commit
-    sweeper    the tasks that a deploy adds to the app
+    rows              the row, its signature, and the interface of a table
+    writing           checks a call and turns it into a row, without a cluster
+    celery_messages   does the same for a Celery message, and finds the function that runs the message
+    delivery          starts the jobs of some rows, and deletes those rows
+    relay             the thread that delivers after a commit
+    sweeper           the tasks that a deploy adds to the app
 
-Workers import this package with the app, so only `delivery` loads the client, and the others import it late.
+Workers import this package with the app. Only `delivery` and `celery_messages` load the client, and the latter needs
+Celery, so both are imported late.
 """

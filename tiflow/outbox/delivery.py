@@ -1,6 +1,6 @@
 """Starts the jobs of rows. The relay, the sweeper and eager mode all deliver through `Delivery.deliver`."""
 
-import pickle
+import dataclasses
 import pkgutil
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,7 +23,7 @@ from tiflow.errors import (
     Rejected,
     Unavailable,
 )
-from tiflow.outbox.rows import Keys, Row, StoredCall, Table, verified_call
+from tiflow.outbox.rows import CELERY_TARGET, Keys, Row, StoredCall, Table, verified_call
 from tiflow.outbox.writing import default_keep_ms, eager_tasks, is_eager, now_ms
 from tiflow.python import runner
 from tiflow.rpc.api.starts import Start, StartAnswer
@@ -115,13 +115,21 @@ class Delivery:
                 self._start_eagerly(loaded)
                 outcomes[row.id] = None
                 return
-            function = NamedFunction(self.client, row.task, loaded.options, loaded.target, _is_prepared=True)
-            function._add(batch, *loaded.arguments)
+            self._function(loaded)._add(batch, *loaded.arguments)
             _adapt(batch.waiting[-1], loaded, outcomes)
         except (Unavailable, OutcomeUnknown):
             raise
         except Exception as error:  # noqa: BLE001  loading the arguments may raise anything
             outcomes[row.id] = error
+
+    def _function(self, loaded: _Loaded) -> NamedFunction:
+        if loaded.target != CELERY_TARGET:
+            return NamedFunction(self.client, loaded.row.task, loaded.options, loaded.target, _is_prepared=True)
+        from tiflow.outbox import celery_messages
+
+        (message,), _ = loaded.arguments
+        function = celery_messages.function_for(self.client, loaded.row, message, loaded.options)
+        return dataclasses.replace(function, _is_prepared=True)
 
     def _load(self, row: Row) -> _Loaded:
         call = verified_call(row, self.keys)
@@ -132,7 +140,7 @@ class Delivery:
             options["delay"] = datetime.fromtimestamp(call.start_at_ms / 1_000, UTC).isoformat()
         waited_ms = max(0, now_ms() - max(row.written_at_ms, call.start_at_ms))
         sent_at_ms = now_ms() if self.allow_old else int(row.sent_at_ms)  # in SQLite, a column can hold any type
-        return _Loaded(row, call.target, options, pickle.loads(call.arguments), waited_ms, sent_at_ms)
+        return _Loaded(row, call.target, options, call.load_arguments(), waited_ms, sent_at_ms)
 
     def _check_age(self, row: Row, call: StoredCall) -> None:
         """Refuse a row whose job the cluster may have forgotten, such as an old row that was inserted again."""

@@ -51,11 +51,15 @@ class Relay:
         self._has_thread = False
         self._is_finishing = False
 
-    def add(self, ids: Sequence[str]) -> None:
-        """Deliver each of these rows if it was committed. This neither waits nor raises."""
+    def add(self, ids: Sequence[str], client: "Client | None" = None) -> None:
+        """Deliver each of these rows if it was committed. This neither waits nor raises.
+
+        The client is the current connection by default. A Celery message needs the client of its broker URL.
+        """
         from tiflow.client.connection import current_connection
 
-        client = cast("Client | None", current_connection(is_for_call=False))
+        if client is None:
+            client = cast("Client | None", current_connection(is_for_call=False))
         with self._changed:
             self._waiting.extend(_Waiting(id, client) for id in ids)
             self._changed.notify_all()

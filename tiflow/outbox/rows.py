@@ -1,6 +1,7 @@
 """The rows of an outbox. They outlive releases, so a new field of `StoredCall` needs a default."""
 
 import hmac
+import pickle
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -13,6 +14,7 @@ from tiflow.errors import InvalidArgument
 
 DEFAULT_NAME = "tiflow_outbox"
 PAGE_ROWS = 100  #: the rows that are read, started and deleted together
+CELERY_TARGET = "celery"  #: the `target` of a Celery message; the target of a function contains a colon
 _PURPOSE = b"tiflow.outbox.1"  #: keeps signatures apart from whatever else the application signs with its key
 
 Keys: TypeAlias = Sequence[str | bytes]  #: the first key signs, and all keys are accepted
@@ -21,14 +23,20 @@ Keys: TypeAlias = Sequence[str | bytes]  #: the first key signs, and all keys ar
 class StoredCall(Struct, frozen=True):
     """The content of the column `payload`."""
 
-    target: str  #: see `StartCall.target`
-    arguments: bytes  #: the pickle of the positional and the keyword arguments
+    target: str  #: see `StartCall.target` and CELERY_TARGET
+    arguments: bytes  #: the pickle of the positional and the keyword arguments, or an encoded Celery message
     options: dict[str, Any]  #: the caller's options, without `id`; `start_at_ms` overrides `delay`
     start_at_ms: int = 0  #: the end of the `delay`, or 0
     keep_ms: int | None = None  #: the task's own `keep`
 
     def encode(self) -> str:
         return b64encode(msgpack.encode(self)).decode()
+
+    def load_arguments(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        if self.target == CELERY_TARGET:
+            return (self.arguments,), {}
+        args, kwargs = pickle.loads(self.arguments)
+        return args, kwargs
 
 
 class Row(Struct, frozen=True):

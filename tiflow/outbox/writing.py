@@ -34,6 +34,15 @@ def is_eager() -> bool:
     return connect.substitute is not None
 
 
+def is_celery_eager(app: Any) -> bool:
+    """Return whether a test runs the tasks of a Celery application, or sends them, in the thread that commits."""
+    return bool(app.conf.task_always_eager) or is_eager()
+
+
+def has_tiflow_broker(app: Any) -> bool:
+    return str(app.conf.broker_write_url).startswith("tiflow://")
+
+
 def now_ms() -> int:
     return int(runner.wall_time() * 1_000)
 
@@ -129,12 +138,16 @@ def _pickled(task: Function, arguments: runner.Arguments) -> bytes:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"{culprits.describe_arguments(task, *arguments)}: {describe(error)}") from error
+    check_size(task.__name__, data)
+    return data
+
+
+def check_size(name: str, data: bytes) -> None:
     if len(data) > ARGUMENTS_BYTES_MAX:
         raise InvalidArgument(
-            f"the arguments of {task.__name__} have {len(data):,} bytes, and a row of the outbox holds at most "
+            f"the arguments of {name} have {len(data):,} bytes, and a row of the outbox holds at most "
             f"{ARGUMENTS_BYTES_MAX >> 20} MiB; store them in the same transaction, and pass their id"
         )
-    return data
 
 
 def _refuse_input(value: object) -> None:

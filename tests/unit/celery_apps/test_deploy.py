@@ -46,6 +46,9 @@ def warnings_of(app):
         ({"celery": "shop", "queues": {"a": {"retries": 1}}}, "queues.a.retries: is not an option of a queue"),
         ({"celery": "shop", "queues": {"a": {"concurrency": 0}}}, "queues.a.concurrency"),
         ({"celery": "shop", "queues": {"a": {"limit": {"name": "n", "rate": "1/s", "key": "x"}}}}, "remove key"),
+        ({"celery": "shop", "queues": {"a": {"app": "b", "priority": 1}}}, "set the option in that app"),
+        ({"celery": "shop", "queues": {"a": {"app": "team:b"}}}, "queues.a.app"),
+        ({"app": "b", "celery": "shop", "queues": {"a": {"app": "b"}}}, "must name another app"),
     ],
 )
 def test_invalid_settings(table, error):

@@ -198,6 +198,34 @@ def test_the_threads_of_sentry_and_opentelemetry_do_not_prevent_forks(run_script
     """)
 
 
+def test_the_members_of_a_celery_group_are_sent_together_before_it_returns(run_script):
+    output = run_script("""
+        from unittest.mock import patch
+        from celery import Celery, group
+        from tiflow.celery import broker, sending
+        from tiflow.client import start_batches
+
+        def send(buffer):
+            print(len(buffer._members))
+            buffer._members.clear()
+
+        def members():  # the first group has loaded the transport by the time that it asks for its second member
+            yield task.s()
+            yield task.s()
+            patch("tiflow.celery.groups._Buffer._send", send).start()
+            yield task.s() | task.s()
+
+        start_batches.QUICK_S = 600
+        app = Celery(broker="tiflow://shop?masters=127.0.0.1:1")
+        task = app.task(lambda: None, name="task")
+        with patch.object(broker.Broker, "catalog"), patch.object(sending, "destination_of"):
+            group(members(), app=app).delay()
+            group(members(), app=app).delay()
+    """)
+
+    assert output.split() == ["3", "3"]
+
+
 def test_a_message_from_our_transport_runs_through_the_tracer_of_celery(run_script):
     output = run_script("""
         from unittest.mock import patch

@@ -7,6 +7,7 @@ from msgspec import Struct
 from tiflow.base.arguments import check_type
 from tiflow.base.values import show, suggest
 from tiflow.errors import InvalidArgument
+from tiflow.spec.deployed.apps import check_app_name
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.options import START, check_options
 
@@ -22,7 +23,7 @@ _QUEUE_OPTIONS = (
 
 class CelerySettings(Struct, frozen=True):
     target: str  #: the application, as `celery --app` takes it
-    queues: dict[str, dict[str, Any]] = {}  #: the options for the messages of each queue
+    queues: dict[str, dict[str, Any]] = {}  #: the options for the messages of each queue, or only its `app`
     priorities: Literal["redis", "rabbitmq"] | None = None  #: None: Celery's settings decide
     beat: bool = False
 
@@ -42,15 +43,31 @@ def parse_celery(table: dict[str, Any]) -> CelerySettings | None:
     check_type("priorities", table.get("priorities", "redis"), Literal["redis", "rabbitmq"])
     check_type("queues", table.get("queues", {}), dict[str, dict[str, Any]])
     queues = {name: _queue_options(f"queues.{name}", written) for name, written in table.get("queues", {}).items()}
+    for name, options in queues.items():
+        if "app" in options and options["app"] == table.get("app"):
+            raise InvalidArgument(f"queues.{name}.app = {show(options['app'])}: must name another app; remove it")
     return CelerySettings(target, queues, table.get("priorities"), table.get("beat", False))
 
 
 def _queue_options(prefix: str, written: dict[str, Any]) -> dict[str, Any]:
     options = {key.replace("-", "_"): value for key, value in written.items()}
+    if "app" in options:
+        _check_queue_of_other_app(prefix, options)
+        return options
     for key in options:
         if key not in _QUEUE_OPTIONS:
-            raise InvalidArgument(f"{prefix}.{key}: is not an option of a queue; {suggest(key, _QUEUE_OPTIONS)}")
+            remedy = suggest(key, (*_QUEUE_OPTIONS, "app"))
+            raise InvalidArgument(f"{prefix}.{key}: is not an option of a queue; {remedy}")
     options = check_options(options, START, lambda key: f"{prefix}.{key}")
     if any(limit.key for limit in parse_limits(options.get("limit", []), f"{prefix}.limit")):
         raise InvalidArgument(f"{prefix}.limit: the masters cannot read the arguments of a Celery task; remove key")
     return options
+
+
+def _check_queue_of_other_app(prefix: str, options: dict[str, Any]) -> None:
+    app = options["app"]
+    check_type(f"{prefix}.app", app, str)
+    check_app_name(f"{prefix}.app", app)
+    for key in options:
+        if key != "app":
+            raise InvalidArgument(f"{prefix}.{key}: the app {app} consumes this queue; set the option in that app")

@@ -1,6 +1,8 @@
 from importlib import import_module
+from importlib.util import find_spec
 
 from django.apps import AppConfig
+from django.core import checks
 
 
 class OutboxConfig(AppConfig):  # type: ignore[misc]
@@ -10,3 +12,19 @@ class OutboxConfig(AppConfig):  # type: ignore[misc]
 
     def ready(self) -> None:
         import_module("tiflow.django.outbox.databases")  # a deploy looks for outboxes in the imported modules
+
+        from tiflow.django.outbox.checks import check_sqlite
+
+        checks.register(check_sqlite)
+        if _has_celery():
+            from tiflow.django.outbox import celery_tasks
+
+            celery_tasks.install()
+
+
+def _has_celery() -> bool:
+    """The project may import Celery only later. Its `delay_on_commit` is new in version 5.4."""
+    try:
+        return find_spec("celery.contrib.django.task") is not None
+    except ImportError:
+        return False

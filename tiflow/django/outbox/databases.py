@@ -1,11 +1,10 @@
 """The outbox of a Django project. It has a table in each database that TIFLOW_OUTBOX_DATABASES lists."""
 
 import os
-import pickle
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -19,6 +18,9 @@ from tiflow.outbox.writing import find_obstacle, is_eager, new_row
 from tiflow.python.runner import Arguments, Function
 from tiflow.spec.deployed.apps import APP_VARIABLE
 
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+
 
 class DjangoOutbox(BaseOutbox):
     _name = DEFAULT_NAME
@@ -28,8 +30,8 @@ class DjangoOutbox(BaseOutbox):
 
     def find_obstacle(self, connection: Any, task: Function, queue_options: Collection[str]) -> str:
         """Return why a call cannot be written in the transaction of a connection, or "" if it can."""
-        if connection is not None and connection.alias not in _aliases():
-            return f"the database {connection.alias!r} has no outbox; add it to TIFLOW_OUTBOX_DATABASES"
+        if connection is not None and connection.alias not in aliases():
+            return missing_table(connection.alias)
         if not os.environ.get(APP_VARIABLE) and not is_eager():
             return f"the outbox starts only deployed functions; set {APP_VARIABLE}"
         return find_obstacle(task, queue_options)
@@ -38,30 +40,35 @@ class DjangoOutbox(BaseOutbox):
         self, connection: Any, id: str, task: Function, arguments: Arguments, on_written: Callable[[], object]
     ) -> None:
         """Write a call in the transaction of a connection, or with None in a new transaction."""
-        alias = _aliases()[0] if connection is None else connection.alias
-        row = new_row(id, task, *arguments, self._keys())
+        alias = aliases()[0] if connection is None else connection.alias
+        self.insert(alias, new_row(id, task, *arguments, self._keys()), on_written)
+
+    def insert(
+        self, alias: str, row: Row, on_written: Callable[[], object] = lambda: None, client: "Client | None" = None
+    ) -> None:
+        """Insert a row, and deliver it after the commit. See `Relay.add` for the client."""
         with transaction.atomic(using=alias, savepoint=False):
             OutboxRow.objects.using(alias).bulk_create([OutboxRow(**asdict(row))])  # unlike `save`, sends no signals
             on_written()
-            transaction.on_commit(partial(self._deliver, alias, id), using=alias)
+            transaction.on_commit(partial(self._deliver, alias, row.id, client), using=alias)
 
     def find(self, id: str) -> tuple[dict[str, Any], Arguments] | None:
         """Return the options and the arguments of a row, or None. Raises InvalidArgument for a bad signature."""
         if not id.isalnum():  # it may come from a URL, and PostgreSQL refuses some characters
             return None
-        for alias in _aliases():
+        for alias in aliases():
             for row in _Table(alias).read([id]):
                 call = verified_call(row, self._keys())
-                return call.options, pickle.loads(call.arguments)
+                return call.options, call.load_arguments()
         return None
 
-    def _deliver(self, alias: str, id: str) -> None:
+    def _deliver(self, alias: str, id: str, client: "Client | None") -> None:
         if is_eager():
             deliver_eagerly(_Table(alias), [id], self._keys())
             return
         if alias not in self._relays:
             self._relays.setdefault(alias, Relay(self._name, partial(_open_table, alias), self._keys))
-        self._relays[alias].add([id])
+        self._relays[alias].add([id], client)
 
     def _keys(self) -> Keys:
         return [
@@ -70,10 +77,14 @@ class DjangoOutbox(BaseOutbox):
         ]  # an empty key is no secret
 
     def _tables(self) -> Sequence[OpenTable]:
-        return [partial(_open_table, alias) for alias in _aliases()]
+        return [partial(_open_table, alias) for alias in aliases()]
 
 
-def _aliases() -> Sequence[str]:
+def missing_table(alias: str) -> str:
+    return f"the database {alias!r} has no outbox; add it to TIFLOW_OUTBOX_DATABASES"
+
+
+def aliases() -> Sequence[str]:
     return list(getattr(settings, "TIFLOW_OUTBOX_DATABASES", [DEFAULT_DB_ALIAS]))
 
 

@@ -1,0 +1,180 @@
+"""Sends the members of a group, which includes the header of a chord, in batches. Decision 129 has the reasons.
+
+Celery still builds and publishes each message, so its signals and its writes to the result backend keep their order.
+A member merely reaches the cluster later, but before `group.apply_async` returns or raises. Neither Celery nor kombu
+tells a transport where a group ends, so `install` wraps that method.
+"""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache, partial, wraps
+from typing import Any, NamedTuple
+
+from celery import group, signals
+from kombu import Producer
+from kombu.exceptions import OperationalError
+from kombu.utils.functional import retry_over_time
+
+from tiflow.celery import sending
+from tiflow.celery.broker import Broker
+from tiflow.celery.messages import Message
+from tiflow.client.start_batches import MESSAGE_BYTES_MAX, Batch, Pace
+from tiflow.errors import AlreadyExists, NotFound, OutcomeUnknown, ResourceExhausted, Unavailable
+from tiflow.rpc.api.starts import StartAnswer
+
+TEMPORARY_ERRORS = (Unavailable, OutcomeUnknown, ResourceExhausted)
+_POLICY_KEYS = ("max_retries", "interval_start", "interval_step", "interval_max")
+
+
+class _Member(NamedTuple):
+    broker: Broker
+    argument: bytes  #: the encoded message, whose headers the application can no longer change
+    destination: sending.Destination
+
+
+class _Buffer:
+    """The members that Celery has published, and that have no job yet.
+
+    A member stays here until the cluster has confirmed its job. So a later `send` repeats exactly the other members,
+    with the same job ids, and raises again if the application has swallowed an error.
+    """
+
+    def __init__(self) -> None:
+        self.next_id = ""  #: the Celery id of the member that is being published
+        self.retry_policy: dict[str, Any] = {}
+        self._members: dict[str, _Member] = {}  #: by the id of the job; all have the same broker
+        self._pace = Pace()
+
+    def add(self, broker: Broker, message: Message, job_id: str) -> None:
+        member = _Member(broker, message.encode(), sending.destination_of(broker, message, job_id))
+        if self._members and self._first().broker is not broker:
+            self._send()
+        self._members[job_id] = member
+        size = sum(len(one.argument) for one in self._members.values())
+        if size < MESSAGE_BYTES_MAX and not self._pace.is_due(len(self._members)):
+            return
+        try:
+            self._pace.send(self._send)
+        except BaseException:
+            self._members.pop(job_id, None)  # its publication has failed, so kombu decides whether to repeat it
+            raise
+
+    def finish(self) -> None:
+        """Send all members. No publication is in progress, so this retries and raises in the place of kombu."""
+        if not self._members:
+            return
+        policy = {key: value for key, value in self.retry_policy.items() if key in _POLICY_KEYS}
+        try:
+            retry_over_time(self._send, TEMPORARY_ERRORS, **({"max_retries": 0} | policy))
+        except TEMPORARY_ERRORS as error:
+            raise OperationalError(str(error)) from error
+
+    def _first(self) -> _Member:
+        return next(iter(self._members.values()))
+
+    def _send(self) -> None:
+        try:
+            while self._members:
+                with suppress(AlreadyExists):  # a batch stops at a refusal, even at this harmless one
+                    self._send_batch()
+        except NotFound:  # the catalog is out of date, which `start` corrects
+            for job_id, member in list(self._members.items()):
+                sending.start(member.broker, Message.decode(member.argument), job_id)
+                del self._members[job_id]
+
+    def _send_batch(self) -> None:
+        batch = Batch(self._first().broker.client)
+        try:
+            for job_id, (_, argument, to) in self._members.items():
+                to.broker.function(to.function, to.options, to.texts)._add(batch, (argument,), {})
+                batch.waiting[-1].on_answer = partial(self._record, job_id)
+            batch.send()
+        finally:
+            batch.release()
+
+    def _record(self, job_id: str, answer: StartAnswer) -> bool:
+        if answer.refusal is None or answer.refusal.kind == AlreadyExists.__name__:
+            del self._members[job_id]
+        return False
+
+
+_buffer: ContextVar[_Buffer | None] = ContextVar("tiflow_celery_group", default=None)
+
+
+def send(broker: Broker, message: Message, job_id: str) -> None:
+    """Like `sending.start`, but a member of the group that is being sent may wait for further members."""
+    buffer = _buffer.get()
+    if buffer is not None and buffer.next_id == message.id:
+        buffer.add(broker, message, job_id)
+    else:
+        sending.start(broker, message, job_id)
+
+
+@contextmanager
+def _batches() -> Iterator[None]:
+    outer = _buffer.get()
+    if outer is not None:  # the jobs keep the order of their messages
+        outer.finish()
+    buffer = _Buffer()
+    _buffer.set(buffer)
+    try:
+        yield
+    except Exception:  # as with any broker, the members before an invalid member are sent
+        buffer.finish()
+        raise
+    else:
+        buffer.finish()
+    finally:
+        _buffer.set(outer)
+
+
+def _note_member(body: Any, headers: dict[str, Any], retry_policy: Any = None, **_: object) -> None:
+    """Tell members from the tasks that a generator or a receiver sends meanwhile, and may wait for."""
+    buffer = _buffer.get()
+    if buffer is None or not isinstance(body, tuple) or headers.get("retries"):
+        return
+    chain = body[2].get("chain")  # in reverse order; only its last task belongs to the group
+    if headers.get("group") or (chain and chain[0].get("options", {}).get("group_id")):
+        buffer.next_id = str(headers["id"])
+        buffer.retry_policy = retry_policy or {}
+
+
+@cache
+def install() -> None:
+    """Batch the groups of this process from now on. Groups for other brokers never reach the buffer."""
+    signals.before_task_publish.connect(_note_member)
+    apply_async = group.apply_async
+
+    @wraps(apply_async)
+    def apply_in_batches(*args: Any, **kwargs: Any) -> Any:
+        with _batches():
+            return apply_async(*args, **kwargs)
+
+    group.apply_async = apply_in_batches
+    _batch_first_producer()
+
+
+def _batch_first_producer() -> None:
+    """kombu loads the transport for the first message, so a script's only group has begun before `install`.
+
+    That group is just about to enter its producer, and leaves the producer after its last member.
+    """
+    enter, leave = Producer.__enter__, Producer.__exit__
+    blocks: dict[int, ExitStack] = {}  # by the identity of the producer
+
+    def enter_first(producer: Any) -> Any:
+        Producer.__enter__ = enter
+        if _buffer.get() is None:
+            blocks[id(producer)] = block = ExitStack()
+            block.push(partial(leave, producer))
+            block.enter_context(_batches())
+        return enter(producer)
+
+    def leave_any(producer: Any, *error: Any) -> Any:
+        block = blocks.pop(id(producer), None)
+        if block is None:
+            return leave(producer, *error)
+        return block.__exit__(*error)
+
+    Producer.__enter__, Producer.__exit__ = enter_first, leave_any
