@@ -1,6 +1,7 @@
 """The queues of another app, groups and the outbox, as their senders see them."""
 
 import os
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -47,10 +48,7 @@ class Services(Shop):
         super().__init__(cluster, redis_url, directory / "shop", SHOP)
         self.masters = cluster.master_addrs
         self.variables = {"REDIS_URL": redis_url, "DATABASE": str(directory / "db")}
-        self.root = directory / "mailer"
-        self.root.mkdir()
-        for name in ("mailer.py", "settings.py"):
-            (self.root / name).write_text((HERE / "mailer" / name).read_text())
+        self.root = shutil.copytree(HERE / "mailer", directory / "mailer")
         settings = "".join(f'env.{name} = "{value}"\n' for name, value in self.variables.items())
         (self.root / "pyproject.toml").write_text(MAILER + settings)
         self.client.apps.deploy(self.root)
@@ -59,11 +57,11 @@ class Services(Shop):
     def mail(self, *args, **kwargs):
         return self.app.signature("mailer.send", args, kwargs, queue="mail")
 
-    def web(self, code, masters=""):
+    def web(self, code, *, is_outage=False):
         """Run code in a new process of the mailer, which knows the cluster only from its broker URL."""
-        url = f"tiflow://mailer?masters={masters or self.masters}&timeout=30s"
-        if masters:
-            url = url.replace("30s", "0.1s")
+        url = f"tiflow://mailer?masters={self.masters}&timeout=30s"
+        if is_outage:
+            url = "tiflow://mailer?masters=127.0.0.1:1&timeout=0.1s"
         env = os.environ | self.variables | {"CELERY_BROKER_URL": url}
         command = [sys.executable, "-c", PREAMBLE + textwrap.dedent(code)]
         subprocess.run(command, cwd=self.root, env=env, check=True, timeout=180)
@@ -71,6 +69,9 @@ class Services(Shop):
     def sql(self, statement):
         with closing(sqlite3.connect(self.variables["DATABASE"], timeout=60)) as connection, connection:
             return connection.execute(statement).fetchall()
+
+    def priorities(self, result):
+        return [self.client.job(job.id).info(spec=True).spec.priority for job in self.jobs(result)]
 
     def waiting(self, queue):
         return self.client.jobs(labels={"celery-queue": queue}, limit=1_000)
@@ -90,7 +91,8 @@ def test_a_canvas_crosses_two_apps(shop):
     result = chord(header, shop.mail(), app=shop.app).delay()
     assert result.get(WAIT_S) == "sent [3, 'sent a']"
     (job,) = shop.jobs(result)
-    assert (job.function, job.priority) == ("mailer/mailer.send", 70)
+    assert job.function == "mailer/mailer.send"
+    assert shop.priorities(result) == [70]
 
     routed = shop.app.send_task("mailer.send", ["b"], exchange="post", routing_key="mail.eu", exchange_type="topic")
     assert routed.get(WAIT_S) == "sent b"
@@ -182,6 +184,13 @@ def test_errors_of_a_group_reach_the_sender_and_leave_nothing_behind(shop, monke
     assert len(shop.waiting("failed")) == 2
 
 
+def test_a_group_follows_a_deploy_that_has_removed_a_limit(shop, monkeypatch):
+    monkeypatch.setattr("tiflow.celery.broker.CATALOG_AGE_S_MAX", 600)
+    shop.broker.catalog().queues["stale"] = {"limit": ["removed"]}
+    group(later(shop, "stale", 3), app=shop.app).delay()
+    assert len(shop.waiting("stale")) == 3
+
+
 def test_a_generator_can_wait_for_a_task_that_it_sends(shop):
     def members():
         for _ in range(3):
@@ -203,7 +212,7 @@ def test_delay_on_commit_outlasts_an_outage_and_runs_once(shop):
                 mailer.send.delay_on_commit("rolled back")
                 raise KeyError
         """,
-        masters="127.0.0.1:1",
+        is_outage=True,
     )
     assert shop.sql("SELECT count(*) FROM tiflow_outbox") == [(2,)]
     shop.app.control.revoke("revoked")
@@ -216,7 +225,7 @@ def test_delay_on_commit_outlasts_an_outage_and_runs_once(shop):
 
     kept = shop.app.AsyncResult("kept")
     assert kept.get(WAIT_S) == "sent kept"
-    assert [job.priority for job in shop.jobs(kept)] == [70]
+    assert shop.priorities(kept) == [70]
     eventually(lambda: [job.state for job in shop.jobs(shop.app.AsyncResult("revoked"))] == ["failed"], WAIT_S)
 
     shop.web("mailer.send_later.delay_on_commit('relayed')")  # the relays of a web process and of a task

@@ -28,7 +28,10 @@ connection.settings_dict["OPTIONS"]["transaction_mode"] = "immediate"
 assert not checks.run_checks()
 
 app = celery.Celery(task_cls="celery.contrib.django.task:DjangoTask")
-task = app.task(lambda text: None, name="send")
+
+@app.task(name="send")
+def task(text): ...
+
 for broker, is_eager in [("redis://", False), ("tiflow://shop", True)]:  # no table exists
     app.conf.update(broker_url=broker, task_always_eager=is_eager)
     with patch.object(task, "delay") as delay:
@@ -60,7 +63,12 @@ def outbox():
 def new_task(broker, **conf):
     app = Celery(broker=broker, set_as_current=False, fixups=[], **conf)
     app.ran = []
-    return app.task(lambda value: app.ran.append(value), name="note", shared=False)  # noqa: PLW0108
+
+    @app.task(name="note", shared=False)
+    def note(value):
+        app.ran.append(value)
+
+    return note
 
 
 def test_tasks_and_signatures_become_rows_without_a_cluster(outbox):
@@ -91,7 +99,6 @@ def test_an_eager_task_runs_after_its_commit_and_other_brokers_are_refused(outbo
             outbox.start(session, new_task("memory://"), 1)
 
 
-@pytest.mark.tier(2)
 def test_django_warns_of_sqlite_and_sends_after_the_commit_what_the_outbox_cannot_hold():
     done = subprocess.run([sys.executable, "-c", DJANGO], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

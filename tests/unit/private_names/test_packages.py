@@ -209,15 +209,15 @@ def test_the_members_of_a_celery_group_are_sent_together_before_it_returns(run_s
             print(len(buffer._members))
             buffer._members.clear()
 
-        def members():  # the first group has loaded the transport by the time that it asks for its second member
-            yield task.s()
-            yield task.s()
+        def members():  # the first group loads the transport before it asks for its third member
+            yield task
+            yield task
             patch("tiflow.celery.groups._Buffer._send", send).start()
-            yield task.s() | task.s()
+            yield task | task
 
         start_batches.QUICK_S = 600
         app = Celery(broker="tiflow://shop?masters=127.0.0.1:1")
-        task = app.task(lambda: None, name="task")
+        task = app.signature("task")
         with patch.object(broker.Broker, "catalog"), patch.object(sending, "destination_of"):
             group(members(), app=app).delay()
             group(members(), app=app).delay()
