@@ -136,6 +136,23 @@ class Outbox(BaseOutbox):
         _after_end(session, partial(self._deliver, bind, row.id))
         return row.job_id
 
+    async def astart(
+        self,
+        session: "AsyncSession | async_scoped_session[Any]",
+        task: Callable[P, Any],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> str:
+        """Like `start`, for an ``AsyncSession``."""
+        from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+
+        if isinstance(session, async_scoped_session):
+            session = session()
+        if not isinstance(session, AsyncSession):
+            raise TypeError(f"outbox.astart needs an AsyncSession, got {type(session).__name__}; use outbox.start")
+        return await session.run_sync(lambda plain: self.start(plain, task, *args, **kwargs))
+
     def _start_celery(self, session: Session, task: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> str:
         from tiflow.outbox import celery_messages
 
@@ -178,23 +195,6 @@ class Outbox(BaseOutbox):
             self._check_database(connection)
         connection.execute(insert, [asdict(row) for row in rows])
         return bind
-
-    async def astart(
-        self,
-        session: "AsyncSession | async_scoped_session[Any]",
-        task: Callable[P, Any],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> str:
-        """Like `start`, for an ``AsyncSession``."""
-        from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
-
-        if isinstance(session, async_scoped_session):
-            session = session()
-        if not isinstance(session, AsyncSession):
-            raise TypeError(f"outbox.astart needs an AsyncSession, got {type(session).__name__}; use outbox.start")
-        return await session.run_sync(lambda plain: self.start(plain, task, *args, **kwargs))
 
     def _check_database(self, connection: sa.Connection) -> None:
         """Refuse to write a row where the sweeper would never find it."""

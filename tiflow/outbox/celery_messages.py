@@ -2,6 +2,7 @@
 
 import uuid
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from tiflow.celery import sending
@@ -40,4 +41,5 @@ def function_for(client: Client, row: Row, message: bytes, options: dict[str, An
     """Return the function that runs the message of a row, with the current options of the message's queue."""
     sender = broker_of_app(client, row.task.partition("/")[0])
     to = sending.destination_of(sender, Message.decode(message), row.job_id)
-    return to.broker.function(to.function, options | to.options, to.texts)
+    function = to.broker.function(to.function, options | to.options, to.texts)
+    return replace(function, _is_prepared=True)  # middleware has seen the message in `new_row`

@@ -1,6 +1,5 @@
 """Starts the jobs of rows. The relay, the sweeper and eager mode all deliver through `Delivery.deliver`."""
 
-import dataclasses
 import pkgutil
 from collections.abc import Sequence
 from contextlib import suppress
@@ -128,8 +127,7 @@ class Delivery:
         from tiflow.outbox import celery_messages
 
         (message,), _ = loaded.arguments
-        function = celery_messages.function_for(self.client, loaded.row, message, loaded.options)
-        return dataclasses.replace(function, _is_prepared=True)
+        return celery_messages.function_for(self.client, loaded.row, message, loaded.options)
 
     def _load(self, row: Row) -> _Loaded:
         call = verified_call(row, self.keys)
