@@ -5,9 +5,10 @@ A member merely reaches the cluster later, but before `group.apply_async` return
 tells a transport where a group ends, so `install` wraps that method.
 """
 
+import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import ExitStack, closing, contextmanager, suppress
+from contextvars import ContextVar, copy_context
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 
@@ -16,6 +17,7 @@ from kombu import Producer
 from kombu.exceptions import OperationalError
 from kombu.utils.functional import retry_over_time
 
+from tiflow.base.threads import OwnThread
 from tiflow.celery import sending
 from tiflow.celery.broker import Broker
 from tiflow.celery.messages import Message
@@ -24,6 +26,7 @@ from tiflow.errors import AlreadyExists, NotFound, OutcomeUnknown, ResourceExhau
 from tiflow.rpc.api.starts import StartAnswer
 
 TEMPORARY_ERRORS = (Unavailable, OutcomeUnknown, ResourceExhausted)
+LINGER_S = 0.1  #: how long members wait for a generator that yields no further member
 _POLICY_KEYS = ("max_retries", "interval_start", "interval_step", "interval_max")
 
 
@@ -45,10 +48,20 @@ class _Buffer:
         self.retry_policy: dict[str, Any] = {}
         self._members: dict[str, _Member] = {}  #: by the id of the job; all have the same broker
         self._pace = Pace()
+        self._lock = threading.Lock()  #: held while members are added or sent
+        self._added = 0
+        self._closed = threading.Event()
 
     def add(self, broker: Broker, message: Message, job_id: str) -> None:
         member = _Member(broker, message.encode(), sending.destination_of(broker, message, job_id))
-        if self._members and self._first().broker is not broker:
+        with self._lock:
+            self._added += 1
+            if self._added == 1:
+                self._start_thread()
+            self._add(job_id, member)
+
+    def _add(self, job_id: str, member: _Member) -> None:
+        if self._members and self._first().broker is not member.broker:
             self._send()
         self._members[job_id] = member
         size = sum(len(one.argument) for one in self._members.values())
@@ -62,13 +75,33 @@ class _Buffer:
 
     def finish(self) -> None:
         """Send all members. No publication is in progress, so this retries and raises in the place of kombu."""
-        if not self._members:
-            return
         policy = {key: value for key, value in self.retry_policy.items() if key in _POLICY_KEYS}
         try:
-            retry_over_time(self._send, TEMPORARY_ERRORS, **({"max_retries": 0} | policy))
+            with self._lock:
+                retry_over_time(self._send, TEMPORARY_ERRORS, **({"max_retries": 0} | policy))
         except TEMPORARY_ERRORS as error:
             raise OperationalError(str(error)) from error
+
+    def close(self) -> None:
+        """Stop sending in the background."""
+        self._closed.set()
+
+    def _start_thread(self) -> None:
+        thread = OwnThread(target=copy_context().run, args=(self._send_when_idle,), name="tiflow-group", daemon=True)
+        with suppress(RuntimeError):  # the process is exiting, or has too many threads
+            thread.start()
+
+    def _send_when_idle(self) -> None:
+        """Celery runs the first tasks of a group while a slow generator is still producing the others."""
+        seen = 1
+        while not self._closed.wait(LINGER_S):
+            with self._lock:
+                if self._added == seen and not self._closed.is_set():
+                    try:
+                        self._send()
+                    except Exception:  # noqa: BLE001  the members stay, so the sender tries again, and raises
+                        return
+                seen = self._added
 
     def _first(self) -> _Member:
         return next(iter(self._members.values()))
@@ -119,7 +152,8 @@ def _batches() -> Iterator[None]:
     buffer = _Buffer()
     _buffer.set(buffer)
     try:
-        yield
+        with closing(buffer):
+            yield
     except Exception:  # as with any broker, the members before an invalid member are sent
         buffer.finish()
         raise

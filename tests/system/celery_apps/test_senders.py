@@ -127,9 +127,13 @@ def later(shop, queue, count):
 
 def test_a_group_is_batched_even_if_it_is_the_first_send_of_its_process(shop):
     shop.web("""
+        import sys
         from celery import group, signals
         from tiflow.client import start_batches
         start_batches.QUICK_S = 600
+        signals.before_task_publish.connect(  # this must not load the transport before the group does
+            lambda **_: setattr(sys.modules["tiflow.celery.groups"], "LINGER_S", 600), weak=False
+        )
         sizes, published, send = [], [], start_batches.Batch.send
         start_batches.Batch.send = lambda batch: (sizes.append(len(batch.waiting)), send(batch))
         signals.after_task_publish.connect(lambda **_: published.append(1), weak=False)
@@ -154,6 +158,7 @@ def test_a_group_survives_lost_answers_without_doubles(shop, monkeypatch):
             raise OutcomeUnknown("no answer")
         send(batch)
 
+    monkeypatch.setattr("tiflow.celery.groups.LINGER_S", 600)
     monkeypatch.setattr(Batch, "send", lose_every_other_answer)
     group(later(shop, "unanswered", 40), app=shop.app).delay()
     assert len(shop.waiting("unanswered")) == 40
@@ -191,12 +196,14 @@ def test_a_group_follows_a_deploy_that_has_removed_a_limit(shop, monkeypatch):
     assert len(shop.waiting("stale")) == 3
 
 
-def test_a_generator_can_wait_for_a_task_that_it_sends(shop):
+def test_a_generator_can_wait_for_earlier_members_and_for_other_tasks(shop):
     def members():
-        for _ in range(3):
-            yield shop.s("add", shop.s("add", 1, 1).delay().get(WAIT_S), 1)
+        for number in range(8):  # Celery reads a few members ahead
+            yield shop.s("record", number, "generated")
+        eventually(lambda: shop.notes("generated"), WAIT_S)
+        yield shop.s("add", shop.s("add", 4, 3).delay().get(WAIT_S), 1)
 
-    assert group(members(), app=shop.app).delay().get(WAIT_S) == [3, 3, 3]
+    assert group(members(), app=shop.app).delay().get(WAIT_S) == list(range(9))
 
 
 def test_delay_on_commit_outlasts_an_outage_and_runs_once(shop):

@@ -201,26 +201,27 @@ def test_the_threads_of_sentry_and_opentelemetry_do_not_prevent_forks(run_script
 def test_the_members_of_a_celery_group_are_sent_together_before_it_returns(run_script):
     output = run_script("""
         from unittest.mock import patch
-        from celery import Celery, group
+        from celery import Celery, group, signals
         from tiflow.celery import broker, sending
         from tiflow.client import start_batches
 
         def send(buffer):
-            print(len(buffer._members))
+            if buffer._members:
+                print(len(buffer._members))
             buffer._members.clear()
 
-        def members():  # the first group loads the transport before it asks for its third member
-            yield task
-            yield task
-            patch("tiflow.celery.groups._Buffer._send", send).start()
-            yield task | task
+        @signals.before_task_publish.connect
+        def replace_cluster(**_):  # the first group must load the transport itself
+            from tiflow.celery import groups
+            groups._Buffer._send = send
+            groups.LINGER_S = 600
 
         start_batches.QUICK_S = 600
         app = Celery(broker="tiflow://shop?masters=127.0.0.1:1")
         task = app.signature("task")
         with patch.object(broker.Broker, "catalog"), patch.object(sending, "destination_of"):
-            group(members(), app=app).delay()
-            group(members(), app=app).delay()
+            for _ in range(2):
+                group([task, task, task | task], app=app).delay()
     """)
 
     assert output.split() == ["3", "3"]
