@@ -24,6 +24,7 @@ WAIT_S = 60
 SHOP = """
 queues.mail = { app = "mailer" }
 queues.circle = { app = "mailer" }
+queues.stuck = { app = "mailer" }
 queues.orphan = { app = "nobody" }
 """
 MAILER = """
@@ -31,6 +32,7 @@ MAILER = """
 app = "mailer"
 celery = "mailer:app"
 queues.mail = { priority = 70 }
+queues.stuck = { selectors = ["gpu"] }
 queues.celery = { app = "shop" }
 queues.circle = { app = "shop" }
 """
@@ -96,6 +98,15 @@ def test_a_canvas_crosses_two_apps(shop):
 
     routed = shop.app.send_task("mailer.send", ["b"], exchange="post", routing_key="mail.eu", exchange_type="topic")
     assert routed.get(WAIT_S) == "sent b"
+
+
+def test_the_queue_of_the_other_app_is_counted_and_purged(shop):
+    result = shop.mail("a").apply_async(queue="stuck")
+    with shop.app.connection() as connection:
+        assert connection.default_channel.queue_declare("stuck", passive=True).message_count == 1
+        assert connection.default_channel.queue_purge("stuck") == 1
+    with pytest.raises(TaskRevokedError):
+        result.get(WAIT_S)
 
 
 def test_revoke_reaches_the_other_app(shop):

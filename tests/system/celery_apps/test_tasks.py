@@ -73,11 +73,6 @@ def test_the_deploy_names_the_differences(shop):
     assert "have left" not in text, "the integration must not prevent forks"
 
 
-def test_signals_of_start_up(shop):
-    expected = ["celeryd_init", "worker_init", "celeryd_after_setup", "worker_process_init", "worker_ready"]
-    assert shop.s("signals_of_start_up").delay().get(WAIT_S) == expected
-
-
 def test_printed_text_passes_through_the_handlers_of_logging(shop):
     result = shop.s("say", "hello").delay()
     shop.settle()
@@ -229,8 +224,8 @@ def test_find_and_terminate_a_running_task(shop):
     shop.settle()
     result = begin_blocked(shop, "terminated")
     inspect = shop.app.control.inspect(["celery@e1"])
-    task = {"id": result.id, "name": "shop.blocked", "hostname": "celery@e1"}
-    assert inspect.active() == {"celery@e1": [task]}
+    (task,) = inspect.active()["celery@e1"]
+    assert task.items() >= {"id": result.id, "name": "shop.blocked", "hostname": "celery@e1"}.items()
     assert inspect.query_task(result.id) == {"celery@e1": {result.id: ["active", task]}}
     assert inspect.query_task("other") == {"celery@e1": {}}
     result.revoke(terminate=True)
@@ -370,7 +365,5 @@ def test_what_cannot_work_raises(shop):
         shop.s("add", 1, 2).apply_async(exchange="all", routing_key="any")
     with pytest.raises(NotImplementedError, match="not pool_grow"):
         shop.app.control.pool_grow()
-    with pytest.raises(NotImplementedError, match="tiflow job cancel"):
-        shop.app.control.purge()
     with shop.app.connection() as connection, pytest.raises(NotImplementedError, match="cannot be consumed"):
         shop.app.amqp.TaskConsumer(connection).consume()

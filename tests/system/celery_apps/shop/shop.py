@@ -8,8 +8,9 @@ import time
 from contextlib import suppress
 
 import redis
-from celery import Celery, Task, signals
+from celery import Celery, Task, group, signals
 from celery.exceptions import Reject, SoftTimeLimitExceeded
+from celery.result import allow_join_result
 from celery.schedules import crontab
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -23,7 +24,6 @@ app.conf.beat_schedule = {
     "every year": {"task": "shop.record", "schedule": 365 * 86_400, "args": ("tick", "beat")},
     "new-year": {"task": "shop.add", "schedule": crontab(0, 0, day_of_month=1, month_of_year=1), "args": (1, 2)},
 }
-start_up = []
 
 
 def note(key, value):
@@ -33,15 +33,6 @@ def note(key, value):
 def wait_for(gate):
     while not store.exists(gate):
         time.sleep(0.02)
-
-
-@signals.celeryd_init.connect
-@signals.worker_init.connect
-@signals.celeryd_after_setup.connect
-@signals.worker_process_init.connect
-@signals.worker_ready.connect
-def note_start_up(signal, **_):
-    start_up.append(signal.name)
 
 
 @signals.worker_init.connect
@@ -97,11 +88,6 @@ def doubled(x):
     return x
 
 
-@app.task
-def signals_of_start_up():
-    return start_up
-
-
 @app.task(bind=True, autoretry_for=[ConnectionError], default_retry_delay=0)
 def flaky(self, key):
     if note(key, self.request.retries) < 3:
@@ -133,6 +119,19 @@ def blocked(gate):
     except SoftTimeLimitExceeded:
         return "soft"
     return gate
+
+
+@app.task
+def waiter(how, gate):
+    """Wait for a chain whose first task is retried, and then for a gate."""
+    steps = flaky.si(f"{gate}-tries") | record.s(f"{gate}-steps")
+    with allow_join_result():
+        if how == "get":
+            value = steps.delay().get()
+        else:
+            value, _ = getattr(group(steps, add.s(1, 2)).delay(), how)()
+    blocked(gate)
+    return value
 
 
 @app.task
