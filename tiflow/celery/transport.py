@@ -1,19 +1,25 @@
 """The kombu transport. Tasks become jobs, and only the replies of remote control pass through queues in memory."""
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kombu import Producer, serialization
 from kombu.transport import memory, virtual
 from kombu.utils.encoding import str_to_bytes
 
 import tiflow
-from tiflow.celery import capturing, groups, remote_control, sending
+from tiflow.base.startup import Deferred
+from tiflow.celery import capturing, groups, sending
 from tiflow.celery.broker import Broker, broker_for
 from tiflow.celery.catalog import Binding, bindings_of
 from tiflow.celery.messages import Message
 from tiflow.celery.queues import Declared, RedisClient, length, purge
 from tiflow.errors import InvalidArgument, Unavailable
+
+if TYPE_CHECKING:
+    from tiflow.celery import remote_control
+else:  # a sender of tasks does not need it, and kombu's matcher reads the metadata of all installed packages
+    remote_control = Deferred("tiflow.celery.remote_control")
 
 _MAILBOX = ".pidbox"  #: the suffix of the exchanges and queues of remote control
 

@@ -16,20 +16,13 @@ from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.client.connection import Connection
 from tiflow.client.display.progress import follow, how_far
-from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
-from tiflow.client.logs import LogChunk, read_logs
-from tiflow.client.published import PublishedValue, ValueReader
-from tiflow.client.results import JobReader, Result, Results
-from tiflow.client.signals import Message
 from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block
-from tiflow.python.signals import Signal
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview
-from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetStack, GetTimeline, ListTasks
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import (
     NO_ROWS,
@@ -46,7 +39,6 @@ from tiflow.rpc.api.jobs import (
 )
 from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.request import WAIT_MS_MAX, Request
-from tiflow.rpc.api.workflows import ListSteps
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.to_masters import TIMEOUT_S
@@ -54,18 +46,25 @@ from tiflow.spec import names
 from tiflow.spec.arguments import decode_arguments
 from tiflow.spec.model import DEFAULT_PROJECT, Blob
 from tiflow.spec.steps import StepFilter, StepState, check_name
-from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
 from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
-from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
-    from tiflow.client.shipping import ship
+    from tiflow.client import files, logs, published, results, signals
+    from tiflow.client.files import FileList
+    from tiflow.client.logs import LogChunk
+    from tiflow.client.published import PublishedValue
+    from tiflow.client.results import Result, Results
+    from tiflow.python.signals import Signal
     from tiflow.rpc import tiflow_pb2 as pb
-    from tiflow.spec import job_file
-else:  # most commands do not need them
-    ship = Deferred("tiflow.client.shipping.ship")
+    from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
+    from tiflow.views.steps import JobSteps
+else:  # most commands do not need them, and neither does a process that only starts jobs
+    files = Deferred("tiflow.client.files")
+    logs = Deferred("tiflow.client.logs")
+    published = Deferred("tiflow.client.published")
+    results = Deferred("tiflow.client.results")
+    signals = Deferred("tiflow.client.signals")
     pb = Deferred("tiflow.rpc.tiflow_pb2")
-    job_file = Deferred("tiflow.spec.job_file")
 
 PROGRESS_POLL_S = 0.25  #: polling interval for a job whose progress is shown but cannot be watched
 
@@ -126,17 +125,17 @@ class Job(HasFuture[R_co]):
         if timeout is not None:  # the result of an ended job is read however short the timeout is
             wait = Wait(time.monotonic() + _seconds(timeout, "timeout"), least_s=TIMEOUT_S)
             self.wait(timeout)
-        value: R_co = JobReader(self._client, self.id, self.uid, wait=wait).result()
+        value: R_co = results.JobReader(self._client, self.id, self.uid, wait=wait).result()
         return value
 
     @overload
     def results(
         self, *, ordered: bool = ..., details: Literal[True], pickles: bool = ..., rerun_lost: bool = ...
-    ) -> Results[Result]: ...
+    ) -> "Results[Result]": ...
     @overload
     def results(
         self, *, ordered: bool = ..., return_exceptions: bool = ..., pickles: bool = ..., rerun_lost: bool = ...
-    ) -> Results[Any]: ...
+    ) -> "Results[Any]": ...
     def results(
         self,
         *,
@@ -145,7 +144,7 @@ class Job(HasFuture[R_co]):
         details: bool = False,
         pickles: bool = True,
         rerun_lost: bool = False,
-    ) -> Results[Any]:
+    ) -> "Results[Any]":
         """Yield the value of each task as soon as it is available, with `for` or `async for`.
 
         If a task has no value, the iterator raises the same error as `result`. While the job is running, a result
@@ -159,10 +158,10 @@ class Job(HasFuture[R_co]):
                 pickled value is then replaced by its JSON copy, and a value that has no copy is reported as an error.
             rerun_lost: Retry the tasks whose results cannot be read. A job that has ended then reruns, and may fail.
         """
-        reader = JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
+        reader = results.JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
         if details:
-            return Results(reader, reader.records(ordered=ordered))
-        return Results(reader, reader.values(ordered=ordered, return_exceptions=return_exceptions))
+            return results.Results(reader, reader.records(ordered=ordered))
+        return results.Results(reader, reader.values(ordered=ordered, return_exceptions=return_exceptions))
 
     def wait(self, timeout: float | str | timedelta | None = None, *, progress: bool = False) -> JobInfo:
         """Wait for the job to end, and return its final state. Does not raise an exception if the job failed.
@@ -258,16 +257,16 @@ class Job(HasFuture[R_co]):
         """Like `get`, without blocking the event loop."""
         return await anext(self._newest(name, timeout))
 
-    def _newest(self, name: str, timeout: float | str | timedelta | None) -> Results[Any]:
+    def _newest(self, name: str, timeout: float | str | timedelta | None) -> "Results[Any]":
         check_name(name)
-        reader = ValueReader(self._client, self.id, self.uid, name)
-        return Results(reader, reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout")))
+        reader = published.ValueReader(self._client, self.id, self.uid, name)
+        return results.Results(reader, reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout")))
 
     @overload
-    def follow(self, name: str, *, start: int | None = ..., details: Literal[True]) -> Results[PublishedValue]: ...
+    def follow(self, name: str, *, start: int | None = ..., details: Literal[True]) -> "Results[PublishedValue]": ...
     @overload
-    def follow(self, name: str, *, start: int | None = ...) -> Results[Any]: ...
-    def follow(self, name: str, *, start: int | None = None, details: bool = False) -> Results[Any]:
+    def follow(self, name: str, *, start: int | None = ...) -> "Results[Any]": ...
+    def follow(self, name: str, *, start: int | None = None, details: bool = False) -> "Results[Any]":
         """Yield every value that the job publishes under this name, in order, with `for` or `async for`.
 
         The iterator waits for new values, also across an outage. It ends when the job has ended in any way,
@@ -286,8 +285,8 @@ class Job(HasFuture[R_co]):
         check_name(name)
         if start is not None and (type(start) is not int or start < 0):
             raise InvalidArgument(f"start = {start!r:.80}: must be a position of 0 or more")
-        reader = ValueReader(self._client, self.id, self.uid, name)
-        return Results(reader, reader.values(start, details=details))
+        reader = published.ValueReader(self._client, self.id, self.uid, name)
+        return results.Results(reader, reader.values(start, details=details))
 
     # ---- reading
 
@@ -317,7 +316,7 @@ class Job(HasFuture[R_co]):
     @overload
     def info(
         self, *, details: Literal[True], steps_from: int = ..., steps_limit: int = ..., steps_state: StepState = ...
-    ) -> JobDetails: ...
+    ) -> "JobDetails": ...
     def info(
         self,
         *,
@@ -337,6 +336,9 @@ class Job(HasFuture[R_co]):
             steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
             steps_state: Only include steps in this state, such as "failed".
         """
+        from tiflow.rpc.api.attempts import GetErrors
+        from tiflow.views.attempts import JobDetails
+
         job = self._client._masters.call(GetJob(self.id, spec or details, own_task(), self.uid))
         if not details:
             return job
@@ -351,7 +353,10 @@ class Job(HasFuture[R_co]):
                 found = replace(found, steps=self._steps(steps_from, steps_limit, steps_state))
         return found
 
-    def _steps(self, start: int, limit: int, state: StepState = "") -> JobSteps:
+    def _steps(self, start: int, limit: int, state: StepState = "") -> "JobSteps":
+        from tiflow.rpc.api.workflows import ListSteps
+        from tiflow.views.steps import job_steps
+
         if start < 0:
             start = max(1, self._steps(1, 1).total + start + 1)
         request = ListSteps(self.id, self.uid, start, limit, filter=StepFilter(state))
@@ -365,7 +370,7 @@ class Job(HasFuture[R_co]):
         ends: bool = False,
         from_ms: int = 0,
         to_ms: int = 0,
-    ) -> JobHistory:
+    ) -> "JobHistory":
         """Return the history of the job and its tasks.
 
         Args:
@@ -379,6 +384,9 @@ class Job(HasFuture[R_co]):
         Raises:
             NotFound: The task does not exist.
         """
+        from tiflow.rpc.api.attempts import GetAttempts, GetTimeline
+        from tiflow.views.attempts import JobHistory
+
         call = self._client._masters.call
         log = call(GetJobStory(self.id, index, self.uid))
         history = JobHistory(self._events(), log.events, log.omitted)
@@ -414,6 +422,8 @@ class Job(HasFuture[R_co]):
         Raises:
             NotFound: The job is not a workflow, and has no task with the index `start`.
         """
+        from tiflow.rpc.api.attempts import ListTasks
+
         states = tuple(sorted(set(several(state))))
         return self._client._masters.call(ListTasks(self.id, start, limit, own_task(), states, self.uid))
 
@@ -428,7 +438,7 @@ class Job(HasFuture[R_co]):
         tail_lines: int | None = None,
         since: float | str | timedelta = 0,
         timestamps: bool = False,
-    ) -> Iterator[LogChunk]:
+    ) -> "Iterator[LogChunk]":
         """Yield the output of a task. Yields nothing if the task wrote nothing, or if its log has expired.
 
         If the executor no longer has the log, this yields the copy in the shared store, or else the last 4 KiB of
@@ -472,9 +482,9 @@ class Job(HasFuture[R_co]):
             since_ms=since_ms,
             timestamps=timestamps,
         )
-        return read_logs(self._client._masters, self._client._executors, self.id, request, wait)
+        return logs.read_logs(self._client._masters, self._client._executors, self.id, request, wait)
 
-    def stack(self, index: int | None = None) -> TaskStack:
+    def stack(self, index: int | None = None) -> "TaskStack":
         """Make a running Python task write the stacks of its threads to its stderr, and return a copy of them.
 
         The task's process receives the signal SIGURG, which Python's ``faulthandler`` handles, so this also works
@@ -487,15 +497,17 @@ class Job(HasFuture[R_co]):
             NotFound: The task does not exist.
             FailedPrecondition: The task is not running, is a command, or did not answer within 5 seconds.
         """
+        from tiflow.rpc.api.attempts import GetStack
+
         return self._client._masters.call(GetStack(self.id, index, self.uid))
 
-    def files(self) -> FileList:
+    def files(self) -> "FileList":
         """List the files that were kept by the job's `outputs` option. Use `TaskFile.read` to read a file.
 
         Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
         """
         executors = self._client._masters.call(ListExecutors())
-        return list_files(self._client._executors, self.info(spec=True), executors, task_ends(self))
+        return files.list_files(self._client._executors, self.info(spec=True), executors, task_ends(self))
 
     def _ipython_display_(self) -> None:
         from tiflow.client.display import notebook
@@ -617,7 +629,7 @@ class Job(HasFuture[R_co]):
             self._client._starts.forget(self.uid)
         self._client._masters.call(DeleteJob(self.id, self.uid), done_if=NotFound)
 
-    def signal(self, name: str | Signal[Any], value: object = None, *, key: str | None = None) -> None:
+    def signal(self, name: "str | Signal[Any]", value: object = None, *, key: str | None = None) -> None:
         """Send a value to a workflow. The workflow receives it once, now or later, from `tiflow.signal(name)`.
 
         When this method returns, the signal is replicated. If the job ends without receiving the signal, a warning
@@ -635,11 +647,11 @@ class Job(HasFuture[R_co]):
             FailedPrecondition: The job is not a workflow, or has ended.
             InvalidArgument: The name or the value is invalid.
         """
-        Message(self._client, self.id, self.uid, name, value, key, math.inf).send()
+        signals.Message(self._client, self.id, self.uid, name, value, key, math.inf).send()
 
     def ask(
         self,
-        name: str | Signal[Any],
+        name: "str | Signal[Any]",
         value: object = None,
         *,
         key: str | None = None,
@@ -666,7 +678,7 @@ class Job(HasFuture[R_co]):
 
     async def aask(
         self,
-        name: str | Signal[Any],
+        name: "str | Signal[Any]",
         value: object = None,
         *,
         key: str | None = None,
@@ -675,15 +687,15 @@ class Job(HasFuture[R_co]):
         """Like `ask`, without blocking the event loop. Canceling the coroutine does not withdraw the request."""
         return _decoded(await anext(self._replies(name, value, key, timeout)))
 
-    def _replies(self, name: str | Signal[Any], value: object, key: str | None, timeout: Any) -> Results[bytes]:
+    def _replies(self, name: "str | Signal[Any]", value: object, key: str | None, timeout: Any) -> "Results[bytes]":
         refuse_in_workflow()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
-        message = Message(self._client, self.id, self.uid, name, value, key, timeout_s)
-        return Results(message, message.replies())
+        message = signals.Message(self._client, self.id, self.uid, name, value, key, timeout_s)
+        return results.Results(message, message.replies())
 
 
 def _decoded(encoded: bytes) -> Any:
-    from tiflow.python.calls import decode  # most commands do not need it, and `Deferred` is slow
+    from tiflow.python.calls import decode  # most commands do not need it, and `Deferred` costs a call
 
     return decode(encoded) if encoded else None
 

@@ -28,7 +28,7 @@ from tiflow.python.identity import with_filled_key, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits, pickler
-from tiflow.python.pickling.digests import exact_digest
+from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.python.pickling.input_jobs import Placeholder, load_result
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of, options_for
@@ -113,10 +113,8 @@ class EagerClient(Client):
         self._eager = EagerMasters(now)
         self._runner = _Runner(self)
         self._masters = cast("Any", self._eager)
-        self._job_waiter = cast("Any", _JobWaiter())
         self._rng = random.SystemRandom()
         self.context = self.project = ""
-        self._attach()
 
     def skip_time(self, duration: float | str | timedelta | None = None) -> None:
         """Move the simulated clock forward, and run everything that becomes due, in order.
@@ -158,6 +156,10 @@ class EagerClient(Client):
 
     def _new_upload(self, project: str, *, dry_run: bool = False) -> Never:
         raise FailedPrecondition(f"storing a value or starting a job file {NEEDS_CLUSTER}")
+
+    @property
+    def _job_waiter(self) -> Any:
+        return _JobWaiter()
 
     @property
     def _calls(self) -> "_Runner":
