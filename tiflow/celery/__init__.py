@@ -9,6 +9,7 @@ In a process that sends tasks, `transport` is the kombu transport behind ``tiflo
 a sender learns the deployed tasks and the options of their queues. `messages` encodes the argument of a job, and
 `previews` makes it readable. For monitoring, `queues` counts, lists and purges messages, and `nodes` finds the
 executors that answer in place of workers.
+`groups` sends the members of a group in batches, and `capturing` keeps messages back for an outbox.
 
 In a worker process, importing `functions` loads the application (`worker`, `bootsteps`), and defines the functions of
 its tasks and of its schedules (`beat`, `beat_schedules`). `attempts` gives each message to Celery's `Request`, which

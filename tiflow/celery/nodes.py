@@ -35,6 +35,8 @@ def takes_queue(broker: Broker, executor: ExecutorInfo, queue: str) -> bool:
     if executor.state != "alive" or executor.unhealthy:
         return False
     options = broker.catalog().queues.get(queue, {})
+    if "app" in options:  # the workers of another app consume it
+        return False
     selectors = tuple(parse_selector(text, "selectors") for text in options.get("selectors", ()))
     selected = {selector.key for selector in selectors if selector.op != "neq"}
     if executor.dedicated_label and executor.dedicated_label not in selected:

@@ -23,7 +23,7 @@ def length(broker: Broker, queue: str) -> int:
 
 
 def _queued(broker: Broker, queue: str, limit: int) -> MessageList:
-    return _ask(broker, ListMessages(broker.app, "queued", queue, limit))
+    return _ask(broker, ListMessages(broker.consumer_of(queue).app, "queued", queue, limit))
 
 
 def all_messages(broker: Broker, stage: Stage, celery_id: str = "") -> tuple[ListedMessage, ...]:
@@ -55,8 +55,9 @@ def purge(broker: Broker, queue: str) -> int:
     from tiflow.rpc.api.bulk import ChangeJobs
     from tiflow.views.job_filter import JobFilter
 
+    app = broker.consumer_of(queue).app
     wanted = JobFilter(label=(f"{QUEUE_LABEL}={queue}",))
-    request = ChangeJobs("cancel", wanted, reason="purged through Celery", queued_for=broker.app)
+    request = ChangeJobs("cancel", wanted, reason="purged through Celery", queued_for=app)
     count = 0
     for answer in bulk.slices(broker.client, request, progress=False):
         count += len(answer.jobs)
@@ -84,7 +85,7 @@ class Declared:
     def consumer_count(self) -> int:
         from tiflow.celery import nodes
 
-        broker = broker_for(self._url)
+        broker = broker_for(self._url).consumer_of(self.queue)
         return sum(nodes.takes_queue(broker, executor, self.queue) for executor in nodes.live_executors(broker))
 
     def __iter__(self) -> Iterator[Any]:
@@ -110,7 +111,9 @@ class RedisClient:
         """Describe the message that has waited longest. `created` is the Unix time at which it became due."""
         if index != -1:
             raise NotImplementedError(f"lindex: index = {index} is not supported; use -1, or `tiflow job list`")
-        for message in _queued(self._broker, bytes_to_str(name), 1).messages:
-            headers = {"id": message.labels.get(ID_LABEL), "task": task_name(self._broker, message)}
+        queue = bytes_to_str(name)
+        broker = self._broker.consumer_of(queue)
+        for message in _queued(broker, queue, 1).messages:
+            headers = {"id": message.labels.get(ID_LABEL), "task": task_name(broker, message)}
             return json.dumps({"headers": headers, "created": message.due_at_ms / 1_000}).encode()
         return None
