@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from celery import signals
 from msgspec import json, msgpack
 
 from tiflow.celery import aborts, attempts, beat, deploy_checks, remote_control, waits
@@ -13,7 +14,7 @@ from tiflow.celery.messages import digest
 from tiflow.celery.worker import CeleryWorker
 from tiflow.client.apps.celery_settings import CELERY_VARIABLE, CelerySettings
 from tiflow.errors import InvalidArgument
-from tiflow.python import middleware
+from tiflow.python import middleware, running
 from tiflow.sdk.task import task
 from tiflow.spec.deployed.apps import APP_VARIABLE, DEFAULTS_VARIABLE
 from tiflow.spec.deployed.description import Integration
@@ -31,6 +32,8 @@ def tiflow_describe() -> Integration:
     refusals = list(deploy_checks.refusals(_worker.app, _settings))
     if refusals:
         raise InvalidArgument(". ".join(refusals))
+    if signals.worker_ready.receivers:  # their threads would end with this process, as soon as a fork server is ready
+        running.retire_process()
     catalog = build_catalog(_worker.app_name, _worker.app, _settings)
     warnings = (
         *deploy_checks.warnings(_worker.app, _settings, catalog),

@@ -21,19 +21,21 @@ from tiflow.base.threads import OwnThread
 from tiflow.celery import sending
 from tiflow.celery.broker import Broker
 from tiflow.celery.messages import Message
+from tiflow.client.by_name import NamedFunction
 from tiflow.client.start_batches import MESSAGE_BYTES_MAX, Batch, Pace
 from tiflow.errors import AlreadyExists, NotFound, OutcomeUnknown, ResourceExhausted, Unavailable
 from tiflow.rpc.api.starts import StartAnswer
 
 TEMPORARY_ERRORS = (Unavailable, OutcomeUnknown, ResourceExhausted)
 LINGER_S = 0.1  #: how long members wait for a generator that yields no further member
+RETRY_S = 1.0  #: how long they then wait after a temporary error
 _POLICY_KEYS = ("max_retries", "interval_start", "interval_step", "interval_max")
 
 
 class _Member(NamedTuple):
     broker: Broker
     argument: bytes  #: the encoded message, whose headers the application can no longer change
-    destination: sending.Destination
+    function: NamedFunction
 
 
 class _Buffer:
@@ -53,7 +55,9 @@ class _Buffer:
         self._closed = threading.Event()
 
     def add(self, broker: Broker, message: Message, job_id: str) -> None:
-        member = _Member(broker, message.encode(), sending.destination_of(broker, message, job_id))
+        to = sending.destination_of(broker, message, job_id)
+        function = to.broker.function(to.function, to.options, to.texts)  # invalid options fail only this member
+        member = _Member(broker, message.encode(), function)
         with self._lock:
             self._added += 1
             if self._added == 1:
@@ -93,12 +97,15 @@ class _Buffer:
 
     def _send_when_idle(self) -> None:
         """Celery runs the first tasks of a group while a slow generator is still producing the others."""
-        seen = 1
-        while not self._closed.wait(LINGER_S):
+        seen, pause_s = 1, LINGER_S
+        while not self._closed.wait(pause_s):
+            pause_s = LINGER_S
             with self._lock:
                 if self._added == seen and not self._closed.is_set():
                     try:
                         self._send()
+                    except TEMPORARY_ERRORS:  # the generator may be waiting for these members
+                        pause_s = RETRY_S
                     except Exception:  # noqa: BLE001  the members stay, so the sender tries again, and raises
                         return
                 seen = self._added
@@ -119,8 +126,8 @@ class _Buffer:
     def _send_batch(self) -> None:
         batch = Batch(self._first().broker.client)
         try:
-            for job_id, (_, argument, to) in self._members.items():
-                to.broker.function(to.function, to.options, to.texts)._add(batch, (argument,), {})
+            for job_id, (_, argument, function) in self._members.items():
+                function._add(batch, (argument,), {})
                 batch.waiting[-1].on_answer = partial(self._record, job_id)
             batch.send()
         finally:
@@ -154,7 +161,7 @@ def _batches() -> Iterator[None]:
     try:
         with closing(buffer):
             yield
-    except Exception:  # as with any broker, the members before an invalid member are sent
+    except (Exception, SystemExit):  # as with any broker, the members before an invalid member are sent
         buffer.finish()
         raise
     else:

@@ -57,7 +57,7 @@ def purge(broker: Broker, queue: str) -> int:
 
     app = broker.consumer_of(queue).app
     wanted = JobFilter(label=(f"{QUEUE_LABEL}={queue}",))
-    request = ChangeJobs("cancel", wanted, reason="purged through Celery", queued_for=app)
+    request = ChangeJobs("cancel", wanted, reason="purged through Celery", force=True, queued_for=app)
     count = 0
     for answer in bulk.slices(broker.client, request, progress=False):
         count += len(answer.jobs)

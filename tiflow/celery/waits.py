@@ -78,6 +78,7 @@ class _Slot:
         if self._future is not None and self._future.done():
             error = self._future.exception()
             if isinstance(error, ResourceExhausted):
-                raise ResourceExhausted(f"{error}, by giving their queue a `concurrency` in [tool.tiflow.queues]")
+                remedy = "by giving them a queue with a `concurrency` in [tool.tiflow.queues], without their subtasks"
+                raise ResourceExhausted(f"{error}, {remedy}")
         if self._on_interval is not None:
             self._on_interval()

@@ -18,6 +18,7 @@ from celery import signals
 from celery.app import trace
 from celery.app.utils import find_app
 from celery.exceptions import Retry
+from celery.result import denied_join_result
 from celery.utils.log import LoggingProxy, get_logger
 
 from tiflow.celery.bootsteps import Bootsteps
@@ -111,7 +112,8 @@ class CeleryWorker:
 def _send_before_task(signal: Any, sender: object) -> None:
     """Celery logs the exceptions of receivers. An exit is logged too, or the job would end without its task."""
     try:
-        signal.send(sender=sender)
+        with denied_join_result():  # the awaited task would itself wait for the receivers
+            signal.send(sender=sender)
     except TaskStopped:
         raise
     except SystemExit:

@@ -198,6 +198,8 @@ stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], 
 #: a process of this version has begun to do so since the executor started. In that case, waits until that call has
 #: ended or its process has died. The time limit of the task begins afterwards.
 once_per_version: Callable[[Callable[[], object]], object] = operator.call
+#: set by a worker process: lets the process take no call after the present one
+retire_process: Callable[[], object] = object
 attempt_pid = 0  #: the process that has called the function of the newest attempt, as opposed to its children
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 #: in the process that checks a new version: returns a warning about the forks of its workers, or ""

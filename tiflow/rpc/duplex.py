@@ -85,7 +85,9 @@ class Frames:
 
     def begin(self, headers: Sequence[tuple[str, Any]]) -> None:
         """Begin a call with these headers."""
-        self._request_headers = Encoder().encode(headers, huffman=False)  # it refers to no earlier header block
+        encoder = Encoder()
+        encoder.header_table_size = 0  # no block refers to an earlier one, and every server accepts this size
+        self._request_headers = encoder.encode(headers, huffman=False)
         self._begin_call()
 
     def _begin_call(self) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 from celery import Celery, chord
-from celery.exceptions import TaskRevokedError
 from kombu import Connection
 
 from tests.support.cluster import Cluster, eventually
@@ -132,9 +131,8 @@ def test_each_way_to_ask_counts_the_due_tasks_of_one_queue_and_purge_cancels_the
         assert [shop.jobs(result)[0].state for result in (running, later)] == ["running", "waiting"]
     later.revoke()
     assert of_other_app.get(WAIT_S, interval=0.05) == 1
-    with pytest.raises(TaskRevokedError):
-        due[0].get(WAIT_S)
     shop.settle()
+    assert (due[0].state, later.state) == ("PENDING", "REVOKED")  # no job follows each purged task
 
 
 def test_a_send_does_not_count_its_queue(shop, monkeypatch):

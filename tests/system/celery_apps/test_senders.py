@@ -18,7 +18,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.system.celery_apps.deployed import HERE, Shop
 from tiflow.celery import sending
 from tiflow.client.start_batches import Batch
-from tiflow.errors import FailedPrecondition, NotFound, OutcomeUnknown
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 
 WAIT_S = 60
 SHOP = """
@@ -105,8 +105,7 @@ def test_the_queue_of_the_other_app_is_counted_and_purged(shop):
     with shop.app.connection() as connection:
         assert connection.default_channel.queue_declare("stuck", passive=True).message_count == 1
         assert connection.default_channel.queue_purge("stuck") == 1
-    with pytest.raises(TaskRevokedError):
-        result.get(WAIT_S)
+    assert [job.state for job in shop.jobs(result)] == ["canceled"]
 
 
 def test_revoke_reaches_the_other_app(shop):
@@ -190,6 +189,18 @@ def test_errors_of_a_group_reach_the_sender_and_leave_nothing_behind(shop, monke
         group([*later(shop, "partly", 3), shop.s("unknown")], app=shop.app).delay()
     assert len(shop.waiting("partly")) == 3
 
+    with pytest.raises(InvalidArgument):
+        group([*later(shop, "invalid", 3), shop.s("add", 1, 2).set(time_limit=-1)], app=shop.app).delay()
+    assert len(shop.waiting("invalid")) == 3
+
+    def exit_early():
+        yield from later(shop, "exited", 10)
+        sys.exit(1)
+
+    with pytest.raises(SystemExit):
+        group(exit_early(), app=shop.app).delay()
+    assert len(shop.waiting("exited")) >= 5  # Celery reads a few members ahead
+
     def fail(_batch):
         raise OutcomeUnknown("no answer")
 
@@ -207,7 +218,15 @@ def test_a_group_follows_a_deploy_that_has_removed_a_limit(shop, monkeypatch):
     assert len(shop.waiting("stale")) == 3
 
 
-def test_a_generator_can_wait_for_earlier_members_and_for_other_tasks(shop):
+def test_a_generator_can_wait_for_earlier_members_and_for_other_tasks(shop, monkeypatch):
+    send = Batch.send
+
+    def fail_once(_batch):
+        monkeypatch.setattr(Batch, "send", send)
+        raise Unavailable("no leader")
+
+    monkeypatch.setattr(Batch, "send", fail_once)
+
     def members():
         for number in range(8):  # Celery reads a few members ahead
             yield shop.s("record", number, "generated")

@@ -138,6 +138,16 @@ def test_the_process_that_has_checked_a_deploy_takes_calls_until_the_fork_server
     app.wait_for_server(2)
 
 
+def test_the_process_that_has_checked_a_deploy_does_not_receive_worker_ready(app: App):
+    receiver = "from celery import signals\nsignals.worker_ready.connect(lambda **_: None, weak=False)"
+    app.deploy(SLOW_SERVER + receiver, 'celery = "main:app"')
+
+    eventually(lambda: not alive(app.imports()[0]))  # although the fork server is still importing
+
+    Path(f"{app.imports_file}.go").touch()
+    app.wait_for_server(2)
+
+
 def test_only_the_first_deploy_that_shares_directories_says_so(app: App):
     assert not app.deploy(settings="fork = false")
     assert [app.call("append")[0] for _ in range(2)] == ["sent+", "sent+"]

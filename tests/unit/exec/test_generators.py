@@ -21,6 +21,7 @@ UNSAFE = [
     "held = iter(random.Random().random, None)",
     "held = (rng.random() for rng in [random.Random()])",
     "@functools.cache\ndef held(): return random.Random()\nheld()",
+    "data = [[f'{a} {b}' for a in range(1_000)] for b in range(201)]\nheld = [[[random.Random()]]]",
     "class held: rng = random.Random()",
     "class held:\n def draw(self, rng=random.Random()): pass",
     "def held(): pass\nheld = (lambda rng: lambda: rng)(random.Random())",

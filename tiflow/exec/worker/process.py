@@ -65,7 +65,7 @@ class Worker:
         self.has_program = False  #: whether a first batch has dedicated the process to its program
         self._module_count = 0  #: the size of `sys.modules` when the last task was loaded; 0 before the first task
         self._is_first_task = True
-        running.once_per_version = self._once_per_version
+        running.once_per_version, running.retire_process = self._once_per_version, self.retire
         if loaded is not None:
             self.functions = loaded.functions
             self.workspace.inherit(loaded.directory, loaded.written_files)

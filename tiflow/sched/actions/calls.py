@@ -32,6 +32,7 @@ from tiflow.sched.state.calls import (
 )
 from tiflow.sched.state.index import OWNER_KINDS
 from tiflow.sched.state.interning import shared_keys
+from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import WHOLE, Chore, ResultRange, Work
 from tiflow.sched.state.state import State
 
@@ -210,7 +211,7 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
         if not has_follow_up and phase in (Phase.FAILED, Phase.SKIPPED):
             has_follow_up = options.on_abort is not None or on_failure_of(state, call) is not None
         elif not has_follow_up and phase is Phase.CANCELED:
-            has_follow_up = options.on_abort is not None and options.on_abort.follows_cancel
+            has_follow_up = cancel_is_abort(call, options, outcome)
         archive_at_ms = wall_ms + state.bounds.ended_kept_ms
         if options.keep_ms is not None:
             archive_at_ms = min(archive_at_ms, wall_ms + options.keep_ms)
@@ -368,3 +369,11 @@ def is_held_by_owner(state: State, call: Call) -> bool:
     if owner.kind is Kind.WORKFLOW and state.workflows[owner.uid].rewind is not None:
         return True  # an upgrade is replacing the call
     return owner.is_paused or owner.phase is Phase.PAUSED or owner.phase in HELD_BACK
+
+
+def cancel_is_abort(call: Call, options: CallOptions, outcome: Outcome | None) -> bool:
+    """Whether `on_abort` follows a canceled call. It does not if the call was canceled by force before it began, so
+    that removing a backlog creates no new one."""
+    if options.on_abort is None or not options.on_abort.follows_cancel:
+        return False
+    return bool(call.attempt) or outcome is None or outcome.code is not Code.KILLED

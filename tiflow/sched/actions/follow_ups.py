@@ -28,7 +28,7 @@ def follow(state: State, job: Call) -> None:
     options = options_of(state, job)
     if job.phase is Phase.SUCCEEDED and options.on_success and not job.has_reported_success:
         _start_after(state, replace(job, has_reported_success=True), options.on_success, "success", job.repeats + 1)
-    is_canceled = job.phase is Phase.CANCELED and options.on_abort is not None and options.on_abort.follows_cancel
+    is_canceled = job.phase is Phase.CANCELED and calls.cancel_is_abort(job, options, job.outcome)
     if job.phase not in (Phase.FAILED, Phase.SKIPPED) and not is_canceled:
         return
 

@@ -19,6 +19,7 @@ from tiflow.exec.worker.forking import libraries
 DEPTH_MAX = 4  #: objects from a module to a generator, without the plain containers between them
 OBJECTS_MAX = 200_000  #: the search takes less than a second for this many
 PARTS_MAX = 1_000  #: of one object, so that a table of data does not use up the search
+_ATOM_IDS = frozenset(map(id, (str, bytes, int, float)))  #: ids, because the class of a part may be unhashable
 _CONTAINERS = (dict, list, tuple, CellType)
 _NUMPY_KINDS = ("Generator", "RandomState", "BitGenerator")
 
@@ -47,7 +48,8 @@ def find(module_names: Collection[str]) -> str:
         if not any(kind is container for container in _CONTAINERS):
             depth += 1
         if depth <= DEPTH_MAX:
-            pending.extend((variable, part, depth) for part in gc.get_referents(value)[:PARTS_MAX])
+            parts = gc.get_referents(value)[:PARTS_MAX]
+            pending.extend((variable, part, depth) for part in parts if id(type(part)) not in _ATOM_IDS)
     return ""
 
 
