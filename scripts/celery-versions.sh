@@ -13,7 +13,7 @@ install() { # DIRECTORY RESOLUTION
     local pip=(.venv/bin/uv pip install --quiet --python "$python")
     supported=$(sed -n 's/^celery = \["celery\([^"]*\)".*/\1/p' pyproject.toml)
     .venv/bin/uv venv --quiet --python .venv/bin/python "$1"
-    "${pip[@]}" --resolution "$2" "celery[redis]$supported"
+    "${pip[@]}" --resolution "$2" "celery[redis]$supported" "kombu>=5" # the newest kombu refuses an old redis
     version=$("$python" -c 'import celery; print(celery.__version__)')
     grep -oE '^(django|django-celery-results|gevent|hypothesis|pydantic|pytest|pytest-asyncio|sentry-sdk)==[^ ]+' \
         requirements-dev.lock | "${pip[@]}" -r - -r pyproject.toml "celery==$version" pytest-timeout==2.4.0

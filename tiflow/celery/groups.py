@@ -12,7 +12,7 @@ from contextvars import ContextVar, copy_context
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 
-from celery import group, signals
+from celery import current_app, group, signals
 from kombu import Producer
 from kombu.exceptions import OperationalError
 from kombu.utils.functional import retry_over_time
@@ -79,7 +79,11 @@ class _Buffer:
 
     def finish(self) -> None:
         """Send all members. No publication is in progress, so this retries and raises in the place of kombu."""
-        policy = {key: value for key, value in self.retry_policy.items() if key in _POLICY_KEYS}
+        if not self._members:
+            return
+        # Older versions of Celery leave the default policy out of their signal.
+        given = {**(current_app.conf.task_publish_retry_policy or {}), **self.retry_policy}
+        policy = {key: value for key, value in given.items() if key in _POLICY_KEYS}
         try:
             with self._lock:
                 retry_over_time(self._send, TEMPORARY_ERRORS, **({"max_retries": 0} | policy))

@@ -104,6 +104,14 @@ class RedisClient:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"{name}: a tiflow broker answers only the Redis commands ping, llen and lindex")
+
+    def ping(self) -> bool:
+        """Return True if a leader answers, and otherwise raise."""
+        _ask(self._broker, ListMessages(self._broker.app, "queued", limit=0))
+        return True
+
     def llen(self, name: str | bytes) -> int:
         return length(self._broker, bytes_to_str(name))
 

@@ -121,6 +121,9 @@ def test_each_way_to_ask_counts_the_due_tasks_of_one_queue_and_purge_cancels_the
         assert (channel._size("celery"), channel.client.llen("celery"), channel.client.llen("celery:3")) == (3, 3, 0)
         with connection.SimpleQueue("celery") as queue:
             assert queue.qsize() == 3
+        assert channel.client.ping()
+        with pytest.raises(AttributeError, match="only the Redis commands"):
+            channel.client.lrange("celery", 0, -1)
         oldest = json.loads(channel.client.lindex("celery", -1))
         assert oldest["headers"] == {"id": due[0].id, "task": "shop.add"}
         assert oldest["created"] == pytest.approx(sent_at_s, abs=WAIT_S)

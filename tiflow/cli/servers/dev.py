@@ -103,7 +103,7 @@ def dev(
 
     Jobs are saved, and continue the next time you start the cluster. The number of masters and their ports stay the
     same until you use --fresh. Ctrl-C stops the running tasks, which get their grace period and run again after the
-    next start. A second Ctrl-C kills them.
+    next start. Tasks that cannot run again fail, such as Celery tasks without acks_late. A second Ctrl-C kills them.
 
     If this directory or a parent contains a pyproject.toml with [tool.tiflow], its app is deployed, and redeployed
     whenever its code changes. After a broken edit, the last good version stays current.

@@ -162,7 +162,7 @@ def _check_django_paths() -> None:
         raise InvalidArgument(
             f"{' and '.join(settings)} must not depend on BASE_DIR or the current directory: tasks run in a copy of "
             "the project, so they would not see the web server's data, and what they write would be lost; use an "
-            "absolute path in Django's settings, such as one below /var/tmp/mysite"
+            "absolute path in Django's settings, such as one below /srv/mysite"
         )
 
 
