@@ -165,8 +165,13 @@ def _batches() -> Iterator[None]:
     try:
         with closing(buffer):
             yield
-    except (Exception, SystemExit):  # as with any broker, the members before an invalid member are sent
+    except Exception:  # as with any broker, the members before an invalid member are sent
         buffer.finish()
+        raise
+    except SystemExit:  # an outage must neither delay the exit nor replace it with another error
+        buffer.retry_policy = {"max_retries": 0}
+        with suppress(Exception):
+            buffer.finish()
         raise
     else:
         buffer.finish()

@@ -207,6 +207,9 @@ def test_errors_of_a_group_reach_the_sender_and_leave_nothing_behind(shop, monke
     with monkeypatch.context() as patch, pytest.raises(OperationalError, match="no answer"):  # noqa: PT012
         patch.setattr(Batch, "send", fail)
         group(later(shop, "failed", 3), app=shop.app).delay()
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
+        patch.setattr(Batch, "send", fail)
+        group(exit_early(), app=shop.app).delay()
     group(later(shop, "failed", 2), app=shop.app).delay()
     assert len(shop.waiting("failed")) == 2
 
