@@ -50,6 +50,7 @@ class Services(Shop):
         super().__init__(cluster, redis_url, directory / "shop", SHOP)
         self.masters = cluster.master_addrs
         self.variables = {"REDIS_URL": redis_url, "DATABASE": str(directory / "db")}
+        (directory / "db").touch()  # SQLite would create a file that the tasks' user cannot write in production
         self.root = shutil.copytree(HERE / "mailer", directory / "mailer")
         settings = "".join(f'env.{name} = "{value}"\n' for name, value in self.variables.items())
         (self.root / "pyproject.toml").write_text(MAILER + settings)
