@@ -161,6 +161,35 @@ def test_only_the_first_deploy_that_shares_directories_says_so(app: App):
     assert app.call("append")[0] == "sent+"
 
 
+DEATHS = """
+import time
+
+@tiflow.task
+def crash():
+    os._exit(1)
+
+@tiflow.task(timeout="0.1s", grace="0.1s")
+def hang():
+    while True:
+        try:
+            time.sleep(60)
+        except BaseException:
+            pass
+"""
+
+
+@pytest.mark.parametrize("function", ["crash", "hang"])
+def test_the_shared_directory_outlasts_a_worker_that_dies_in_a_call(app: App, function: str):
+    app.deploy(DEATHS)
+    app.wait_for_server(2)
+    app.call("append")
+
+    with pytest.raises(tiflow.TaskFailed):
+        app.call(function)
+
+    assert app.call("append")[0] == "sent++"
+
+
 def test_no_process_is_replaced_for_changing_a_shared_file(app: App):
     app.deploy()
     app.wait_for_server(2)

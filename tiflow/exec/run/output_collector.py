@@ -38,6 +38,8 @@ class OutputCollector:
 
     async def collect(self, run: Run, index: int, sandbox: Sandbox, note: Callable[[str], None]) -> None:
         """Store the output files of task `index`. `note` adds a line to the task's log. Raises OSError."""
+        if sandbox.shares_work_dir:  # such a task has no outputs, and the helper would remove the files of its app
+            return
         task = run.assignment
         target = layout.new_files(sandbox.path, index, task.attempt)
         call = CollectOutputs(sandbox.work_dir, task.spec.outputs, target, task.start_in_copy)
