@@ -1,4 +1,4 @@
-"""The executors that stand in for the workers of a Celery application, and the names by which they are addressed."""
+"""The executors that replace the workers of a Celery application, and the names by which they are addressed."""
 
 import socket
 from typing import Any

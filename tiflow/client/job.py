@@ -521,7 +521,7 @@ class Job(HasFuture[R_co]):
 
         Running tasks receive SIGTERM, and then SIGKILL after their grace period. Use `wait` to wait for them to stop.
         In a workflow, `tiflow.Canceled` is then raised, and the workflow can clean up during its `grace` period.
-        `force` skips that cleanup, or cuts it short.
+        `force` skips that cleanup, or cuts it short. It also leaves the result of a waiting Celery task pending.
 
         With ``running=False``, the job is canceled only if it has not begun. The returned state tells you what has
         happened. ``"canceled"`` means that the job will not begin. ``"canceling"`` means that the job was already

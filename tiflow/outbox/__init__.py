@@ -16,6 +16,6 @@ a row records when it may first have become a job, and is refused if the cluster
     relay             the thread that delivers after a commit
     sweeper           the tasks that a deploy adds to the app
 
-Workers import this package with the app. Only `delivery` and `celery_messages` load the client, and the latter needs
-Celery, so both are imported late.
+Workers import this package with the app. `delivery` and `celery_messages` load the client, and `celery_messages` also
+needs Celery, so both are imported late.
 """

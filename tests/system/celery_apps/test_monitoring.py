@@ -138,6 +138,16 @@ def test_each_way_to_ask_counts_the_due_tasks_of_one_queue_and_purge_cancels_the
     assert (due[0].state, later.state) == ("PENDING", "REVOKED")  # no job follows each purged task
 
 
+def test_a_forced_cancel_of_scheduled_tasks_starts_no_jobs_and_spares_running_tasks(shop):
+    with slot_taken(shop, "spared") as running:
+        later = shop.s("add", 1, 2).apply_async(countdown=3_600)
+        for result in (running, later):
+            shop.client.job(shop.jobs(result)[0].id).cancel(force=True, running=False)
+    running.get(WAIT_S)
+    shop.settle()
+    assert (shop.jobs(later)[0].state, later.state) == ("canceled", "PENDING")
+
+
 def test_a_send_does_not_count_its_queue(shop, monkeypatch):
     asked, call = [], shop.broker.client._masters.call
 

@@ -220,8 +220,7 @@ def test_a_delayed_job_is_replaced_or_withdrawn(tiflow_eager):
     assert f"replaced by job {new.id}" in [event.message for event in old.history().events]
     assert (old.info().state, new.is_new) == ("canceled", True)
     assert new.cancel(running=False).state == "canceled"
-    with pytest.raises(tiflow.errors.InvalidArgument, match="force: applies only"):
-        new.cancel(running=False, force=True)
+    assert remind.start(3).cancel(running=False, force=True).state == "canceled"
     with pytest.raises(tiflow.errors.InvalidArgument, match=r"if_exists.*no effect without unique"):
         echo.options(if_exists="queue").start(1)
     with pytest.raises(tiflow.errors.InvalidArgument, match="limit line is ordered"):

@@ -44,7 +44,11 @@ reason_option = click.option("--reason", default="", help="Reason to record in t
 @selection_options
 @cutoff_option
 @reason_option
-@click.option("--force", is_flag=True, help="Stop workflows without cleanup, even if they are already cleaning up.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Skip or end the cleanup of workflows, and do not mark waiting Celery tasks as revoked.",
+)
 @click.option("--running/--no-running", default=True, help="Also cancel jobs that have begun. Default: yes.")
 def cancel(reason: str, force: bool, running: bool, **options: Any) -> int:
     """Cancel jobs.

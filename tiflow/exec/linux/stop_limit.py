@@ -9,9 +9,8 @@ import re
 import subprocess
 from pathlib import Path
 
-VARIABLE = (
-    "TIFLOW_STOP_LIMIT_SECONDS"  #: the chart sets it, because a container cannot see the grace period of its pod
-)
+#: The chart sets this variable, because a container cannot see the grace period of its pod.
+VARIABLE = "TIFLOW_STOP_LIMIT_SECONDS"
 CGROUP_FILE = Path("/proc/self/cgroup")
 QUERY_S_MAX = 3.0
 #: the units in which systemd prints a time span; see systemd.time(7)

@@ -113,9 +113,7 @@ class WorkerProcess:
         self.parked_job = 0  #: uid of the workflow whose stack it has kept after its last batch, or 0
         self.has_job_ended = False  #: whether the job of its current batch has ended
         self.ends_job = False  #: whether that job ends with the batch
-        self.is_retired = (
-            False  #: whether it gets no further batch, for example because one of its secrets has changed
-        )
+        self.is_retired = False  #: whether it gets no further batch, for example after a change of its secrets
         self.is_superseded = False  #: whether its app has another version now
         self.idle_until_s = 0.0  #: when it exits if it is still idle
         self.job_uid = 0  #: the job of its last batch

@@ -15,7 +15,7 @@ from tiflow.python import running
 from tiflow.python.exiting import exit_process
 from tiflow.spec.failures import CannotRun
 
-WITHDRAWN = End(None, 0)  #: stands for a task that another process runs, and is never published
+WITHDRAWN = End(None, 0)  #: the end of a task that has moved to another process; it is never published
 _NONE = msgpack.encode(None)
 
 

@@ -14,7 +14,7 @@ from tiflow.views.records import EventPage, JobInfo, JobPage, JobStory, JobUpdat
 WAITED_JOBS_MAX = 2_000
 ENDED_JOBS_MAX = 200  #: in a reply to `WaitJobs`
 NO_ROWS = 1 << 53  #: the `from_row` of a watch that needs no rows
-UNKNOWN_JOB = 1 << 53  #: in `WaitJobs`, the uid that stands for jobs which the waiting task cannot name
+UNKNOWN_JOB = 1 << 53  #: in `WaitJobs`, a placeholder for the jobs that the waiting task cannot name
 
 
 class CloneJob(Request[JobInfo], frozen=True):

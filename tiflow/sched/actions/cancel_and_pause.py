@@ -5,7 +5,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
 from tiflow.sched.actions import calls
 from tiflow.sched.actions.busy import grace
 from tiflow.sched.actions.lookup import find_job
@@ -14,12 +13,8 @@ from tiflow.sched.state.state import State
 
 
 def cancellation(*, force: bool, running: bool) -> Callable[..., None]:
-    """Return the action for the arguments of `Job.cancel`. Raises InvalidArgument."""
-    if running:
-        return partial(cancel, force=force)
-    if force:
-        raise InvalidArgument("force: applies only to a job that has begun, which running=False spares; remove one")
-    return withdraw
+    """Return the action for the arguments of `Job.cancel`."""
+    return partial(cancel if running else withdraw, force=force)
 
 
 def cancel(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str = "", force: bool = False) -> None:
@@ -31,7 +26,7 @@ def cancel(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str
     cancel_call(state, job, Outcome(Code.KILLED if force else Code.CANCELED))
 
 
-def withdraw(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str = "") -> None:
+def withdraw(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: str = "", force: bool = False) -> None:
     """Cancel a job unless it has begun. Raises NotFound.
 
     Executors do not report the start of a short call, so only the executor knows whether a job with a lease has
@@ -42,7 +37,7 @@ def withdraw(state: State, job_id: str, uid: int = 0, *, by: str = "", reason: s
     if job.uid in state.maps and job.started_at_ms:
         return
     if lease is None and not job.attempt:
-        cancel(state, job_id, uid, by=by, reason=reason)
+        cancel(state, job_id, uid, by=by, reason=reason, force=force)
     elif lease is not None and job.attempt == 1 and not lease.begun and lease.withdrawal is None:
         lease = replace(lease, withdrawal=(by, reason[: calls.NOTE_CHARS_MAX]))
         calls.interrupt(state, state.calls.put(replace(job, lease=lease)), Code.GIVEN_BACK)

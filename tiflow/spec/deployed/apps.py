@@ -215,7 +215,7 @@ def sharing_app(task: TaskSpec) -> str:
     if type(work) is not Python or not work.program.is_deployed or work.fork == "never":
         return ""
     if task.outputs or any(attachment.role == "pack" and attachment.stop for attachment in task.attachments):
-        return ""  # the files that a task writes or receives must not be mixed with those of other tasks
+        return ""  # the files that a task writes or receives must stay apart from other tasks' files
     return task.env.get(SHARING_VARIABLE, "")
 
 

@@ -18,9 +18,7 @@ class Settings(Struct, frozen=True):
     # set by the supervisor
     sandbox: str = ""
     work_dir: str = ""  #: the directory in which tasks start
-    shares_work_dir: bool = (
-        False  #: whether other workers use that directory, too; otherwise each task finds it clean
-    )
+    shares_work_dir: bool = False  #: whether other workers use that directory; if not, each task finds it clean
     cgroup: str = ""  #: cgroup that the process may create to limit its memory
     lent: tuple[int, ...] = ()  #: instead of `cgroup`: see `Cgroups.lend`
     is_limited: bool = False  #: whether the supervisor has applied the ulimits, before it started code of an image

@@ -27,9 +27,7 @@ class Workspace:
         self.sent: SentDirectory | None = None  #: the same object as `directory`, if the job has sent files
         self.shared: SharedDirectory | None = None
         self.open_files = OpenFiles()
-        self._is_in_use = (
-            False  #: whether calls that run side by side are using the directory, which must stay as it is
-        )
+        self._is_in_use = False  #: whether concurrent calls are using the directory, which must stay as it is
 
     def inherit(self, shared: SharedDirectory | None, written_files: set[int]) -> None:
         """Take over the files of a fork server."""
