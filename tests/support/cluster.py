@@ -124,7 +124,7 @@ class Process:
         """`forks`: start the process as `forked.Forked`, which is faster."""
         self.name = name
         self.patch = ""  #: Python code that runs before `main`, from the next start on
-        self.prelude = ""  #: Python code that runs before the patch
+        self.prelude = ""  #: Python code that runs before the patch, unless the patch is early
         self._prefix = prefix
         self._forks = forks
         self.argv = argv
@@ -135,7 +135,8 @@ class Process:
     def start(self) -> None:
         assert self._popen is None, f"{self.name} is running"
         with self.log.open("ab") as log:
-            patch = self.prelude + self.patch
+            # The prelude imports tiflow, and so would choose the release.
+            patch = f"{self.patch}\n{self.prelude}" if EARLY in self.patch else self.prelude + self.patch
             program = ["-c", f"{patch}\n{RUN}"] if patch else ["-m", "tiflow"]
             if self._forks and (code := self._imports()):
                 args = [*program, *self.argv]

@@ -123,7 +123,9 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
     text, command = "no executor is alive", join
     if unhealthy:
         text, command = "all executors are unhealthy or drained", "tiflow executor list"
-    elif overview.executors["draining"] or overview.executors["drained"]:
+    elif overview.executors["draining"]:
+        text, command = "all executors are drained or stopping", "tiflow executor list"
+    elif overview.executors["drained"]:
         text, command = "all executors are drained", "tiflow executor drain --undo NAME"
     if waiting := overview.tasks_waiting:
         text += f"; waiting tasks: {waiting:,}"

@@ -1,6 +1,7 @@
 """Writes what the copies have left on a stopped executor, and the masters' copies of their large results."""
 
 import os
+import shutil
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
@@ -32,18 +33,20 @@ def _master_blob_directory(data_dir: Path, history: str) -> Path:
 
 
 def add_results(plan: Plan, data_dir: Path, master_dirs: Sequence[Path]) -> None:
-    """Store each large result on the executor and on one of the masters. The files of a result are hard links."""
+    """Store each large result on the executor and on one of the masters, as hard links where that is possible."""
     original = plan.originals["render"]
     own_blobs = blob_directory(data_dir)
     history = own_blobs.name.rpartition(".")[2]
     masters = [_master_blob_directory(directory, history) for directory in master_dirs]
+    is_one_disk = len({directory.stat().st_dev for directory in (own_blobs, *masters)}) == 1
+    duplicate = os.link if is_one_disk else shutil.copy
     has_result_file = os.path.exists(layout.result_path(str(data_dir), original.rows["calls"][0].uid, 0, 1))
     for copy, other_blobs in zip(plan.copies(["render"]), cycle(masters)):
         data = blob_of(original, copy)
         path = own_blobs / sha256(data).hexdigest()
         path.write_bytes(data)
         path.chmod(0o444)
-        os.link(path, other_blobs / path.name)
+        duplicate(path, other_blobs / path.name)
         if has_result_file:
             result = layout.result_path(str(data_dir), copy.uid, 0, 1)
             os.mkdir(os.path.dirname(result))

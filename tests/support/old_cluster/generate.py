@@ -44,16 +44,21 @@ def master_config(amounts: Amounts) -> Config:
     return {"metadata": {"retention": "2s"}, "archive": {"size-max": f"{amounts.archive_bytes}B"}}
 
 
-def grow_old(cluster: Cluster, amounts: Amounts, report: Callable[[str], None] = lambda step: None) -> Plan:
-    """Stop a new cluster that has one executor and `master_config`, and write its data. `start` runs it again.
+def grow_old(
+    cluster: Cluster, amounts: Amounts, report: Callable[[str], None] = lambda step: None, **options: object
+) -> Plan:
+    """Stop a new cluster that has `master_config`, and write its data. `start` runs it again.
 
-    `report` is called with a description of each step when the step begins.
+    `report` is called with a description of each step when the step begins. `options` apply to all jobs. The
+    jobs have run on the first executor.
     """
     report("running the original jobs")
-    jobs = originals.run(cluster, cluster.client())
+    name, *others = cluster.executors
+    _stop(cluster, others)
+    jobs = originals.run(cluster, cluster.client(), **options)
     logs = {kind: originals.read_logs(jobs[kind]) for kind in originals.ENDED_KINDS}
-    (name,) = cluster.executors
-    _stop(cluster)
+    cluster.close_clients()
+    _stop(cluster, [name, *cluster.masters])
 
     master_dirs = [cluster.data_dir(master) for master in cluster.masters]
     raft_dirs = [directory / "raft" for directory in master_dirs]
@@ -91,9 +96,8 @@ def start(cluster: Cluster) -> None:
     cluster.wait_executors(len(cluster.executors), START_S)
 
 
-def _stop(cluster: Cluster) -> None:
-    cluster.close_clients()
-    for name in *cluster.executors, *cluster.masters:
+def _stop(cluster: Cluster, names: list[str]) -> None:
+    for name in names:
         cluster.kill(name, signal.SIGTERM)
 
 

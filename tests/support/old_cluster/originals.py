@@ -36,14 +36,14 @@ def deploy(cluster: Cluster, client: tiflow.Client, number: int = 0) -> None:
     client.apps.deploy(directory)
 
 
-def run(cluster: Cluster, client: tiflow.Client) -> Jobs:
+def run(cluster: Cluster, client: tiflow.Client, **options: object) -> Jobs:
     """Run the originals. Return when they are archived or waiting."""
     deploy(cluster, client)
-    send = client.function(f"{APP}/send")
+    send = client.function(f"{APP}/send").options(**options)
     jobs = {"send": send.start(ORDER, TEXT), "delayed": send.options(delay="30d").start(ORDER)}
     for kind in ENDED_KINDS[1:]:
-        jobs[kind] = client.function(f"{APP}/{kind}").start(ORDER)
-    jobs["sleeping"] = client.function(f"{APP}/follow_up").start(ORDER)
+        jobs[kind] = client.function(f"{APP}/{kind}").options(**options).start(ORDER)
+    jobs["sleeping"] = client.function(f"{APP}/follow_up").options(**options).start(ORDER)
     for kind in ENDED_KINDS:
         jobs[kind].wait()
     eventually(lambda: _is_suspended(jobs["sleeping"].info()))

@@ -8,8 +8,8 @@ full, a power cut of all masters, and harmful tasks: one hangs in the kernel, on
 process, one stops and kills the process that started it. Also: a leader that no executor reaches, a wrong clock, a
 copied executor, a crashed or frozen host, and a MariaDB that is killed or stopped. Every third time, two faults
 overlap. After every few faults, all masters are killed or frozen, for a shorter or a longer time than the leases.
-Masters and executors are also restarted by SIGTERM. The executors have the settings of production.
-At the end all faults are healed. These are the checks:
+Masters and executors are also restarted by SIGTERM. The executors have the settings of production, and the cluster
+begins with a week of history (`past`). At the end all faults are healed. These are the checks:
 
 - every accepted call has run and ended as expected, with the right results, and retries and upgrades have changed the
   version of a job;
@@ -17,14 +17,15 @@ At the end all faults are healed. These are the checks:
   survive, waiting clients keep waiting, and no call with `at_most_once` begins twice (`outages`);
 - each committed call in the outbox and each Celery message has one job (`integrations`);
 - the log has exactly one finish per task;
-- the harmful tasks have ended, too;
+- the harmful tasks have ended, too, and no running task has lost the files of its app;
 - no two attempts of a task overlapped, no recorded step ran again, no limit was exceeded, ordered calls kept their
   order, no start or scheduled time had two runs, and each cleanup, `on_failure` and backfilled day had exactly one,
   according to a record that the tasks write themselves (`record`);
 - the chart's chaos test (`tiflow.chaos`) has passed;
 - no term had two leaders, and no master or executor has logged a programming error;
 - the answers to clients that submit, read, pause and cancel jobs are linearizable (`history`);
-- after retention has passed, the cluster holds about as much as after the warm-up (`leaks`).
+- after retention has passed, the cluster holds about as much as after the warm-up (`leaks`);
+- the old jobs still have their results and logs, and those that were waiting can finish (`past`).
 """
 
 import logging
@@ -54,6 +55,7 @@ from tests.system.chaos.leaks import Leaks
 from tests.system.chaos.load import Load
 from tests.system.chaos.nemesis import COPY, EXECUTORS, Nemesis, console
 from tests.system.chaos.pace import Pace
+from tests.system.chaos.past import Past
 from tests.system.chaos.patience import delete, patiently
 from tests.system.chaos.workloads import SLOTS
 
@@ -63,12 +65,11 @@ CONFIG = {
     "raft": {"disk-reserve": "16MiB", "snapshot-entries": 500},
     "metadata": {"retention": "10s"},
     "archive": {"keep": "40s", "keep-failed": "40s"},
-    "data": {"keep": "20s"},
 }
 EXECUTOR_CONFIG = {"limits": {"threads": 300}}
 #: If the database fell behind, no job could expire, and the archives would fill the disks.
 DATABASE_CACHE = "--innodb-buffer-pool-size=512M"
-DISK_BYTES = 160 * MIB
+DISK_BYTES = 512 * MIB
 CALM_S = 5.0  #: the time without faults before an outage, in which the effects of the earlier faults end
 PROGRESS_S = 60.0
 #: A restart resets the memory and the descriptors of a process, so the last part of the run has no restarts.
@@ -85,13 +86,14 @@ class Options(NamedTuple):
 
 
 class Soak:
-    def __init__(self, cluster: Cluster, nemesis: Nemesis, seed: int, faults_per_outage: int) -> None:
+    def __init__(self, cluster: Cluster, past: Past, nemesis: Nemesis, seed: int, faults_per_outage: int) -> None:
         self._cluster = cluster
         self._faults_per_outage = faults_per_outage
+        self._past = past
         self._nemesis = nemesis
         self._seed = seed
         self._load = Load(cluster, seed)
-        self._leaks = Leaks(cluster, cluster.masters, EXECUTORS)
+        self._leaks = Leaks(cluster, past, cluster.masters, EXECUTORS)
         self._pace = Pace(cluster, self._load.busy_calls)
         self.problems = self._load.problems
 
@@ -119,6 +121,7 @@ class Soak:
             before, after = self._leaks.baseline[name], self._leaks.last[name]
             changes = [f"{what} {before[what]:,} → {after[what]:,}" for what in before]
             console.print(f"{name}: {', '.join(changes)}")
+        self.problems += self._past.check()
 
     def _warm_up(self) -> None:
         console.print("warming up")
@@ -227,8 +230,11 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
             network=network,
         )
         stack.enter_context(cluster)
+        console.print("making the cluster old")
+        past = Past(cluster)
+        console.print(f"old jobs: {past.job_counts}")
         nemesis = Nemesis(cluster, network, power, clocks, database, options.seed)
-        soak = Soak(cluster, nemesis, options.seed, options.faults_per_outage)
+        soak = Soak(cluster, past, nemesis, options.seed, options.faults_per_outage)
         try:
             soak.run(options.seconds)
         finally:

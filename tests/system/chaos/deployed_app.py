@@ -10,16 +10,16 @@ import tiflow
 from tests.system.chaos.patience import patiently
 from tiflow.errors import FailedPrecondition
 
-NAME, SHOP = "soak", "shop"
+NAME, SHOP = "soak", "soak-shop"
 SOURCE = Path(__file__).with_name("app")
 
 
 class DeployedApp:
     def __init__(self, directory: Path) -> None:
-        self._root = directory / "app"
+        self._root = directory / NAME
         shutil.copytree(SOURCE, self._root)
         self.shop_root = directory / SHOP
-        shutil.copytree(SOURCE.with_name(SHOP), self.shop_root)
+        shutil.copytree(SOURCE.with_name("shop"), self.shop_root)
         shutil.copy(SOURCE / "soak_record.py", self.shop_root)
         self._version = 0
         self._lock = threading.Lock()

@@ -1,6 +1,6 @@
 """The workloads for the outbox and for Celery.
 
-They have their own app, `shop`, so that the frequent deploys of the other app need not import these libraries. Their
+They have their own app, so that the frequent deploys of the other app need not import these libraries. Their
 jobs stay until the app is deleted, because an id prevents a duplicate only while its job is kept.
 """
 

@@ -9,7 +9,7 @@ The logs of the processes and the metadata database grow by design, so they are 
 import os
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,6 +18,7 @@ import tiflow
 from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.volumes import MIB
 from tests.system.chaos.deployed_app import NAME, SHOP
+from tests.system.chaos.past import Past
 from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, delete, patiently
 from tiflow.daemon.interpreter import GROWTH_BYTES_MIN
 from tiflow.errors import FailedPrecondition
@@ -46,9 +47,10 @@ TOLERANCES = {
 MASTER_TOLERANCES = TOLERANCES | {"memory bytes": TOLERANCES["memory bytes"] + GROWTH_BYTES_MIN}
 
 
-def measure(cluster: Cluster, name: str) -> Usage:
+def measure(cluster: Cluster, name: str, old_blobs: Container[str] = ()) -> Usage:
+    """`old_blobs` names the blobs that do not count, because their copies move between machines during faults."""
     pid = cluster.pid(name)
-    sizes = dict(_files(cluster.data_dir(name)))
+    sizes = {path: size for path, size in _files(cluster.data_dir(name)) if path.name not in old_blobs}
     in_sandboxes = sum(path.parts[0] == "work" for path in sizes)
     in_archive = sum(size for path, size in sizes.items() if path.name.startswith(FILE_NAME))
     # Unlike the whole resident memory, this part does not change when the kernel drops the pages of libraries.
@@ -75,19 +77,20 @@ def excesses(name: str, usage: Usage, baselines: Sequence[Usage], tolerances: Us
 
 
 class Leaks:
-    def __init__(self, cluster: Cluster, *kinds: Sequence[str]) -> None:
+    def __init__(self, cluster: Cluster, past: Past, *kinds: Sequence[str]) -> None:
         """Each of `kinds` lists the names of comparable processes."""
         self._cluster = cluster
         self._client = cluster.client(timeout=60.0)
+        self._past = past
         self._kinds = kinds
         self._names = [name for kind in kinds for name in kind]
         self.baseline: Mapping[str, Usage] = {}
         self.last: Mapping[str, Usage] = {}
 
     def take_baseline(self) -> None:
-        """Remove everything, and wait until the blobs are gone and the number of processes has settled."""
+        """Remove all new jobs, and wait until the blobs are gone and the number of processes has settled."""
         self._delete_apps()
-        for job in _jobs(self._client):
+        for job in _jobs_after(self._client, self._past.last_uid):
             cancel_and_delete(self._client, job.id)
 
         def is_idle() -> bool:
@@ -104,7 +107,7 @@ class Leaks:
     def check(self) -> list[str]:
         """Delete the apps, and wait until retention has removed the rest. Return what is left."""
         self._delete_apps()
-        for job in _jobs(self._client):
+        for job in _jobs_after(self._client, self._past.last_uid):
             # The check of an interrupted deploy is kept for an hour. So is a job that ended while the leader's clock
             # was an hour ahead. The jobs of the shop are kept for a day.
             if "deploy" in job.labels or job.function.startswith(f"{SHOP}/"):
@@ -116,7 +119,7 @@ class Leaks:
         return self._leftovers()
 
     def measure(self) -> dict[str, Usage]:
-        return {name: measure(self._cluster, name) for name in self._names}
+        return {name: measure(self._cluster, name, self._past.blob_names) for name in self._names}
 
     def _delete_apps(self) -> None:
         # The process in which the last deploy imported the app stays warm for ten minutes, unless a call with a
@@ -136,8 +139,8 @@ class Leaks:
         problems = []
         # Unlike a list of jobs, these counts omit the expired jobs that only the metadata database still has.
         jobs = patiently(self._client.admin.overview).jobs
-        if any(jobs.values()):
-            problems.append(f"the masters still have jobs: {jobs}")
+        if jobs != self._past.job_counts:
+            problems.append(f"the masters have the jobs {jobs}, but began with {self._past.job_counts}")
         self.last = self.measure()
         for kind in self._kinds:
             baselines = [self.baseline[name] for name in kind]
@@ -147,13 +150,13 @@ class Leaks:
         return problems
 
 
-def _jobs(client: tiflow.Client) -> Iterator[tiflow.types.JobInfo]:
-    """Yield all jobs, page by page, because the metadata database still has every job that has expired."""
+def _jobs_after(client: tiflow.Client, uid: int) -> Iterator[tiflow.types.JobInfo]:
+    """Yield the newer jobs, page by page, because the metadata database still has every job that has expired."""
     before_uid = 0
     while True:
         page = patiently(partial(client.jobs, limit=PAGE_JOBS, before_uid=before_uid))
-        yield from page
-        if not page.next:
+        yield from (job for job in page if job.uid > uid)
+        if not page.next or page.next <= uid:
             return
         before_uid = page.next
 

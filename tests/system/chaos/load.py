@@ -130,6 +130,9 @@ class Load:
             problems += record.lost_results(protected, workload.fences)
         for workload in self._busy:
             problems += workload.check_own_record(file, freezes)
+        without_files = file.with_name(f"{file.name}-without-files")
+        if without_files.exists():
+            problems.append(f"the attempts in {without_files} have lost the files of their app")
         return problems
 
     def _run_jobs(self, workload: Workload, rng: random.Random) -> None:

@@ -2,6 +2,7 @@
 
 import gzip
 import itertools
+import socket
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -11,6 +12,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
+from tests.support.mysql import Server
 
 pytestmark = [pytest.mark.tier(2), pytest.mark.production]
 
@@ -130,6 +132,7 @@ def test_a_monitored_django_app_is_forked_and_reports_everything_once(app: App, 
         ("from socket import *\nS = socket(type=SOCK_DGRAM)\nS.connect(('127.0.0.1', 9))", "to 127.0.0.1, port 9"),
         ("import multiprocessing\nLOCK = multiprocessing.Lock()", "shared memory"),
         ("import fcntl\nFILE = open(__file__)\nfcntl.flock(FILE, fcntl.LOCK_SH)", "a lock on the file"),
+        ("import socket\nS = socket.create_server(('127.0.0.1', 0))", "listens on port"),
     ],
 )
 def test_a_deploy_says_why_an_app_is_not_forked(app: App, code: str, reason: str):
@@ -137,6 +140,44 @@ def test_a_deploy_says_why_an_app_is_not_forked(app: App, code: str, reason: str
 
     assert reason in warning
     assert len(set(app.call("pids"))) == 1
+
+
+@pytest.mark.mysql
+def test_a_fork_opens_its_own_connections_to_the_database_and_to_syslog(app: App, mysql: Server):
+    code = """
+import logging.handlers, socket, sqlalchemy
+SYSLOG = logging.handlers.SysLogHandler(ADDRESS, socktype=socket.SOCK_STREAM)
+ENGINE = sqlalchemy.create_engine(URL)
+sqlalchemy.MetaData().reflect(ENGINE)
+
+@tiflow.task(recycle_after=1)
+def work():
+    SYSLOG.emit(logging.makeLogRecord({}))
+    with ENGINE.connect() as connection:
+        return BORN != os.getpid(), SYSLOG.socket.getpeername(), connection.scalar(sqlalchemy.select(1))
+"""
+    with socket.create_server(("127.0.0.1", 0)) as syslog:
+        address, url = syslog.getsockname(), mysql.create_database(f"forked_{app.name}")
+        app.deploy(f"ADDRESS, URL = {address}, {url!r}{code}", 'fork = "always"')
+
+        assert app.call("work") == (True, address, 1)
+
+
+def test_a_celery_app_with_a_queue_of_threads_keeps_the_threads_of_its_imports(app: App):
+    code = """
+import celery, concurrent.futures
+celery_app = celery.Celery()
+POOL = concurrent.futures.ThreadPoolExecutor(1, "uploads")
+POOL.submit(int).result()
+
+@tiflow.task(recycle_after=1)
+def work():
+    return POOL.submit(int, "7").result(timeout=30)
+"""
+    settings = 'celery = "main:celery_app"\nqueues.celery = { calls_per_worker = 10 }'
+
+    assert "the thread uploads" in str(app.deploy(code, settings).warnings)
+    assert app.call("work") == 7
 
 
 def test_waits_inside_a_finally_block_do_not_import_the_app_again(app: App):

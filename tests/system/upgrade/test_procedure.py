@@ -1,14 +1,17 @@
 """An operator follows docs/operate/upgrades.md, with three masters, two executors and MariaDB.
 
-`work` contains the app and the script of the cluster's user. The script checks the results of the jobs, and
+`work` contains the apps and the scripts of the cluster's user. The scripts check the results of the jobs, and
 the tests check that each effect has happened exactly once.
 """
 
 import os
 import shutil
+import stat
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from signal import SIGTERM
 from uuid import uuid4
@@ -40,6 +43,7 @@ class Site:
     """A cluster and a client machine. The client and `start` use the release in `installed`."""
 
     def __init__(self, directory: Path, database_url: str) -> None:
+        directory.chmod(directory.stat().st_mode | stat.S_IXOTH)  # or `machine.open_python` would hide the book
         self.directory = directory
         self.previous = extract(PREVIOUS, directory / PREVIOUS)
         self.installed = self.previous
@@ -49,21 +53,23 @@ class Site:
             masters=3,
             executors=2,
             slots=3,
-            data_dir=directory / "cluster",
             metadata_url=database_url,
+            tls=Cluster.in_production,
             # On a busy machine, the end of a short lease would rightly repeat a task.
             master_config={"metadata": {"retention": "1s"}, "keepalive-ttl": "60s"},
             executor_config={"env": {"BOOK": str(self.book)}},
         )
 
-    def python(self, *args: str | Path, input: str = "") -> str:
+    def environment(self) -> dict[str, str]:
         env = os.environ | self.cluster.client_environment()
-        env |= {"PYTHONPATH": str(self.installed), "PYTHONDONTWRITEBYTECODE": "", "BOOK": str(self.book)}
+        return env | {"PYTHONPATH": str(self.installed), "PYTHONDONTWRITEBYTECODE": "", "BOOK": str(self.book)}
+
+    def python(self, *args: str | Path, input: str = "") -> str:
         argv = [sys.executable, *args]
         done = subprocess.run(
             argv,
             cwd=self.work,
-            env=env,
+            env=self.environment(),
             input=input,
             capture_output=True,
             text=True,
@@ -114,6 +120,34 @@ class Site:
         return effects
 
 
+@contextmanager
+def traffic(site: Site) -> Iterator[Callable[[], None]]:
+    """Send requests during the block. Afterwards, stop the cluster, and check that each request had one effect."""
+    argv = [sys.executable, site.work / "mail/traffic.py"]
+    env = site.environment() | {"TIFLOW_APP": "mail"}
+    with subprocess.Popen(argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as web:
+
+        def wait_for_requests() -> None:
+            print(file=web.stdin, flush=True)
+            assert web.stdout.readline().strip() == PREVIOUS
+
+        try:
+            yield wait_for_requests
+            expected = web.communicate()[0].split()
+        finally:
+            web.kill()
+    assert web.returncode == 0
+
+    def has_all_effects() -> bool:
+        assert set(expected) - set(site.book.read_text().split()) == set()
+        return True
+
+    eventually(has_all_effects, within_s=90)
+    assert not site.cluster.client().jobs(state="failed")
+    site.stop()
+    assert site.take_effects() == sorted(expected)
+
+
 @pytest.fixture
 def site(tmp_path: Path, mysql: Server) -> Iterator[Site]:
     site = Site(tmp_path, mysql.create_database(f"upgraded_{uuid4().hex}"))
@@ -153,6 +187,30 @@ def test_work_that_began_after_the_upgrade_finishes_after_the_way_back(site: Sit
 
     assert versions(site.cluster) == ({PREVIOUS}, {PREVIOUS})
     site.finish_work()
+
+
+@pytest.mark.tier(3)
+@pytest.mark.mysql
+@pytest.mark.production
+def test_no_request_fails_during_an_upgrade_a_rollback_and_a_final_upgrade(site: Site):
+    cluster, previous = site.cluster, patch(site.previous)
+    site.book.with_suffix(".sqlite3").touch()  # SQLite would create a file that tasks cannot change
+    site.start()
+    site.tiflow("deploy", "mail")
+    upgrade = [
+        partial(roll_masters, cluster, ""),
+        partial(roll_executors, cluster, ""),
+        partial(site.tiflow, "deploy", "mail"),
+    ]
+    rollback = [partial(roll_executors, cluster, previous), partial(roll_masters, cluster, previous)]
+    finalize = partial(site.tiflow, "cluster", "finalize-upgrade")
+
+    with traffic(site) as wait_for_requests:
+        site.installed = REPOSITORY
+        wait_for_requests()
+        for step in (*upgrade, *rollback, *upgrade, finalize):
+            step()
+            wait_for_requests()
 
 
 @pytest.mark.tier(3)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tiflow.cli.install import growth, settings
+from tiflow.cli.install import growth, services, settings
 from tiflow.cli.install.__main__ import install, parse_masters
 from tiflow.cli.install.host import EXECUTOR, MASTER, PROGRAM, Host
 from tiflow.cli.install.plan import Plan, Request
@@ -16,6 +16,7 @@ from tiflow.cli.install.services import save_context
 from tiflow.cli.install.units import Unit
 from tiflow.errors import TiflowError
 from tiflow.raft.storage.identity import Identity, save_identity
+from tiflow.security.files import write_file
 
 ROOT = Path(__file__).parents[3]
 UNITS = ROOT / "deployments/engine/systemd"
@@ -241,3 +242,11 @@ def test_the_page_for_one_server_has_at_most_ten_commands():
 
     assert len(commands.splitlines()) <= 10
     assert not {"&&", ";", "|"} & set(commands.split())
+
+
+def test_the_copied_keys_include_those_that_a_rotation_has_retired(tmp_path: Path):
+    shared = {tmp_path / name for name in ("tls/ca.pem", "secret-keys/new", "secret-keys/retired/old")}
+    for path in (*shared, tmp_path / "tls/master.pem"):
+        write_file(path, b"")
+
+    assert set(services.key_files(tmp_path)) == shared

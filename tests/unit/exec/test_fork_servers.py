@@ -22,7 +22,7 @@ import numpy.random
 
 HERE = pathlib.Path(__file__).parent
 BORN, SEEN, SOURCE, SCRATCH = os.getpid(), [], open(__file__), tempfile.TemporaryDirectory()
-atexit.register(shutil.rmtree, SCRATCH.name)
+atexit.register(lambda: shutil.rmtree(SCRATCH.name))
 LOG = open(HERE / "log", "a")
 LOG.write("i")
 

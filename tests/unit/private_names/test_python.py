@@ -243,17 +243,24 @@ def test_an_exit_joins_threads_then_runs_exit_functions_and_then_closes_files(ru
     assert (tmp_path / "log").read_text() == "thread atexit"
 
 
-def test_a_worker_runs_only_its_own_finalizers(run_script):
+def test_a_worker_removes_only_its_own_files(run_script, tmp_path: Path):
     output = run_script("""
-        import weakref
-        from tiflow.exec.worker import fork_server
+        import atexit, multiprocessing.util, os, weakref
+        from tiflow.exec.worker.forking import exit_functions
 
-        weakref.finalize(fork_server, print, "inherited")
-        fork_server._leave_cleanup_to_server()
-        weakref.finalize(fork_server, print, "own")
+        for name in "finalized", "registered", "own1", "own2", "own3":
+            os.makedirs(f"files/{name}")
+        weakref.finalize(os, os.rmdir, "files/finalized")
+        atexit.register(print, "flushed")
+        atexit.register(lambda: os.rmdir("files/registered"))
+        exit_functions.leave_cleanup_to_server()
+        weakref.finalize(os, os.rmdir, "files/own1")
+        atexit.register(os.rmdir, "files/own2")
+        multiprocessing.util.Finalize(None, os.rmdir, ["files/own3"], exitpriority=0)
     """)
 
-    assert output == "own"
+    assert output == "flushed"
+    assert {path.name for path in tmp_path.glob("files/*")} == {"finalized", "registered"}
 
 
 def test_the_fast_functions_for_signals_agree_with_the_public_ones():

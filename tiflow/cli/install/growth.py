@@ -14,12 +14,12 @@ from tempfile import TemporaryDirectory
 
 from tiflow.base.files import atomic_writer
 from tiflow.cli.admin.restore import BACKUP_NAME
-from tiflow.cli.install import settings
+from tiflow.cli.install import services, settings
 from tiflow.cli.install.host import EXECUTOR, MASTER, MASTER_PORT, Host
 from tiflow.client.client import Client
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.master.archive.backup import SECRET_KEYS, BackupReader
+from tiflow.master.archive.backup import BackupReader
 from tiflow.raft.storage.identity import read_identity
 from tiflow.security import certificates
 from tiflow.security.files import write_file
@@ -134,7 +134,7 @@ def _create_data(host: Host, move: Path, own: str, peers: Sequence[str]) -> None
     if all(one.last_index <= last_index for one in others):
         _grow(host, move, own, peers)
         return
-    for path in (*move.glob(f"{OWN_TLS}/ca*.pem"), *move.glob(f"{SECRET_KEYS}/*")):
+    for path in services.key_files(move):
         write_file(host.master_data / path.relative_to(move), path.read_bytes(), replaces=False)
 
 

@@ -83,10 +83,16 @@ def create_secret_key(host: Host) -> None:
         client.secrets.delete(name)
 
 
+def key_files(directory: Path) -> list[Path]:
+    """Return the keys that all masters share. These include the retired keys, which older backups need."""
+    secret_keys = filter(Path.is_file, (directory / SECRET_KEYS).rglob("*"))
+    return [*directory.glob(f"{OWN_TLS}/ca*.pem"), *secret_keys]
+
+
 def save_keys(host: Host) -> None:
     """Copy the keys that a restore needs, in the form that `tiflow cluster restore --keys` takes."""
     data = host.master_data
-    for path in (*data.glob(f"{OWN_TLS}/ca*.pem"), *data.glob(f"{SECRET_KEYS}/*")):
+    for path in key_files(data):
         write_file(host.saved_keys / path.relative_to(data), path.read_bytes())
     host.give(host.saved_keys, host.operator.pw_name)
 

@@ -38,8 +38,12 @@ class AppSettings:
 
     @property
     def always_forks(self) -> bool:
-        """Whether the app is written for forks, as each application for Celery's default pool is."""
-        return self.fork == "always" or (self.celery is not None and self.fork is not False)
+        """Whether the app is written for forks, as each application for Celery's default pool is.
+
+        A queue with threads replaces a pool that never forks, so its tasks may need the threads of the imports."""
+        if self.celery is None or self.fork in ("always", False):
+            return self.fork == "always"
+        return all(options.get("calls_per_worker", 1) == 1 for options in self.celery.queues.values())
 
 
 def find_root(directory: str | os.PathLike[str]) -> Path | None:

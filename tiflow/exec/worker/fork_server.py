@@ -8,17 +8,14 @@ The forks of an app stay in the directory from which the server has imported the
 directories of their own, so its imports must not have used the server's directories.
 """
 
-import atexit
 import faulthandler
 import os
 import select
-import shutil
 import signal
 import socket
 import sys
 import time
 import traceback
-import weakref
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -28,6 +25,7 @@ from msgspec.structs import replace
 from tiflow.exec.data import layout
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.worker import breakpoints, env_entry, shared_worker
+from tiflow.exec.worker.forking import exit_functions
 from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.process import Loaded
@@ -183,7 +181,7 @@ class ForkServer:
             lent=tuple(lent),
         )
         self._check.after_fork(kept=fds)  # before the program's fork handlers open connections and files of their own
-        _leave_cleanup_to_server()
+        exit_functions.leave_cleanup_to_server()
         for name in self._batch.own_variables:  # they identify the call that has started the server
             os.environ.pop(name, None)
         return Fork(fd, memory_fd, settings, Loaded(self._functions, self._directory, self._files.of_tasks()))
@@ -229,13 +227,3 @@ def _await_adoption(order: socket.socket) -> tuple[Handover, list[int]]:
     procs.become_subreaper()
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     return handover, kept
-
-
-def _leave_cleanup_to_server() -> None:
-    """The exit of one worker must not remove what the others need, such as a temporary directory.
-
-    Other exit functions still run in each worker, because they flush that worker's buffers."""
-    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
-        finalizer.atexit = False
-    for remove in (shutil.rmtree, os.remove, os.unlink, os.rmdir):
-        atexit.unregister(remove)

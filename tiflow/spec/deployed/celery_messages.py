@@ -158,7 +158,8 @@ def _check_values(value: Any, *, has_options: bool) -> None:
             _check_values(part, has_options=has_options)
     elif isinstance(value, dict):
         for key, part in value.items():
-            if key == _TYPE_KEY and part in _KOMBU_TYPES:
+            # kombu leaves a dict with other keys as it is, and Celery could then read its keys as a pair.
+            if key == _TYPE_KEY and part in _KOMBU_TYPES and value.keys() == {_TYPE_KEY, "__value__"}:
                 continue
             if key == "task" and _names_its_signatures(value):
                 continue

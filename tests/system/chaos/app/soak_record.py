@@ -26,6 +26,8 @@ def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0, suffi
         "saved": saved,
     }
     _write_lines(fields, seconds, suffix)
+    if not os.path.exists(__file__):  # the workers of an app share its directory, which must outlast each of them
+        _write_lines(fields, 0, "-without-files")
     return [attempt.key, attempt.fence]
 
 

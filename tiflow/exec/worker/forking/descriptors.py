@@ -43,6 +43,15 @@ def peer(fd: int) -> str:
     return ""
 
 
+def listening_port(fd: int) -> int | None:
+    """Return the port on which a descriptor accepts TCP connections; None for all other descriptors."""
+    with suppress(OSError), _as_socket(fd) as server:
+        address = server.getsockname()
+        if isinstance(address, tuple) and server.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            return int(address[1])
+    return None
+
+
 def disconnect(fd: int) -> None:
     """Replace an inherited socket without touching its connection, which other processes still have.
 

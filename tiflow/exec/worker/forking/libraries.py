@@ -2,11 +2,13 @@
 
     Django         connects again after its connections were closed
     Faker          gets a new seed
+    logging        connects again after its sockets to syslog were closed
     NumPy          ends its threads before a fork, and gets a new seed
     OpenTelemetry  restarts the threads of its batch processors, with empty queues
     PyTorch        gets a new seed
     PyArrow        has a thread of its allocator, which a fork does not need
     Sentry         restarts its threads on first use
+    SQLAlchemy     connects again after its pools were emptied
 
 OpenTelemetry's periodic metric reader is left out on purpose. It would go on running the app's callbacks in the fork
 server, and a worker that is forked during an export would inherit a lock that nothing ever releases.
@@ -45,6 +47,22 @@ def before_forks() -> None:
         connections.close_all()
     if middleware.has_sentry():
         _stop_sentry_sender()
+    for engine in _instances("sqlalchemy.engine", "Engine"):
+        # SQLite may keep its data in the connection, and an async driver can close only in its event loop.
+        if engine.dialect.name != "sqlite" and not engine.dialect.is_async:
+            engine.dispose()
+    for handler in _instances("logging.handlers", "SysLogHandler"):
+        if handler.socket is not None:
+            handler.socket.close()
+            handler.socket = None
+
+
+def _instances(module: str, name: str) -> list[Any]:
+    """Return all instances of a class. Unlike `isinstance`, this does not evaluate lazy objects, as Django has."""
+    kind = if_imported(module, name)
+    if kind is None:
+        return []
+    return [one for one in gc.get_objects() if kind in type(one).__mro__]
 
 
 def global_generators() -> list[Any]:

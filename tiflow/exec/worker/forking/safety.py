@@ -56,6 +56,11 @@ class ForkCheck:
 
     def warning(self) -> str:
         """Return what a deploy should say about the forks of the app that this process has imported, or ""."""
+        for port in filter(None, map(descriptors.listening_port, self._of_user())):
+            return (
+                f"the app listens on port {port} once it is imported, but several processes of an executor import "
+                "it, also during the next deploy, and only one can have the port; run that server as its own service"
+            )
         left = self.obstacle()
         if left:
             reason = f"have left {left}; create it on first use instead"

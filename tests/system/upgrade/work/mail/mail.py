@@ -1,0 +1,56 @@
+"""An app that is under load during an upgrade. Each call writes its name to the book."""
+
+import os
+import time
+from pathlib import Path
+
+import sqlalchemy
+from celery import Celery
+
+import tiflow.sqlalchemy
+
+BOOK = Path(os.environ["BOOK"])
+HURRY = BOOK.with_name("hurry")  #: once this file exists, the backlog runs at full speed
+
+celery = Celery("mail", broker="tiflow://mail")
+engine = sqlalchemy.create_engine(f"sqlite:///{BOOK}.sqlite3", connect_args={"timeout": 60})
+metadata = sqlalchemy.MetaData()
+outbox = tiflow.sqlalchemy.Outbox(engine, metadata, key="the key of the test")
+
+
+def note(name):
+    with BOOK.open("a") as file:
+        file.write(f"{name}\n")
+
+
+@tiflow.task
+def send(name, attachment=b""):
+    print(f"sent {name}")
+    note(name)
+    return name, attachment
+
+
+@tiflow.task(at_most_once=True)
+def charge(name):
+    time.sleep(0.2)
+    note(name)
+    return name
+
+
+@tiflow.task(limit=tiflow.Limit("archive", concurrency=2))
+def archive(name):
+    time.sleep(0 if HURRY.exists() else 2)
+    note(name)
+    return name
+
+
+@tiflow.workflow
+def conversation(name):
+    send(f"{name}/question")
+    answer = tiflow.signal("answer").result()
+    return send(f"{name}/{answer}")[0]
+
+
+@celery.task
+def notify(name):
+    note(name)
