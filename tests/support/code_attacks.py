@@ -97,6 +97,7 @@ class Payloads:
         """Return Celery messages for the task `note`."""
         hooked = {"__type__": "pickled", "__value__": self.pickle.hex()}
         pairs = list(hooked.items())
+        keys_as_pair = [{"__type__": "bytes", "pickled": 0}, pairs[1]]
         hidden = b'[[{"x": %b, "x": 1}, "f"], {}, {}]' % json.dumps(hooked).encode()
         compressing = {"task": "note", "options": {"serializer": "pickle", "headers": {"compression": "lzma"}}}
         return [
@@ -106,6 +107,7 @@ class Payloads:
             message([[1, "f"], {}, {}], extra=hooked),
             message(zlib.compress(json.dumps([[hooked, "f"], {}, {}]).encode()), compression="application/x-gzip"),
             message([[1, "f"], {}, {"callbacks": [{"task": "note", "kwargs": pairs}]}]),
+            message([[1, "f"], {}, {"callbacks": [{"task": "note", "kwargs": keys_as_pair}]}]),
             message([[1, "f"], {}, {"chain": [compressing]}]),
             message([[1, "f"], {}, {"chain": [{"task": "celery.chord_unlock"}]}]),
             message([[1, "f"], {}, {"errbacks": ["celery.starmap"]}]),

@@ -11,6 +11,10 @@ COPY requirements.lock deployments/engine/docker/requirements-build.lock ./
 ARG PIP_OPTIONS=
 RUN python3 -m venv /opt/tiflow && \
     /opt/tiflow/bin/python -m pip install --no-cache-dir --no-compile --disable-pip-version-check --require-hashes $PIP_OPTIONS -r requirements.lock
+# These wheels contain 22 MB of debug symbols. The package binutils-multiarch also reads those of the other architecture.
+RUN apt-get update && apt-get install -y --no-install-recommends binutils-multiarch && \
+    cd /opt/tiflow/lib/python3*/site-packages && \
+    find sqlalchemy uvloop yaml -name '*.so' -exec strip --strip-debug {} +
 COPY pyproject.toml README.md ./
 COPY tiflow tiflow
 # dist exists only if a wheel was built on the host (run-engine.sh build-local); COPY needs at least one file: LICENSE
@@ -28,7 +32,8 @@ RUN set -eu; \
     fi; \
     /opt/tiflow/bin/python -m pip install --no-cache-dir --disable-pip-version-check --no-deps "dist/$WHEEL"; \
     /opt/tiflow/bin/python -m pip uninstall --yes --quiet setuptools; \
-    /opt/tiflow/bin/python -m compileall -q /opt/tiflow/lib
+    /opt/tiflow/bin/python -m compileall -q /opt/tiflow/lib; \
+    find /opt/tiflow/lib/python3*/site-packages/pip -name '*.pyc' -delete
 
 FROM ${BASE}
 ARG VERSION=dev

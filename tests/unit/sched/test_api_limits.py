@@ -206,10 +206,55 @@ def test_maps_in_threads_share_their_limit_and_the_slots_with_another_function()
     assert min(served[job] for job in jobs) >= 15, served
 
 
-def test_a_script_can_replace_a_cost_with_a_concurrency(site: Site):
+def test_a_script_without_the_cost_still_sets_its_concurrency(site: Site):
     site.function("old", limits=(MODEL,))
     site.function(limits=(limit("model", 2),))
 
     site.start_many(5)
 
     assert len(site.running()) == 2
+
+
+def test_an_older_script_does_not_remove_the_cost_of_waiting_calls(site: Site):
+    site.function(limits=(MODEL,))
+    site.start_many(30, limit_keys=keys(tokens=100))
+
+    site.function("old", limits=(limit("model", per_second=20),))
+
+    assert len(site.running()) == 1
+
+
+@pytest.mark.parametrize("key", ["customer", ""])
+def test_the_snoozes_of_cheap_calls_do_not_starve_a_costly_call(site: Site, key: str):
+    model = LimitSpec(MODEL.name, rate=MODEL.rate, key=key, cost="tokens")
+    site.function(limits=(model,))
+    site.function("report", limits=(model,))
+    for _ in range(20):  # the tokens then become free in small amounts
+        site.start(limit_keys=keys(customer="ann", tokens=5))
+        run_for(site, 50)
+    site.start_many(200, limit_keys=keys(customer="ann", tokens=5))
+    costly = site.start("report", limit_keys=keys(customer="ann", tokens=90))
+
+    for _ in range(25):
+        running = site.running()
+        site.advance(200)
+        if site.is_running(costly):
+            break
+        for call in running:
+            site.report(call.uid, Code.SNOOZED, retry_after_ms=20, paused_limits=(model.name,))
+
+    assert site.is_running(costly)
+
+
+def test_a_paused_key_gives_up_its_claim_on_the_tokens_of_all_keys(site: Site):
+    renamed = limit("tenants", 2, key="customer")
+    site.deploy("v1", Template("app/f", options=CallOptions(limits=(MODEL, CUSTOMERS))))
+    site.start("app/f", limit_keys=keys(customer="ann", tokens=20))
+    site.start("app/f", limit_keys=keys(customer="bob", tokens=90))
+    cheap = site.start("app/f", limit_keys=keys(customer="ann", tokens=15))
+    site.deploy("v2", Template("app/f", options=CallOptions(limits=(MODEL, renamed))))
+    assert not site.is_running(cheap)
+
+    change(site, renamed, key="bob", is_paused=True)
+
+    assert site.is_running(cheap)

@@ -55,16 +55,21 @@ def define(state: State, project: str, specs: Iterable[LimitSpec], app: str = ""
         _check_compatible(state, limit, spec, app)
         if spec.is_reference and not limit.declared.is_reference:
             continue
-        if limit.declared.cost and not (spec.cost or app) and _has_set_rate(state, limit):
-            continue  # older code may still start steps, and must not be refused
         if app and not spec.is_reference:
             limit = replace(limit, declared=spec, apps=tuple(sorted({*limit.apps, app})))
         elif not limit.apps:
-            limit = replace(limit, declared=spec)
+            limit = replace(limit, declared=_with_cost_of(limit.declared, spec))
         if old is not None and bool(limit.declared.cost) != bool(old.declared.cost):
             _check_no_rate_is_set(state, old)
         if limit != old:
             state.limits.put(limit)
+
+
+def _with_cost_of(old: LimitSpec, new: LimitSpec) -> LimitSpec:
+    """Only a deploy removes a cost. One call of an older script must not let all waiting calls start at once."""
+    if old.cost and not new.cost:
+        return replace(new, cost=old.cost, rate=old.rate)
+    return new
 
 
 def undeclare(state: State, app: str, ids: Iterable[str]) -> None:
@@ -190,18 +195,14 @@ def _check_compatible(state: State, limit: LimitRow, spec: LimitSpec, app: str) 
         )
 
 
-def _has_set_rate(state: State, limit: LimitRow) -> bool:
-    keys = state.index.limit_keys.with_prefix((limit.id, True))
-    rates = [limit.set_rate, *(state.limit_keys[limit.id, key].set_rate for _, _, key in keys)]
-    return any(rate is not None and rate.count for rate in rates)
-
-
 def _check_no_rate_is_set(state: State, limit: LimitRow) -> None:
     """Refuse to add or remove a cost if that would turn an operator's 50,000 tokens into 50,000 starts, or back."""
     if limit.declared.is_reference:  # the operator has created the limit for this code
         return
     name = bare(limit.id)
-    if _has_set_rate(state, limit):
+    keys = state.index.limit_keys.with_prefix((limit.id, True))
+    rates = [limit.set_rate, *(state.limit_keys[limit.id, key].set_rate for _, _, key in keys)]
+    if any(rate is not None and rate.count for rate in rates):
         raise FailedPrecondition(
             f"limit {name} has rates from `tiflow limit set` that count {limit.declared.cost or 'starts'}, and this "
             f"code would change their unit; remove them with `tiflow limit set {name} --reset` (add --key for the "

@@ -30,9 +30,9 @@ class _Refused(Struct):
     """A queue that a rate has refused since it was last served."""
 
     ticket: int  #: is lower for a queue that was refused earlier
-    needs: tuple[Bucket, ...]  #: the buckets of all its limits
+    needs: set[Bucket] = set()  #: the buckets of all its limits, including those before a deploy
     head: int = 0  #: the uid of the call that was refused last
-    buckets: list[Bucket] = []  #: those that have refused it
+    refused_by: list[Bucket] = []
 
 
 class _Claim(Struct, frozen=True):
@@ -77,14 +77,15 @@ class CostClaims:
         self, state: State, queue: QueueId, needs: tuple[Bucket, ...], obstacle: Obstacle, cost: int
     ) -> None:
         """Let a queue age, and give it the claim unless a stronger claim has caused the obstacle."""
-        refused = self.refused.setdefault(queue, _Refused(next(self._tickets), needs))
-        for need in refused.needs:
+        refused = self.refused.setdefault(queue, _Refused(next(self._tickets)))
+        refused.needs.update(needs)
+        for need in needs:
             self._by_need.setdefault(need, {})[queue] = None
         sched_class, keys = queue
         refused.head = state.index.sched_classes[sched_class][keys].head
         bucket = obstacle.subject
-        if bucket not in refused.buckets:
-            refused.buckets.append(bucket)
+        if bucket not in refused.refused_by:
+            refused.refused_by.append(bucket)
         rate = limit_of(state, bucket).rate
         if obstacle.reason is not Reason.COST or rate is None:
             return
@@ -92,20 +93,30 @@ class CostClaims:
         self._claims[bucket] = _Claim(queue, cost, obstacle.until_ms + max(rate.window_ms, PATIENCE_MS))
 
     def release(self, queue: QueueId) -> list[Bucket]:
-        """Forget a refused queue that has moved on or is paused. Return the buckets that have refused it."""
+        """Forget a refused queue whose first call has left. Return the buckets that have refused it."""
         refused = self.refused.pop(queue)
-        for need in set(refused.needs):
+        for need in refused.needs:
             del self._by_need[need][queue]
             if not self._by_need[need]:
                 del self._by_need[need]
-        for bucket in refused.buckets:
+        self._end_claims(queue, refused.refused_by)
+        return refused.refused_by
+
+    def step_aside(self, key: Bucket) -> list[Bucket]:
+        """End the claims that the queues of a paused key have on other buckets, and return those buckets.
+
+        The queues keep their age and their claim on the key, or frequent snoozes would starve a costly call."""
+        freed = []
+        for queue in self._by_need.get(key, ()):
+            others = [bucket for bucket in self.refused[queue].refused_by if bucket != key]
+            self._end_claims(queue, others)
+            freed += others
+        return freed
+
+    def _end_claims(self, queue: QueueId, buckets: list[Bucket]) -> None:
+        for bucket in buckets:
             if bucket in self._claims and self._claims[bucket].queue == queue:
                 del self._claims[bucket]
-        return refused.buckets
-
-    def needing(self, bucket: Bucket) -> list[QueueId]:
-        """Return the refused queues that need a bucket, with or without a cost."""
-        return list(self._by_need.get(bucket, ()))
 
     def _stronger_claim(self, state: State, queue: QueueId, bucket: Bucket) -> _Claim | None:
         claim = self._claims.get(bucket)

@@ -385,8 +385,8 @@ class Planner:
         """Snoozes pause keys often, so only a user's change wakes the whole limit, including its too costly calls."""
         self._wake_bucket(bucket)
         self._waker.wake_groups(Awaited.ROOM)
-        for queue in self._conditions.cost_claims.needing(bucket):  # the key may be paused now
-            self._release_claims(queue)
+        for freed in self._conditions.cost_claims.step_aside(bucket):  # the key may be paused now
+            self._wake_bucket(freed)
         old_rate, new_rate = (row and row.set_rate for row in (old, self._state.limit_keys.get(bucket)))
         if old_rate != new_rate:
             self._waker.wake_groups(bucket[0])
