@@ -153,6 +153,18 @@ LAUNCHER
     ln -s ../bin/tiflow "$directory/libexec/tiflow"
 }
 
+# Prints the versions that the packages in the environment $1 need of each other, as constraints for pip.
+needed_versions() {
+    "$1/bin/python" -I - <<'PYTHON'
+import importlib.metadata, re
+
+for package in importlib.metadata.distributions():
+    for requirement in package.requires or ():
+        if not re.search(r";.*\bextra\b", requirement):
+            print(re.sub(r"\[.*?\]", "", requirement))
+PYTHON
+}
+
 # build DIRECTORY WHEEL LOCK_FILE [OPTION OF PIP...]
 # A virtual environment cannot be moved, so it is built in its final place.
 build() {
@@ -162,11 +174,14 @@ build() {
     "${pip[@]}" install --quiet "${@:4}" --require-hashes -r "$pinned" ||
         fail "cannot install the dependencies in $pinned for $("$PYTHON" -V) on $(uname -m); see the error above. A bundle supports only one architecture and certain Python versions (--python)"
     "${pip[@]}" install --quiet --no-index --no-deps "$wheel" || fail "cannot install $wheel; see the error above"
+    needed_versions "$directory" >"$directory/constraints.txt"
     if [ -e "$extra" ]; then
         "${pip[@]}" install --quiet -r "$extra" || fail "cannot install the packages in $extra; see the error above"
     fi
     local conflicts
     conflicts=$("${pip[@]}" check) || fail "the packages conflict; use the requirements.lock of this release: $conflicts"
+    # Otherwise, pip would replace a package that tiflow needs, and the master would fail at its next start.
+    printf '[install]\nconstraint = file://%s/constraints.txt\n' "${directory// /%20}" >"$directory/pip.conf"
     write_launcher "$directory"
     "$directory/bin/tiflow" --version >/dev/null || fail "$wheel does not start; see its error above"
     install -m 0755 "$SELF" "$directory/install.sh"

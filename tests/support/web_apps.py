@@ -68,12 +68,18 @@ class WebApp:
         self._cluster.let_tasks_change(self.root.parent)  # the migrations have created a database there
         self.python("-m", "tiflow", "deploy")
 
-    def start_server(self) -> None:
+    def start_server(self, **variables: str) -> None:
         fd = self._socket.fileno()
         argv = [sys.executable, "-m", *SERVERS[self._name].format(fd=fd).split()]
         with self.log.open("ab") as log:
             self._server = subprocess.Popen(
-                argv, cwd=self.root, env=self._env, stdout=log, stderr=log, pass_fds=[fd], start_new_session=True
+                argv,
+                cwd=self.root,
+                env=self._env | variables,
+                stdout=log,
+                stderr=log,
+                pass_fds=[fd],
+                start_new_session=True,
             )
 
     def worker_pids(self) -> list[int]:

@@ -13,7 +13,8 @@ class Wanted(BaseModel):
 
 @app.post("/reports", status_code=202)
 async def start_report(wanted: Wanted):
-    job = await availability.astart(wanted.servers)
+    servers = [{"host": host, "port": port} for host, port in wanted.servers]  # the role `caller` sends no tuples
+    job = await availability.astart(servers)
     return {"id": job.id}
 
 

@@ -146,6 +146,14 @@ def test_a_wheel_is_installed_over_an_incomplete_version_with_extra_packages(ins
     call(installation.prefix / "current/bin/python", "-I", "-c", "import extra")
 
 
+def test_pip_refuses_a_package_that_would_break_the_master(installation, tmp_path):
+    wheels = download_wheels(tmp_path, "protobuf==3.20.3")
+    pip = [installation.prefix / "current/bin/python", "-m", "pip", "install", "--no-index", "--find-links", wheels]
+
+    assert "(constraint) protobuf" in call(*pip, "protobuf==3.20.3", code=1)
+    call(*pip, "protobuf")
+
+
 @pytest.mark.parametrize(
     ("argv", "message"),
     [

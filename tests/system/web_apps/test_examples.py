@@ -77,7 +77,8 @@ def test_the_fastapi_app_reports_on_servers(cluster: Cluster, tmp_path: Path):
     with WebApp("fastapi-reports", cluster, tmp_path) as app, socket.create_server(("127.0.0.1", 0)) as listening:
         app.python("-m", "pytest")
         app.deploy()
-        app.start_server()
+        token = cluster.cli("token", "create", "web", "--role", "caller", check=True).stdout.strip()
+        app.start_server(TIFLOW_TOKEN=token)
         port = listening.getsockname()[1]
         path = "/reports/" + app.request("/reports", body={"servers": [["127.0.0.1", port], ["127.0.0.1", 1]]})["id"]
         report = eventually(lambda: app.request(path).get("report"), 60)

@@ -18,6 +18,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 
 if TYPE_CHECKING:
     from tiflow.master.archive.backup import BackupFindings
+    from tiflow.master.archive.scheduled_backups import Destination
     from tiflow.raft.backup import Backup
     from tiflow.sched.state.state import State
     from tiflow.security.tls import Credentials
@@ -157,21 +158,27 @@ def local_file(source: str) -> Iterator[Path]:
             place = Destination(source)
             path = place.path
             if place.files.isdir(path):
-                names = [name for _, name in place.backups()]
-                if not names:
-                    raise ValueError("contains no scheduled backups; specify a file instead")
-                path = names[-1]
-                if len({name.rpartition("-")[0] for name in names}) > 1:
-                    raise ValueError(
-                        "contains the backups of several clusters (a restored cluster has a new id); specify a file "
-                        f"instead, such as the newest one, {Path(path).name}"
-                    )
+                path = _newest_in(place)
             file = Path(path) if place.is_local else Path(scratch, Path(path).name)
             if not place.is_local:
                 place.files.get_file(path, str(file))
         except Exception as error:  # noqa: BLE001  fsspec's backends raise their own exception types
             raise InvalidArgument(redact(f"{source}: cannot be read: {error}", source)) from None
         yield file
+
+
+def _newest_in(place: "Destination") -> str:
+    """Return the path of the newest backup in a directory. Raises ValueError if the names do not tell which it is."""
+    names = [name for _, name in place.backups()]
+    if not names:
+        raise ValueError("contains no scheduled backups; specify a file instead")
+    remedy = f"specify a file instead, such as the newest scheduled backup, {Path(names[-1]).name}"
+    if len({name.rpartition("-")[0] for name in names}) > 1:
+        raise ValueError(f"contains the backups of several clusters (a restored cluster has a new id); {remedy}")
+    for other in sorted(set(place.files.ls(place.path, detail=False)) - set(names)):
+        if other.endswith(".backup"):
+            raise ValueError(f"also contains {Path(other).name}, which may be newer; {remedy}")
+    return names[-1]
 
 
 @contextmanager
