@@ -6,7 +6,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, NamedTuple, cast
 from weakref import WeakSet
 
@@ -53,6 +53,8 @@ class Relay:
         self._waiting: deque[_Waiting] = deque(maxlen=WAITING_MAX)
         self._has_thread = False
         self._is_finishing = False
+        self._added = self._tried = 0  #: numbers of rows; the dropped rows count as tried
+        self._shared_calls: WeakSet[ExitStack] = WeakSet()  #: those that wait for their rows when they end
 
     def add(self, ids: Sequence[str], client: "Client | None" = None) -> None:
         """Deliver each of these rows if it was committed. This neither waits nor raises.
@@ -65,7 +67,10 @@ class Relay:
             client = cast("Client | None", current_connection(is_for_call=False))
         with self._changed:
             self._waiting.extend(_Waiting(id, client) for id in ids)
+            self._added += len(ids)
             self._changed.notify_all()
+            if running.is_shared:
+                self._delay_end_of_shared_call()
             if self._has_thread:
                 return
             try:
@@ -73,8 +78,21 @@ class Relay:
             except RuntimeError:  # the process is exiting, or has too many threads
                 return
             self._has_thread = True
-        if running.task_spec is not None and not running.is_shared:  # waiting would block the other shared calls
+        if running.task_spec is not None and not running.is_shared:
             running.at_end_of_task().callback(self.finish, EXIT_S)
+
+    def _delay_end_of_shared_call(self) -> None:
+        """The thread needs a token, which expires with its call. Other calls may keep the thread busy forever, so a
+        call waits only for the rows that were added before its end."""
+        at_end = running.at_end_of_task()
+        if at_end not in self._shared_calls:
+            self._shared_calls.add(at_end)
+            at_end.callback(self._wait_for_present_rows)
+
+    def _wait_for_present_rows(self) -> None:
+        with self._changed:
+            added = self._added
+            self._changed.wait_for(lambda: self._tried >= added or not self._has_thread, EXIT_S)
 
     def finish(self, timeout_s: float) -> None:
         """Wait until the thread has tried all rows, and has closed its connection."""
@@ -108,6 +126,8 @@ class Relay:
     def _take(self) -> list[_Waiting]:
         """Return the next rows that have the same client, or [] if the thread should end."""
         with self._changed:
+            self._tried = self._added - len(self._waiting)
+            self._changed.notify_all()
             self._changed.wait_for(lambda: self._waiting or self._is_finishing, IDLE_S)
             if not self._waiting:
                 return []

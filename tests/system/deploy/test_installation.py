@@ -150,7 +150,7 @@ def test_pip_refuses_a_package_that_would_break_the_master(installation, tmp_pat
     wheels = download_wheels(tmp_path, "protobuf==3.20.3")
     pip = [installation.prefix / "current/bin/python", "-m", "pip", "install", "--no-index", "--find-links", wheels]
 
-    assert "(constraint) protobuf" in call(*pip, "protobuf==3.20.3", code=1)
+    assert "conflicting dependencies" in call(*pip, "protobuf==3.20.3", code=1)
     call(*pip, "protobuf")
 
 

@@ -19,8 +19,9 @@ engine = sa.create_engine("sqlite:///{path}", connect_args={{"timeout": 60}})
 outbox = tiflow.sqlalchemy.Outbox(engine, sa.MetaData(), key="secret")
 """
 TASKS = """
-import database
+import database, tiflow.outbox.relay
 from sqlalchemy.orm import Session
+tiflow.outbox.relay.EXIT_S = 60  # the machine may be busy
 
 def commit(task, *args, crash=False, count=1):
     with Session(database.engine) as session, session.begin():
@@ -40,12 +41,18 @@ def flow(value):
 @tiflow.task
 def write_in_task():
     return commit(measure, "abc")
+
+@tiflow.task(calls_per_worker=10)
+def write_in_thread():
+    return commit(measure, "abc")
+
+@tiflow.task(calls_per_worker=10)
+async def write_in_loop():
+    return commit(measure, "abc")
 """
-#: runs in each writing process, which waits longer at its exit, because the machine may be busy
+#: runs in each writing process
 PREAMBLE = """
 from tasks import *
-import tiflow.outbox.relay
-tiflow.outbox.relay.EXIT_S = 60
 database.outbox.table.create(database.engine, checkfirst=True)
 """
 
@@ -168,8 +175,9 @@ def test_an_empty_sweep_leaves_no_job(app):
     eventually(lambda: sweep.id not in [job.id for job in app.client.jobs()], 120)
 
 
-def test_a_task_delivers_its_own_rows(app):
-    ids = [app.run("write_in_task") for _ in range(3)]
+@pytest.mark.parametrize("function", ["write_in_task", "write_in_thread", "write_in_loop"])
+def test_a_task_delivers_its_own_rows(app, function):
+    ids = [app.run(function) for _ in range(3)]
 
     assert [app.job(id).result() for id in ids] == [3, 3, 3]
 

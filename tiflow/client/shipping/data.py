@@ -65,7 +65,7 @@ def _check_size(key: str, size_bytes: int) -> None:
     if size_bytes > JSON_ARGUMENTS_BYTES_MAX:
         raise InvalidArgument(
             f"{key}: can have at most {JSON_ARGUMENTS_BYTES_MAX >> 20} MiB as data, got {size_bytes:,} bytes; store "
-            "large values elsewhere and pass their id, or split a map"
+            "large values elsewhere and pass their id, split a map, or use the role submitter instead of caller"
         )
 
 
