@@ -243,24 +243,26 @@ def test_an_exit_joins_threads_then_runs_exit_functions_and_then_closes_files(ru
     assert (tmp_path / "log").read_text() == "thread atexit"
 
 
-def test_a_worker_removes_only_its_own_files(run_script, tmp_path: Path):
+def test_a_worker_cleans_up_only_after_itself(run_script, tmp_path: Path):
     output = run_script("""
-        import atexit, multiprocessing.util, os, weakref
+        import atexit, multiprocessing, os, time, weakref
         from tiflow.exec.worker.forking import exit_functions
 
-        for name in "finalized", "registered", "own1", "own2", "own3":
+        for name in "finalized", "shared", "own", "lock":
             os.makedirs(f"files/{name}")
         weakref.finalize(os, os.rmdir, "files/finalized")
-        atexit.register(print, "flushed")
-        atexit.register(lambda: os.rmdir("files/registered"))
-        exit_functions.leave_cleanup_to_server()
-        weakref.finalize(os, os.rmdir, "files/own1")
-        atexit.register(os.rmdir, "files/own2")
-        multiprocessing.util.Finalize(None, os.rmdir, ["files/own3"], exitpriority=0)
+        atexit.register(lambda: os.rmdir("files/lock"))
+        atexit.register(lambda: os.rmdir("files/shared"))
+        child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[60], daemon=True)
+        child.start()
+        exit_functions.leave_cleanup_to_server({"files/shared"})
+        weakref.finalize(os, os.rmdir, "files/own")
+        print(multiprocessing.active_children())
+        child.kill()
     """)
 
-    assert output == "flushed"
-    assert {path.name for path in tmp_path.glob("files/*")} == {"finalized", "registered"}
+    assert output == "[]"
+    assert {path.name for path in tmp_path.glob("files/*")} == {"finalized", "shared"}
 
 
 def test_the_fast_functions_for_signals_agree_with_the_public_ones():

@@ -1,16 +1,19 @@
-"""Keeps the exit of one worker from removing the files that its siblings need.
+"""Keeps the exit of one worker from removing what its siblings need.
 
 A fork inherits the exit functions of the imports. It must run them, because some flush its buffers. But others remove
-what the imports have created, as Kubernetes' client does with the files of its certificates. So inherited exit
-functions can remove no files in a worker. The fork server runs the same functions when it exits.
+the temporary files of the imports, as Kubernetes' client does with its certificates. In a worker, such a function
+ends at that removal. The fork server runs the whole function when it exits.
 """
 
 import atexit
+import os
+import shutil
 import sys
 import weakref
 from typing import Any
 
 from tiflow.base.startup import if_imported
+from tiflow.exec.data import layout
 
 _REMOVALS = frozenset({"os.remove", "os.rmdir", "shutil.rmtree"})  #: Python's audit events
 
@@ -19,23 +22,29 @@ class _LeftToServer(PermissionError):
     pass
 
 
-def leave_cleanup_to_server() -> None:
-    """Call this in a new worker. The exit functions that it registers later run first, and may remove files."""
+def temporary_paths() -> set[str]:
+    """Return the entries of the temporary directory. Unlike `tempfile`, this does not remember that directory."""
+    return {entry.path for entry in layout.entries_in(os.environ.get("TMPDIR") or "/tmp")}
+
+
+def leave_cleanup_to_server(shared_paths: set[str]) -> None:
+    """Call this in a new worker, with the `temporary_paths` that have appeared during the imports."""
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False
-    atexit.register(_forbid_removals)
-    # These two inherited functions clean up only what this process has created, so they run before the ban.
-    atexit.register(weakref.finalize._exitfunc)  # type: ignore[attr-defined]
-    end_multiprocessing = if_imported("multiprocessing.util", "_exit_function")
-    if end_multiprocessing is not None:
-        atexit.register(end_multiprocessing)
+    for remove in (shutil.rmtree, os.remove, os.unlink, os.rmdir):
+        atexit.unregister(remove)
+    children = if_imported("multiprocessing.process", "_children")
+    if children:  # multiprocessing would terminate them
+        children.clear()
+    if shared_paths:
+        atexit.register(_protect, shared_paths)  # only at the exit, because an audit hook slows all calls down
 
 
-def _forbid_removals() -> None:
+def _protect(paths: set[str]) -> None:
     report = sys.unraisablehook
 
-    def refuse(event: str, _arguments: tuple[Any, ...]) -> None:
-        if event in _REMOVALS:
+    def refuse(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _REMOVALS and os.fsdecode(arguments[0]) in paths:
             raise _LeftToServer("other workers may need this file, so only their fork server removes it")
 
     def report_others(failure: Any) -> None:

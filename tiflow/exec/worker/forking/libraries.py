@@ -15,6 +15,7 @@ server, and a worker that is forked during an export would inherit a lock that n
 """
 
 import gc
+import socket
 import threading
 from typing import Any
 
@@ -24,6 +25,8 @@ from tiflow.python import middleware, running
 NATIVE_THREADS = frozenset({"jemalloc_bg_thd"})  #: by their names in /proc
 _OTEL_THREADS = "OtelBatchSpan", "OtelBatchLog"  #: the ends of these names differ between versions
 _SENTRY_SENDER = "sentry-sdk.BackgroundWorker"
+#: SQLite and DuckDB may keep their data in the connection.
+_DATABASE_SERVERS = frozenset({"postgresql", "mysql", "mariadb", "mssql", "oracle"})
 _USED_FOR_FORKS = ("os", "select", "socket", "threading", "time")
 
 
@@ -48,21 +51,20 @@ def before_forks() -> None:
     if middleware.has_sentry():
         _stop_sentry_sender()
     for engine in _instances("sqlalchemy.engine", "Engine"):
-        # SQLite may keep its data in the connection, and an async driver can close only in its event loop.
-        if engine.dialect.name != "sqlite" and not engine.dialect.is_async:
+        if engine.dialect.name in _DATABASE_SERVERS and not engine.dialect.is_async:  # that would need its event loop
             engine.dispose()
     for handler in _instances("logging.handlers", "SysLogHandler"):
-        if handler.socket is not None:
+        if type(handler.socket) is socket.socket and handler.socktype == socket.SOCK_STREAM:  # TLS would be lost
             handler.socket.close()
             handler.socket = None
 
 
 def _instances(module: str, name: str) -> list[Any]:
-    """Return all instances of a class. Unlike `isinstance`, this does not evaluate lazy objects, as Django has."""
+    """Return the instances of exactly this class, because a subclass may not connect again."""
     kind = if_imported(module, name)
     if kind is None:
         return []
-    return [one for one in gc.get_objects() if kind in type(one).__mro__]
+    return [one for one in gc.get_objects() if type(one) is kind]
 
 
 def global_generators() -> list[Any]:
