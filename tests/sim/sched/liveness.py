@@ -57,7 +57,7 @@ def _may_be_behind_a_costly_call(state, conditions, call):
     for refused in conditions.cost_claims.refused.values():
         why = explain(state, conditions, state.calls[refused.head])
         is_refused = why is not None and why.obstacle is not None and why.obstacle.reason is not Reason.TOO_COSTLY
-        if is_refused and any(limit in needed for limit, _ in refused.buckets):
+        if is_refused and any(limit in needed for limit, _ in refused.refused_by):
             return True
     return False
 
