@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.volumes import MIB
 from tests.system.chaos.deployed_app import NAME, SHOP
@@ -127,6 +128,15 @@ class Leaks:
         time.sleep(COOL_S)
         self._delete_app(NAME)
         self._delete_app(SHOP)
+        self._fill_pools()
+
+    def _fill_pools(self) -> None:
+        """An executor keeps between no clean process and one for each slot, depending on its last calls. The first
+        call of a script fills that pool, so the numbers of processes become comparable."""
+        seconds = [2.0] * len(self._cluster.executors)
+        options = {"placement": {"max_per_executor": 1}, "keep_warm": 0}
+        job = patiently(lambda: start_map(self._client, "time:sleep", seconds, **options))
+        patiently(lambda: job.result(timeout=30))
 
     def _delete_app(self, name: str) -> None:
         hold = self._client.function(f"{name}/hold").options(placement={"max_per_executor": 1})
