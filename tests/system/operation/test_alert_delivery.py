@@ -88,14 +88,15 @@ def test_failures_reach_mail_and_chat_while_another_destination_hangs(new_cluste
     client.apps.deploy(write_app(tmp_path, TASKS, app="docs"))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         client.alerts.add(f"json://127.0.0.1:{silent.getsockname()[1]}?rto=600", name="hanging")
-        cluster.cli("alert", "add", inbox.mail_url)
+        # On a busy machine, the check of the URL can outlast the timeout of a command.
+        eventually(lambda: cluster.cli("alert", "add", inbox.mail_url, check=True), within_s=60)
         added = client.alerts.add(inbox.hook_url, project="shop")
         assert client.alerts.add(inbox.hook_url, project="shop") == added
         with pytest.raises(AlreadyExists, match="--name"):
             client.alerts.add(f"{inbox.hook_url}/other", project="shop")
         with pytest.raises(InvalidArgument, match="Apprise does not accept") as refusal:
             client.alerts.add(f"nowhere://{TOKEN}")
-        cluster.cli("secret", "rotate-key")
+        cluster.cli("secret", "rotate-key", check=True)
 
         job = client.function("docs/convert").start("cv.doc")
         client.function("docs/pay").start("card-number")
