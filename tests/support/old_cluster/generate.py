@@ -96,6 +96,12 @@ def start(cluster: Cluster) -> None:
     cluster.wait_executors(len(cluster.executors), START_S)
 
 
+def blob_files(cluster: Cluster, pattern: str) -> list[Path]:
+    """Return the matching blobs of all processes. A recursive search would fail when a directory is removed."""
+    places = ("*/blobs/*", "*/public/blobs/*")
+    return [path for place in places for path in cluster.directory.glob(f"{place}/{pattern}")]
+
+
 def _stop(cluster: Cluster, names: list[str]) -> None:
     for name in names:
         cluster.kill(name, signal.SIGTERM)

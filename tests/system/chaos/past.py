@@ -25,7 +25,7 @@ class Past:
         generate.start(cluster)
         self._client = cluster.client(timeout=60.0)
         self.job_counts = patiently(self._client.admin.overview).jobs  #: by state
-        self.blob_names = {path.name for path in cluster.directory.glob("**/blobs/*/*")}
+        self.blob_names = {path.name for path in generate.blob_files(cluster, "*")}
         self.last_uid = patiently(partial(self._client.jobs, limit=1))[0].uid
 
     def check(self) -> list[str]:

@@ -3,7 +3,6 @@
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -13,6 +12,7 @@ import tiflow
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.old_cluster import generate, masters, originals
 from tests.support.old_cluster.copies import Copier, Copy, Plan, version_of
+from tests.support.old_cluster.generate import blob_files
 from tests.support.old_cluster.originals import ENDED_KINDS, ORDER, TEXT
 from tests.support.task_logs import logs_in
 from tiflow.master.archive import rows
@@ -136,10 +136,6 @@ def test_the_app_has_the_generated_deploys(old: Old):
 
     assert len(history) == AMOUNTS.deploys + originals.REAL_DEPLOYS
     assert [one.previous for one in history[:-1]] == [one.version for one in history[1:]]
-
-
-def blob_files(cluster: Cluster, digest: str) -> list[Path]:
-    return list(cluster.directory.glob(f"**/blobs/*/{digest}"))
 
 
 def test_the_archive_is_full_so_new_jobs_make_the_oldest_copies_expire(old: Old):
