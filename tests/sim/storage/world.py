@@ -94,7 +94,14 @@ class StorageWorld(World):
         for master in self.members.values():
             if master.lost_data and self._has_all(master):
                 master.lost_data = master.lost_archive = False
-        return super().impaired or any(master.lost_data for master in self.members.values())
+        has_lost_data = any(master.lost_data for master in self.members.values())
+        return super().impaired or has_lost_data or self._has_one_usable_archive()
+
+    def _has_one_usable_archive(self):
+        """Whether all other masters are behind the horizon of one master, and may thus begin their copies again."""
+        extents = [master.archive.extent() for master in self.members.values()]
+        horizon = max(extent.horizon for extent in extents)
+        return sum(extent.position >= horizon for extent in extents) < 2
 
     # --- invariants
 

@@ -1,4 +1,4 @@
-"""Compatibility with the newest release that docs/contributing/releasing.md lists."""
+"""Compatibility with the previous release, which docs/contributing/releasing.md lists."""
 
 import os
 import pickle
@@ -16,7 +16,7 @@ import tiflow
 from tests.support import stores
 from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, Cluster
-from tests.system.upgrade.releases import PREVIOUS, extract, patch, roll_executors, roll_masters, versions
+from tests.system.upgrade.releases import PREVIOUS, RELEASES, extract, patch, roll_executors, roll_masters, versions
 from tiflow.python.pickling import pickler
 from tiflow.sched.state.cluster import FORMAT_MIN
 
@@ -26,8 +26,10 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return extract(PREVIOUS, tmp_path_factory.mktemp("previous"))
 
 
-def test_the_listed_commit_has_the_version_of_the_previous_release(old: Path):
-    assert f'__version__ = "{PREVIOUS}"' in (old / "tiflow/__init__.py").read_text()
+def test_the_commit_of_the_newest_release_has_the_listed_version(tmp_path: Path):
+    newest = list(RELEASES)[-1]
+
+    assert f'__version__ = "{newest}"' in (extract(newest, tmp_path) / "tiflow/__init__.py").read_text()
 
 
 def test_the_recorded_logs_of_the_previous_release_are_unchanged(old: Path):
