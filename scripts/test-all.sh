@@ -59,7 +59,7 @@ part_long-faults() { # a minute without MariaDB, three minutes of kills for work
 
 part_mysql() { # the metadata database with MySQL 9 instead of MariaDB
     scripts/mysql-server.sh
-    TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/metadata \
+    TIFLOW_TEST_MYSQL=$PWD/.tools/mysql scripts/pytest-parallel.sh --tiers=1,2,3 tests/system/metadata \
         tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention}.py "$@"
 }
 

@@ -16,11 +16,10 @@ import tiflow
 from scripts.release import released_commits
 from tests.support.calls import start_command
 from tests.support.cluster import EARLY, REPOSITORY, Cluster, eventually
-from tiflow import __version__
 
 RELEASES = released_commits(REPOSITORY)
 #: A checkout keeps its version for a while after its release, and an upgrade to the same version would prove nothing.
-PREVIOUS = [version for version in RELEASES if version != __version__][-1]
+PREVIOUS = [version for version in RELEASES if version != tiflow.__version__][-1]
 
 
 def lead(cluster: Cluster, name: str) -> None:
