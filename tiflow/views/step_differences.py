@@ -7,7 +7,6 @@ full on the page of its step.
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from os.path import commonprefix
 
 from tiflow.views.steps import StepInfo
 
@@ -61,12 +60,21 @@ def _name_and_value(field: str) -> tuple[str, str]:
 
 def _start_of_difference(values: Sequence[str]) -> int:
     """Return the position of the word in which values begin to differ; 0 if they should be shown whole."""
-    shared = commonprefix(values)  # noqa: RUF071  the values are compared by character
+    shared = _common_prefix(values)
     if len(set(values)) < 2 or len(shared) <= SHARED_CHARS_MAX:
         return 0
     word = _LAST_WORD.search(shared)
     assert word is not None
     return word.start()
+
+
+def _common_prefix(values: Sequence[str]) -> str:
+    """Python 3.15 deprecates `os.path.commonprefix`, and has no replacement for texts."""
+    prefix = values[0]
+    for value in values:
+        while not value.startswith(prefix):
+            prefix = prefix[:-1]
+    return prefix
 
 
 def _from(value: str, start: int) -> str:
