@@ -100,6 +100,7 @@ class Payloads:
         keys_as_pair = [{"__type__": "bytes", "pickled": 0}, pairs[1]]
         hidden = b'[[{"x": %b, "x": 1}, "f"], {}, {}]' % json.dumps(hooked).encode()
         compressing = {"task": "note", "options": {"serializer": "pickle", "headers": {"compression": "lzma"}}}
+        disguised = {"task": "celery.chord", "subtask_type": "chord", "kwargs": {}}
         return [
             message(self.pickle, "application/x-python-serialize", "binary"),
             message([[hooked, "f"], {}, {}]),
@@ -111,6 +112,8 @@ class Payloads:
             message([[1, "f"], {}, {"chain": [compressing]}]),
             message([[1, "f"], {}, {"chain": [{"task": "celery.chord_unlock"}]}]),
             message([[1, "f"], {}, {"errbacks": ["celery.starmap"]}]),
+            message([[1, "f"], {}, {"callbacks": [{"task": "note", "options": {"headers": disguised}}]}]),
+            message([[1, "f"], {}, {"callbacks": [{"task": "note", "options": [["headers", disguised]]}]}]),
         ]
 
     def of_type(self, kind: inspect.Type, name: str) -> Iterator[Any]:

@@ -6,12 +6,14 @@ import functools
 import inspect
 import math
 import socket
+import sys
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from asgiref.sync import sync_to_async
+from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
@@ -237,7 +239,10 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             return None
         options, (args, kwargs) = found
         headers = options.get("headers") or {}
-        task = self._task_of(options.get("labels") or {}, headers)
+        labels = options.get("labels") or {}
+        if outbox._data_only:
+            _check_module_is_known(labels)
+        task = self._task_of(labels, headers)
         return _new_result(task, result_id, args, kwargs, enqueued_at=_enqueued_at(headers))
 
     def _task_of(self, labels: Mapping[str, str], headers: Mapping[str, str]) -> Any:
@@ -408,6 +413,14 @@ def _check_label(labels: Mapping[str, str], spec: JobSpec) -> None:
     function = spec.task.work.function if isinstance(spec.task.work, Python) else ""
     if function.replace(":", ".") != f"{labels.get('django-task')}.tiflow_task":
         raise NotFound("the job is not a Django task")
+
+
+def _check_module_is_known(labels: Mapping[str, str]) -> None:
+    """Raise NotFound unless the label is safe to import. No master has compared a row with the deployed app yet."""
+    module = labels.get("django-task", "").rpartition(".")[0]
+    task_modules = {f"{app.name}.tasks" for app in apps.get_app_configs()}
+    if module not in sys.modules and module not in task_modules:
+        raise NotFound(f"the call is still in the outbox, and its module {module!r} is not imported; import it first")
 
 
 def _arguments_of(job: "Job[Any]") -> tuple[list[Any], dict[str, Any]]:

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from importlib import import_module
 from importlib.util import find_spec
+from unittest import mock
 
 import django
 import pytest
@@ -194,6 +195,19 @@ def check_that_a_result_can_be_read_while_its_call_is_in_the_outbox():
             result = describe.using(priority=7).enqueue()
             assert (count_rows(), describe.get_result(result.id)) == (1, result)
         assert describe.get_result(result.id).return_value[0] == 7
+
+
+def check_that_the_label_of_a_row_imports_nothing_if_the_outbox_is_data_only():
+    missing = import_module(f"{tasks.__name__}.exceptions").TaskResultDoesNotExist
+    with with_outbox("default") as outbox, mock.patch.object(outbox, "_data_only", True), transaction.atomic():
+        honest = describe.enqueue()
+        with mock.patch.object(type(describe), "module_path", "this.zen"):
+            forged = describe.enqueue()
+        assert describe.get_result(honest.id) == honest
+        with pytest.raises(missing):
+            describe.get_result(forged.id)
+        transaction.set_rollback(True)
+    assert "this" not in sys.modules
 
 
 def check_that_a_row_holds_the_options_of_its_queue():

@@ -154,6 +154,8 @@ def _check_values(value: Any, *, has_options: bool) -> None:
     if isinstance(value, str):
         _check_word(value, has_options=has_options)
     elif isinstance(value, list):
+        if has_options and len(value) == 2:
+            _check_headers(*value)
         for part in value:
             _check_values(part, has_options=has_options)
     elif isinstance(value, dict):
@@ -163,8 +165,16 @@ def _check_values(value: Any, *, has_options: bool) -> None:
                 continue
             if key == "task" and _names_its_signatures(value):
                 continue
+            if has_options:
+                _check_headers(key, part)
             _check_word(key, has_options=has_options)
             _check_values(part, has_options=has_options)
+
+
+def _check_headers(key: Any, value: Any) -> None:
+    """The header `task` replaces the task of a signature, so headers must not pass as a signature themselves."""
+    if key == "headers" and isinstance(value, dict):
+        _check_values(value.get("task"), has_options=True)
 
 
 def _check_word(word: str, *, has_options: bool) -> None:
