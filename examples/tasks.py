@@ -10,7 +10,7 @@ def charge(customer, cents):
 
 @tiflow.workflow
 def order(customer):
-    receipt = charge(customer, 1200)  # once finished, a step is not repeated
+    receipt = charge(customer, 1200)  # once recorded, a step is not repeated
     parcel = tiflow.signal("shipped").result()  # can wait for weeks
     return f"{receipt} for parcel {parcel}"
 

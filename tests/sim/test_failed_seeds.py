@@ -40,7 +40,7 @@ FAILURES: dict[str, list[Failure]] = {
     "storage": [
         Failure(397852830175, "a master that copied an archive took a removed job from its own log", "pages fetched"),
         Failure(
-            1032132157114, "the simulation damaged the only archive while both others copied it", "pages fetched"
+            1032132157114, "followers waited for a damaged archive although their logs had its jobs", "pages fetched"
         ),
     ],
 }

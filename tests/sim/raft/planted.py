@@ -202,6 +202,9 @@ PLANTS: Final[dict[str, Plant]] = {
     "learner-not-saved": Plant((Edit(RaftDriver, "_check_for_lost_entries", "self._adopt_identity(", "("),)),
     "votes-before-peers-connect": Plant((Edit(Election, "_awaits_peers", "bool(self._awaited)", "False"),)),
     # snapshots
+    "snapshot-replaces-own-entries": Plant(
+        (Edit(Core, "_install", "self._wal.term_of(result.index) == result.term", "False"),),
+    ),
     "older-snapshot": Plant(
         (
             Edit(Core, "_handle_snapshot_chunk", "index <= self.raftLastApplied", "False"),
@@ -217,7 +220,7 @@ PLANTS: Final[dict[str, Plant]] = {
             Edit(Core, "_restore", "self._wal.first_index > 1", "False"),
         ),
         changes=_SNAPSHOTS | {"flip": 0.01, "kill": 0.01},
-        seeds=(4, 6),
+        seeds=(35, 43),
     ),
     "snapshot-not-synced": Plant(
         (Edit(_SnapshotWriter, "finish", "os.fsync(self._file.fileno())", "pass"),),

@@ -5,6 +5,7 @@ from contextlib import suppress
 from copy import deepcopy
 from random import Random
 from typing import Final
+from unittest import mock
 
 from tests.sim.raft.disk import Died
 from tests.sim.raft.member import Member
@@ -14,9 +15,11 @@ from tests.sim.raft.world import SETTLE_S, World
 from tiflow.raft.consensus.library import RaftLimits
 
 
-def _run_scenario(members: int, seed: int, script: Callable[[World], None]) -> None:
+def _run_scenario(members: int, seed: int, script: Callable[[World], None], **limits: int) -> None:
     rng = Random(seed)
-    weather = draw(rng).replace(members=members, limits=RaftLimits(), drop=0.0, double=0.0, shuffle=0.0, late=0.0)
+    weather = draw(rng).replace(
+        members=members, limits=RaftLimits(**limits), drop=0.0, double=0.0, shuffle=0.0, late=0.0
+    )
     with simulation() as clock:
         world = World(weather, rng, clock)
         world.run_until(world._settled, SETTLE_S, "agree")
@@ -108,6 +111,33 @@ def read_on_deposed_leader() -> None:
     _run_scenario(3, 1, script)
 
 
+def snapshot_of_own_entries() -> None:
+    """A follower forgets that its entries are committed, and gets a snapshot whose external state it cannot fetch."""
+
+    def script(world: World) -> None:
+        leader = _leader(world)
+        member, third = (member for member in world.members.values() if member is not leader)
+        _append(world, leader, 3)
+        world.run_until(lambda: world.clients.acknowledged == 3, SETTLE_S, "commit")
+        world.cut(leader.name, member.name)
+        world.cut(third.name, member.name)
+        world.crash(member, power=True)  # before it writes the commit hint
+        world.start(member)
+        leader.node._core._snapshot_forced = True
+        world.run_until(lambda: leader.node._snapshots.index, SETTLE_S, "compact")
+        _append(world, leader, 1)
+        world.run_until(lambda: world.clients.acknowledged == 4, SETTLE_S, "commit")
+        for old, new in ((leader, third), (third, leader)):  # a new term forgets where the follower's log ends
+            world.clients.transfer(old, new.name)
+            world.run_until(lambda new=new: new.node.is_leader, SETTLE_S, "hand over")
+        with mock.patch.object(member.node._core, "_external") as external:
+            external.require.return_value = False
+            world.network.cuts.clear()
+            world.run_until(world._settled, SETTLE_S, "apply their own logs")
+
+    _run_scenario(3, 1, script, kept_entries=0)
+
+
 def _restore_old_image(world: World) -> tuple[Member, Member, Member]:
     """Commit entries on two of three members, and reset the follower's disk. Return the leader, that follower and the
     third member. All are disconnected."""
@@ -157,6 +187,7 @@ def old_disk_image_and_late_leader() -> None:
 
 #: scripted schedule for each planted bug without seeds
 STORIES: Final[dict[str, Callable[[], None]]] = {
+    "snapshot-replaces-own-entries": snapshot_of_own_entries,
     "stale-acknowledgement": stale_acknowledgement,
     "no-fsync-at-start": power_cut_after_kill,
     "read-uses-earlier-round": read_on_deposed_leader,

@@ -26,7 +26,7 @@ PLANTS = {
     "snapshot-sent-without-end": Plant(
         (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
         changes={"isolate": 0.01, "slow_threads": 0.01, "members": 3, "clients": 0.3, "database": False},
-        seeds=(6,),
+        seeds=(2,),
     ),
     "change-skipped": Plant(
         (Edit(copy, "page_of", "tuple(changes)", "tuple(changes[-1:])"),),
@@ -45,12 +45,12 @@ PLANTS = {
     "lost-too-soon": Plant(
         (Edit(ArchiveCopy, "_fetch", "if problems or ", "if "),),
         changes={"isolate": 0.01, "damage_archive": 0.05, "members": 3},
-        seeds=(6,),
+        seeds=(5,),
     ),
     "archive-read-too-soon": Plant(
         (Edit(ArchiveCopy, "read", "self.position < position or ", ""),),
         changes={"slow_threads": 0.02, "members": 3, "clients": 0.3},
-        seeds=(0,),
+        seeds=(1,),
     ),
     "shared-code-dropped": Plant(
         (Edit(job_records, "_drop_unused_code", " AND {is_unused}", ""),),
@@ -65,12 +65,12 @@ PLANTS = {
     "failed-batch-forgotten": Plant(
         (Edit(MirrorSource, "batch", "self._jobs |= dict.fromkeys(self._sent_jobs)", "pass"),),
         changes=_DATABASE | {"stop_database": 0.02, "clients": 0.15},
-        seeds=(1,),
+        seeds=(3,),
     ),
     "deleted-job-read-from-database": Plant(
         (Edit(Mirror, "read", "self._cluster_id, hidden", "self._cluster_id"),),
         changes=_DATABASE,
-        seeds=(3,),
+        seeds=(102,),
     ),
     "expires-before-mirror": Plant(
         (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),
@@ -92,6 +92,6 @@ PLANTS = {
     "horizon-ignored": Plant(
         (Edit(Extent, "can_take", "page.horizon <= self.position", "True"),),
         changes={"clients": 0.4, "isolate": 0.01, "members": 3, "horizon_step": 1},
-        seeds=(0,),
+        seeds=(6,),
     ),
 }

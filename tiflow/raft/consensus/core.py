@@ -508,6 +508,10 @@ class Core(Replication):
             raise Fatal(f"cannot store the snapshot from {node.id}: {result!r}") from result
         if isinstance(result, BaseException):
             log.error("raft_snapshot_rejected", sender=node.id, error=str(result))
+        elif self.raftLastApplied < result.index and self._wal.term_of(result.index) == result.term:
+            # The snapshot proves that the log is committed up to here (Raft paper, section 7). Apply those entries,
+            # because they may be the only source of their external state besides the sender.
+            self._commit_known = max(self._commit_known, result.index)
         elif result.index > self.raftLastApplied:
             # never install an older snapshot: it would remove entries that this member has acknowledged
             if not self._external.require(self._external.needed(result.body)) or self._snapshots.saving:
