@@ -134,6 +134,7 @@ def snapshot_of_own_entries() -> None:
             external.require.return_value = False
             world.network.cuts.clear()
             world.run_until(world._settled, SETTLE_S, "apply their own logs")
+        assert "snapshot.incoming" not in member.disk.names
 
     _run_scenario(3, 1, script, kept_entries=0)
 

@@ -1,6 +1,7 @@
 """Somebody must decide about each request, field and option that the role `caller` could reach."""
 
 from pathlib import Path
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -16,6 +17,7 @@ from tiflow.rpc.api.jobs import CancelJob
 from tiflow.rpc.api.methods import METHODS
 from tiflow.security.principal import CALLER, USER, VIEWER, Principal
 from tiflow.security.rights import RIGHTS
+from tiflow.spec.deployed import celery_messages
 from tiflow.spec.option_kinds import DATA_OPTIONS, KINDS
 from tiflow.v1 import tiflow_pb2 as public
 from tiflow.web.routes import ROUTES
@@ -81,3 +83,21 @@ def test_data_needs_a_finalized_upgrade_and_a_deployed_function():
 def test_a_repeated_key_hides_no_pickle_in_a_signal():
     with pytest.raises(InvalidArgument, match="the same key twice"):
         data_calls.check_signal(bytes(code_attacks.Payloads(Path("marker")).hidden()))
+
+
+def test_nested_headers_of_a_celery_message_are_not_checked_in_exponential_time():
+    value, depth = "note", 12
+    for _ in range(depth):
+        value = {"headers": {"task": value}}
+
+    with mock.patch.object(celery_messages, "_check_word") as check:
+        celery_messages.check_is_data(code_attacks.message([[], {}, {"callbacks": [value]}]))
+
+    assert check.call_count < 10 * depth
+
+
+def test_a_celery_message_whose_body_is_an_object_is_refused():
+    body = {"args": [{"__type__": "pickled", "__value__": ""}], "kwargs": {}, "canvas": {}}
+
+    with pytest.raises(InvalidArgument, match="not a Celery message"):
+        celery_messages.check_is_data(code_attacks.message(body, task="celery.starmap"))

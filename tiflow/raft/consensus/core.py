@@ -512,6 +512,7 @@ class Core(Replication):
             # The snapshot proves that the log is committed up to here (Raft paper, section 7). Apply those entries,
             # because they may be the only source of their external state besides the sender.
             self._commit_known = max(self._commit_known, result.index)
+            self._snapshots.discard_verified()
         elif result.index > self.raftLastApplied:
             # never install an older snapshot: it would remove entries that this member has acknowledged
             if not self._external.require(self._external.needed(result.body)) or self._snapshots.saving:

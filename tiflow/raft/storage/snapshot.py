@@ -300,7 +300,7 @@ class SnapshotStore:
             return 0  # a sender that has started over would take a higher number as room for its whole file
         if offset == 0 and data:
             self.discard_incoming()
-            large_files.remove(self._incoming_path)  # a complete snapshot that was not installed
+            self.discard_verified()
             self._incoming = self._incoming_path.open("wb")
         if self._incoming is None or offset != self._received:
             return None
@@ -326,6 +326,10 @@ class SnapshotStore:
             large_files.remove(self._incoming_path)
         self._incoming = None
         self._received = 0
+
+    def discard_verified(self) -> None:
+        """Remove a snapshot that was received completely, but not installed."""
+        large_files.remove(self._incoming_path)
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace the newest snapshot with the received and verified one."""

@@ -119,13 +119,16 @@ def check_is_data(message: bytes) -> tuple[str, str]:
         if not isinstance(task, str):
             raise TypeError("its task is not a string")
         _check_values([{**headers, "task": ""}, properties], has_options=True)
-        args, kwargs, canvas = _parse(envelope.body)
+        body = _parse(envelope.body)
+        if not isinstance(body, list):
+            raise TypeError("its body is not a list")
+        _args, _kwargs, canvas = body
         has_signatures = task in _SIGNATURE_RUNNERS or any(canvas.values())
     except (InvalidArgument, PermissionDenied):
         raise
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError):
         raise InvalidArgument("message: is not a Celery message; use `delay`, or `celery call`") from None
-    _check_values([args, kwargs, canvas], has_options=has_signatures)
+    _check_values(body, has_options=has_signatures)
     return task, envelope.queue
 
 
@@ -173,8 +176,8 @@ def _check_values(value: Any, *, has_options: bool) -> None:
 
 def _check_headers(key: Any, value: Any) -> None:
     """The header `task` replaces the task of a signature, so headers must not pass as a signature themselves."""
-    if key == "headers" and isinstance(value, dict):
-        _check_values(value.get("task"), has_options=True)
+    if key == "headers" and isinstance(value, dict) and isinstance(value.get("task"), str):
+        _check_word(value["task"], has_options=True)
 
 
 def _check_word(word: str, *, has_options: bool) -> None:
