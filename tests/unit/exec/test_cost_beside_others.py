@@ -94,6 +94,8 @@ class World:
         until_s = self.now_s + seconds
         while (at := self.agent.next_tick() or math.inf) <= until_s:
             self.now_s = max(at, self.now_s + 0.001)
+            if self.runner._timer is not None:  # or it would fire after `close`, and start processes again
+                self.runner._timer.cancel()
             self.runner._tick()
         self.now_s = until_s
 
