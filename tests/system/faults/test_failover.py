@@ -320,10 +320,12 @@ def first_child(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
 
 
+@pytest.mark.production
 def test_a_supervisor_that_hangs_is_killed_and_its_tasks_run_again(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(master_config=CONFIG)
     job = HeldJob(cluster.client(), tmp_path, count=2)
-    reaper = first_child(cluster.pid(job.executor_of_first_task()))
+    executor = job.executor_of_first_task()
+    reaper = first_child(cluster.pid(executor))
     supervisor = first_child(reaper)
 
     for pid in (reaper, supervisor):  # the reaper would resume the supervisor
@@ -331,6 +333,7 @@ def test_a_supervisor_that_hangs_is_killed_and_its_tasks_run_again(new_cluster: 
     eventually(lambda: not Path(f"/proc/{supervisor}").exists())
 
     assert job.finish() == [2, 1]
+    eventually(lambda: cluster.log(executor).count("executor_registered") >= 2)
 
 
 def test_commands_fail_in_time_without_a_quorum(new_cluster: NewCluster):

@@ -7,6 +7,7 @@ from tempfile import mkdtemp
 
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
+from tiflow.sched.actions.recovery.outages import AGREEMENT_MS
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 NewCluster = Callable[..., Cluster]
@@ -47,20 +48,22 @@ def test_a_canceled_job_ends_even_if_its_executor_hangs(new_cluster: NewCluster,
 def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewCluster):
     cluster = new_cluster(executors=1)
     client = cluster.client()
+    queued = start_command(client, ["true"], selectors=["nowhere"], expires=6)
+    deadline_ms = queued.info().submitted_at_ms + 6_000
+    start_command(client, ["true"], selectors=["nowhere"], expires=3).wait(timeout=60)
     began_s = time.monotonic()
     failing = start_command(client, ["false"], retries=1, backoff=4)
     eventually(lambda: "failed" in [step.kind for step in client.job(failing.id).history().tasks])
-    queued = start_command(client, ["true"], selectors=["nowhere"], expires=2.5)
-    deadline_ms = queued.info().submitted_at_ms + 2_500
 
     cluster.kill(cluster.wait_leader())
 
-    # The deadline of `later` is just after that of `queued`. A restarted timeout would reverse their order.
+    # An election delays a timer by the error of reading the clocks, and `later` leaves room for that error.
+    # A restarted timeout would be three seconds late, which would reverse the order of the two jobs.
     now_ms = start_command(client, ["true"], selectors=["nowhere"]).info().submitted_at_ms
-    left_ms = max(deadline_ms - now_ms, 0) + 50
+    left_ms = max(deadline_ms - now_ms, 0) + AGREEMENT_MS
     later = start_command(client, ["true"], selectors=["nowhere"], expires=left_ms / 1_000)
     expired = queued.wait(timeout=60)
-    assert expired.error == "timed out after 2500 ms without a placed task (expires)"
+    assert expired.error == "timed out after 6000 ms without a placed task (expires)"
     assert expired.ended_at_ms <= later.wait(timeout=60).ended_at_ms
     assert failing.wait(timeout=60).state == "failed"
     assert time.monotonic() - began_s > 3.0, "the backoff was not skipped"

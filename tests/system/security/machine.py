@@ -12,21 +12,25 @@ from tiflow.exec.supervisor.isolation import namespaces, sandbox_levels
 
 ORDINARY_UID = 61_234
 FOUR_CAPABILITIES = (0, 5, 6, 7)  #: CHOWN, KILL, SETGID, SETUID
+_FOUR_CAPABILITIES_MASK = sum(1 << bit for bit in FOUR_CAPABILITIES)
 _PR_SET_DUMPABLE, _PR_CAPBSET_DROP = 4, 24
 
 
 def enter(user: str, **lacks: Any) -> None:
     """`user`: root, ordinary, or container (root with four capabilities). `lacks`: maximum values for `Kernel`."""
-    open_python()
+    is_restart = user == "container" and syscalls.capabilities() == _FOUR_CAPABILITIES_MASK
+    if not is_restart:  # an executor that restarts itself keeps its mounts, and can no longer create any
+        open_python()
+
     if user == "ordinary":
         os.setgroups([])
         os.setresgid(*[ORDINARY_UID] * 3)
         os.setresuid(*[ORDINARY_UID] * 3)
         syscalls.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
-    elif user == "container":
+    elif user == "container" and not is_restart:
         for bit in set(range(64)) - {*FOUR_CAPABILITIES}:
             syscalls.prctl(_PR_CAPBSET_DROP, bit, 0, 0, 0)
-        recipes.follow([syscalls.only_capabilities(sum(1 << bit for bit in FOUR_CAPABILITIES))])
+        recipes.follow([syscalls.only_capabilities(_FOUR_CAPABILITIES_MASK)])
 
     def measure(*, changes_user: bool) -> sandbox_levels.Kernel:
         real = sandbox_levels.measure(changes_user=changes_user)
