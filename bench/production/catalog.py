@@ -8,7 +8,7 @@ from bench.peers.catalog import CATALOG as PEERS
 from bench.production import delays, work
 from tests.support import packages
 
-PREVIOUS_COMMIT = "144ffc624fdd570f6aa6bb0380cdeaa0999ddb3e"  #: release 0.2.0
+PREVIOUS_COMMIT = "15253edc06ee7c08517d60d9f56a57d2fb9c8760"  #: release 0.3.0
 
 
 class Entry(NamedTuple):

@@ -84,9 +84,9 @@ class Target(NamedTuple):
 
 
 TARGETS = (
-    Target("must", "results_cpu_ms", "at most", 0.7, "previous"),
-    Target("must", "arguments_cpu_ms", "at most", 0.7, "previous"),
-    Target("must", "result_burst_leader_cpu_ms", "at most", 0.6, "previous"),
+    Target("must", "results_cpu_ms", "at most", 1 + NOISE, "previous"),
+    Target("must", "arguments_cpu_ms", "at most", 1 + NOISE, "previous"),
+    Target("must", "result_burst_leader_cpu_ms", "at most", 1 + NOISE, "previous"),
     Target("must", "result_burst_leader_mib", "at most", 1 + NOISE, "previous"),
     Target("must", "beside_ratio", "at most", 2.5),
     Target("must", "steady_written_kb", "at most", 3),

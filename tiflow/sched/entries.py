@@ -75,8 +75,9 @@ def check_not_outdated(state: State, source: str) -> None:
     format = state.cluster_row.format
     if state.revision and format < cluster.FORMAT_MIN:
         raise FailedPrecondition(
-            f"{source}: has the data of tiflow 0.1 (format {format}), which this release cannot upgrade; run the "
-            "masters with this data on tiflow 0.2 first, as docs/operate/upgrades.md describes"
+            f"{source}: has the data of tiflow 0.{format} (format {format}), which this release cannot upgrade; run "
+            f"the masters with this data on tiflow 0.{format + 1} first, and finalize that upgrade, as "
+            "docs/operate/upgrades.md describes"
         )
 
 

@@ -12,7 +12,7 @@ from typing import Annotated
 from tiflow.base.values import show_duration
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 from tiflow.spec.rules import Between, Length, check_fields
 
 NAME_CHARS_MAX = 300
@@ -51,7 +51,7 @@ class LimitSpec(Record, frozen=True):
     key: Annotated[str, Length(0, NAME_CHARS_MAX)] = ""
     ordered: bool = False  #: whether the calls of each key run in the order in which the cluster has accepted them
     #: the argument that each start counts as in `rate`; "" if each start counts as 1
-    cost: Annotated[str, Length(0, NAME_CHARS_MAX), Since(3)] = ""
+    cost: Annotated[str, Length(0, NAME_CHARS_MAX)] = ""
 
     __added_fields__ = ("cost",)  # see `digests._record_values`
 
@@ -76,7 +76,7 @@ class LimitUse(Record, frozen=True):
     limit: LimitSpec
     #: empty if the limit has no keys. Otherwise one key for all tasks, or the key of each task; see `short_key`
     keys: tuple[str, ...] = ()
-    costs: Annotated[tuple[str, ...], Since(3)] = ()  #: like `keys`; see `parse_cost`
+    costs: tuple[str, ...] = ()  #: like `keys`; see `parse_cost`
 
     __added_fields__ = ("costs",)  # see `digests._record_values`
 

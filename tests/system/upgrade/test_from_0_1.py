@@ -1,4 +1,4 @@
-"""Release 0.1.0 leaves work behind. This release must finish that work after the cluster has passed through 0.2.0."""
+"""Release 0.1.0 leaves work behind. This release must finish that work after the cluster has passed each release."""
 
 import subprocess
 import sys
@@ -98,14 +98,15 @@ class OldCluster:
         return cli(self.tree, "--master-addrs", self.cluster.master_addrs, *args)
 
     def upgrade(self) -> None:
-        """Restart the master with 0.2.0, and then with this release. The executor stays down."""
+        """Restart the master with each later release, and then with this one. The executor stays down."""
         cluster = self.cluster
         cluster.kill("e1", SIGTERM)
         cluster.patch("e1", "")
-        for release in (patch(extract("0.2.0", self.tree.with_name("0.2.0"))), ""):
+        releases = [patch(extract(version, self.tree.with_name(version))) for version in ("0.2.0", "0.3.0")]
+        for format, release in enumerate([*releases, ""], 2):
             restart(cluster, "m1", release)
             cluster.wait_leader()
-            eventually(lambda: leader_overview(cluster.client()).format == 2)
+            eventually(lambda format=format: leader_overview(cluster.client()).format == format)
 
 
 @pytest.fixture

@@ -215,15 +215,17 @@ def test_no_request_fails_during_an_upgrade_a_rollback_and_a_final_upgrade(site:
 
 @pytest.mark.tier(3)
 @pytest.mark.mysql
-def test_work_that_began_on_0_1_finishes_after_both_upgrades(site: Site):
+def test_work_that_began_on_0_1_finishes_after_all_upgrades(site: Site):
     site.installed = extract("0.1.0", site.directory / "0.1.0")
     site.start()
     site.begin_work()
     site.drain_and_queue_work()
     site.stop()
-    site.installed = site.previous
-    site.start()
-    site.stop()
+    for release in extract("0.2.0", site.directory / "0.2.0"), site.previous:
+        site.installed = release
+        site.start()
+        site.tiflow("cluster", "finalize-upgrade")
+        site.stop()
 
     site.installed = REPOSITORY
     site.start()

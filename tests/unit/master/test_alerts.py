@@ -10,7 +10,7 @@ from tests.unit.cli.test_status_alerts import HEALTHY, NOBODY
 from tests.unit.master.test_bulk import Master
 from tests.unit.master.views.support import Viewed
 from tiflow.client.admin.alerts import Alerts
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.errors import InvalidArgument, NotFound
 from tiflow.master.alerts import messages, rules
 from tiflow.master.alerts.delivery import without_url
 from tiflow.master.alerts.findings import Finding, findings_of
@@ -20,7 +20,7 @@ from tiflow.sched.actions.admin import destinations, projects, secrets
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.state.access import Destination, Secret
 from tiflow.sched.state.calls import CallRequest, Code
-from tiflow.sched.state.cluster import FORMAT, Project
+from tiflow.sched.state.cluster import Project
 from tiflow.spec.steps import StepSpec
 from tiflow.views.overview import Alert, Problem, SimilarFailures
 
@@ -228,9 +228,6 @@ def test_a_url_is_hidden_from_jobs_and_deleted_with_its_project():
     cluster, destination = Viewed(), Destination("ops", "slack", "shop")
     cluster.run(projects.set_project, Project("shop"))
     url = Secret(destination.secret_name, "key", b"sealed")
-    with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
-        cluster.run(destinations.add_destination, destination, url)
-    cluster.run(lambda state: state.cluster.put(replace(state.cluster_row, format=FORMAT)))
     cluster.run(destinations.add_destination, destination, url)
 
     with pytest.raises(NotFound):

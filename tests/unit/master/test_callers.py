@@ -9,7 +9,7 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from tests.support import code_attacks
-from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from tiflow.errors import InvalidArgument, PermissionDenied
 from tiflow.master.auth import callers
 from tiflow.master.work import data_calls
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
@@ -71,13 +71,11 @@ def test_a_new_request_and_a_new_field_are_refused(monkeypatch: pytest.MonkeyPat
         callers.check_request(principal, replace(request, hook=b"pickle"))
 
 
-def test_data_needs_a_finalized_upgrade_and_a_deployed_function():
+def test_data_needs_a_deployed_function():
     template = Mock(version="")
     template.name = "#script"
-    with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
-        data_calls.checked_call(Mock(cluster_row=Mock(format=2)), template, Mock(), 100)
     with pytest.raises(PermissionDenied, match="is not deployed"):
-        data_calls.checked_call(Mock(cluster_row=Mock(format=3)), template, Mock(), 100)
+        data_calls.checked_call(Mock(), template, Mock(), 100)
 
 
 def test_a_repeated_key_hides_no_pickle_in_a_signal():

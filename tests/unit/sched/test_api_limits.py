@@ -7,12 +7,11 @@ import pytest
 from tests.unit.sched.planning import Site, keys, limit
 from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from tiflow.master.work.outcomes import as_snooze
 from tiflow.sched.actions import limits
 from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.attempts import ATTEMPTS_KEPT
 from tiflow.sched.plan.obstacles import Reason
-from tiflow.sched.state.calls import Code, Outcome, Phase
+from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import FORMAT, Template
 from tiflow.sched.state.options import CallOptions
 from tiflow.spec.limits import LimitSpec, Rate
@@ -52,16 +51,6 @@ def test_a_call_snoozes_with_a_bounded_history_until_its_deadline(site: Site):
 
     assert site[uid].outcome.code is Code.DEADLINE_PASSED
     assert (site[uid].failures, len(site[uid].attempts)) == (0, ATTEMPTS_KEPT)
-
-
-def test_a_snooze_acts_like_a_retry_until_the_upgrade_is_final():
-    site = Site()
-    site.join()
-
-    outcome = as_snooze(site.state, Outcome(Code.RAISED, retry_after_ms=5))
-
-    assert (outcome.code, outcome.retry_after_ms) == (Code.RAISED, 5)
-    assert "finalize-upgrade" in outcome.message
 
 
 def test_a_snooze_pauses_only_its_own_key_and_never_ends_the_pause_of_an_operator(site: Site):

@@ -73,7 +73,7 @@ def record_event(state: State, *, executor: str, incarnation: int, event: pb.Tas
     elif kind == "failed":
         outcome = _failure(call, payloads.task_spec_of(state, call), event)
         if event.exit_code == SNOOZED:
-            outcome = outcomes.as_snooze(state, outcome)
+            outcome = outcomes.as_snooze(outcome)
         if outcome.code is Code.SNOOZED:
             paused_limits = _paused_limits(call, event)
     elif kind in ("released", "canceled"):

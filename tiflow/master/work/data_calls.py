@@ -19,7 +19,6 @@ from tiflow.python import previews
 from tiflow.python.encoding import ARGUMENTS, JSON, is_plain, json_text_of
 from tiflow.rpc.api.arguments import JSON_ARGUMENTS_BYTES_MAX, EncodedArguments, JsonArguments
 from tiflow.rpc.api.starts import StartCall
-from tiflow.sched.state.access import AccessToken
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
 from tiflow.security.principal import CALLER
@@ -29,11 +28,9 @@ from tiflow.spec.deployed.call_options import argument_keys, check_data_options
 from tiflow.spec.deployed.celery_messages import Catalog
 from tiflow.spec.deployed.json_arguments import convert_arguments, load_data, parse_arguments, parse_json
 from tiflow.spec.option_kinds import DATA_OPTIONS, KINDS, Table
-from tiflow.spec.record import check_format
 
 _Call = tuple[list[Any], dict[str, Any]]
 _COPIED_FROM_QUEUE = frozenset(name for name, kind in KINDS.items() if Table.QUEUES in kind.tables) - DATA_OPTIONS
-_ANY_TOKEN = AccessToken("", b"", "", CALLER)
 _ONLY_MESSAGES = "arguments: a Celery task takes only a Celery message; use `delay`, or `celery call`"
 _catalogs = Cache[bytes, Catalog]()
 
@@ -44,9 +41,7 @@ def checked_call(state: State, template: Template, request: StartCall, steps_max
     Raises:
         PermissionDenied: The request has something other than data, or its function is not a function of the user.
         InvalidArgument: The request is invalid.
-        FailedPrecondition: The upgrade to this release is not final.
     """
-    check_format(_ANY_TOKEN, state.cluster_row.format)  # a certificate or an outbox needs no stored token
     name = names.bare(template.name)
     if not template.version:
         raise PermissionDenied(f"function = {name[:200]}: is not deployed; deploy it, and start APP/FUNCTION")

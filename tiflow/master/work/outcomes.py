@@ -8,16 +8,13 @@ from collections.abc import Sequence
 from typing import TypeAlias
 
 from msgspec import Raw, msgpack
-from msgspec.structs import replace
 
-from tiflow.errors import FailedPrecondition
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Cause, Code, Kind, Outcome, PastAttempt
 from tiflow.sched.state.cluster import Ending, LimitRow
 from tiflow.sched.state.state import State
 from tiflow.spec.model import ERROR_CHARS_MAX, Blob, KeptResult, Result, decode_exception, decode_results
 from tiflow.spec.names import bare
-from tiflow.spec.record import check_format
 
 Values: TypeAlias = tuple[tuple[bytes, ...], tuple[Blob, ...]]  #: `Outcome.values` and `Outcome.blobs`
 
@@ -121,15 +118,9 @@ def _values_of(results: Sequence[Result]) -> Values:
     return values, tuple(result.blob for result in results if isinstance(result, KeptResult) and result.is_blob)
 
 
-def as_snooze(state: State, failure: Outcome) -> Outcome:
-    """Return the outcome of an attempt that has snoozed. Until an upgrade from 0.2 is final, it acts like `Retry`."""
-    snooze = Outcome(Code.SNOOZED, message=failure.message, retry_after_ms=max(1, failure.retry_after_ms))
-    try:
-        check_format(snooze, state.cluster_row.format)
-    except FailedPrecondition:
-        message = "tiflow.Snooze uses up a retry until the upgrade is final; run `tiflow cluster finalize-upgrade`"
-        return replace(failure, message=message, values=(), blobs=())
-    return snooze
+def as_snooze(failure: Outcome) -> Outcome:
+    """Return the outcome of an attempt that has snoozed."""
+    return Outcome(Code.SNOOZED, message=failure.message, retry_after_ms=max(1, failure.retry_after_ms))
 
 
 def results_of(outcome: Outcome) -> bytes:

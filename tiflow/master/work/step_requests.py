@@ -405,7 +405,7 @@ def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: Remot
     if remote is not None and remote.failure:
         failure = calls.Outcome(Code.RAISED, message=remote.failure, retry_after_ms=remote.retry_after_ms)
         if remote.is_snooze:
-            failure = outcomes.as_snooze(state, failure)
+            failure = outcomes.as_snooze(failure)
         run_us = remote.run_us
     version = "" if spec.kind == START else state.calls[holder.uid].version
     admission.store(state, work, Level.ADDED if failure is None else Level.DONE, version)

@@ -1,9 +1,9 @@
 """The rows with which the masters authenticate callers, and the secrets of jobs. Times are wall clock."""
 
-from typing import Annotated, ClassVar, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 #: Why executors can no longer join without a token; "" if they still can. With "disallowed", a master has become the
 #: leader whose settings forbid it.
@@ -20,7 +20,7 @@ class AccessToken(Record, frozen=True):
     id: str
     digest: bytes  #: SHA-256 of the secret
     name: str
-    role: Annotated[str, Since(3, ("caller",))]
+    role: str
     projects: tuple[str, ...] = ()  #: empty for all projects
     by: str = ""
     created_at_ms: Millis = 0
@@ -75,8 +75,6 @@ class Secret(Record, frozen=True):
 
 class Destination(Record, frozen=True):
     """A destination of alerts. Its URL is a `Secret`, so that backups and rotations of the key include it."""
-
-    since: ClassVar[int] = 3
 
     name: str
     scheme: str  #: the only part of the URL that is shown

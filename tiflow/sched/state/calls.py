@@ -5,11 +5,10 @@ the API differ only in `Call.owner`, and a job is a call that has an id.
 """
 
 from enum import IntEnum
-from typing import Annotated
 
 from tiflow.sched.state.options import DEFAULT_PRIORITY, FollowUp, Overrides, Resources
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis, ScheduledTime
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 LEASE_ITEMS_MAX = 64  #: items of a map under one lease, so that a set of them is one 64-bit integer
 
@@ -111,7 +110,6 @@ class Code(IntEnum):
     UNKNOWN_ZONE = 56  #: the leader's database of time zones lacks the zone of the schedule
 
 
-_NEW_CODES = Since(3, (Code.SNOOZED,))
 ATTEMPT_FAILURES = frozenset(
     {Code.RAISED, Code.CRASHED, Code.TIMED_OUT, Code.NOT_STARTED, Code.EXECUTOR_FAULT, Code.LOST}
 )
@@ -122,7 +120,7 @@ CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OW
 class Outcome(Record, frozen=True):
     """The end of a call, a step or an attempt."""
 
-    code: Annotated[Code, _NEW_CODES] = Code.SUCCEEDED
+    code: Code = Code.SUCCEEDED
     #: After a success, the encoded result of each item, or its location. After a failure, at most one exception.
     values: tuple[bytes, ...] = ()
     blobs: tuple[Blob, ...] = ()  #: the data that `values` refer to
@@ -132,7 +130,7 @@ class Outcome(Record, frozen=True):
     #: The code of the underlying failure: of the input for INPUT_FAILED, or DEADLINE_PASSED for a canceled workflow
     #: whose grace period has ended. In a failure, CANCELED means that the call has failed in its cleanup.
     #: With TIMED_OUT, CRASHED means that the call has not reacted to the timeout, so its process was killed.
-    caused_by: Annotated[Code | None, _NEW_CODES] = None
+    caused_by: Code | None = None
     rank: int | None = None  #: in a gang, the member whose attempt ended in this way
     retry_after_ms: Millis = 0  #: the delay that the attempt has asked for; 0 if the backoff applies
 
@@ -254,7 +252,7 @@ class Lease(Record, frozen=True):
     canceled: int = 0  #: the items that must stop while the other items continue
     begun_at_ms: Millis = 0  #: wall clock
     #: Why the executor must stop the attempt. GIVEN_BACK asks only for the items that have not begun.
-    stop: Annotated[Code | None, _NEW_CODES] = None
+    stop: Code | None = None
     #: With PREEMPTED, the id and the priority of the job that needs the room. The id is "" in another project.
     preemptor: tuple[str, int] | None = None
     is_first_holder: bool = False  #: whether this lease has acquired `Call.holds`, and so counts against their rates
@@ -279,7 +277,7 @@ class Lease(Record, frozen=True):
     ttl_ms: Millis = 0
     extends_at_ms: Millis = 0  #: log time at which the attempt gets the automatic long lease
     #: What the start counts against the rate of each of `Call.holds`; empty if none of these limits has a cost.
-    costs: Annotated[tuple[int, ...], Since(3)] = ()
+    costs: tuple[int, ...] = ()
 
     @property
     def placed_at_ms(self) -> Millis:
@@ -296,7 +294,7 @@ class PastAttempt(Record, frozen=True):
     """An attempt that has ended. Times are wall clock."""
 
     number: int
-    code: Annotated[Code, _NEW_CODES]
+    code: Code
     executor: str  #: the uid of the executor
     incarnation: int
     granted_at_ms: Millis

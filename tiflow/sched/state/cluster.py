@@ -4,7 +4,7 @@ A row with the field `check_at_ms` is deleted when it is no longer used. The lea
 """
 
 from enum import IntEnum
-from typing import Annotated, ClassVar, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
@@ -13,7 +13,7 @@ from tiflow.spec.deployed.apps import Commit, Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Dedication, Millis
 from tiflow.spec.names import project_in
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 FORMAT = 4  #: the newest format of rows that this release can read; see `tiflow.spec.record`
 #: The format of the previous release, and the oldest one in which a cluster may be; see `entries.check_not_outdated`.
@@ -200,7 +200,7 @@ class LimitRow(Record, frozen=True):
     #: Whether it is paused only because the lost cluster may have paused it. A user's pause or resume resets this.
     is_pause_assumed: bool = False
     #: Log time until which a snooze has paused a limit without keys. A user's pause is `is_paused`, and has no end.
-    paused_until_ms: Annotated[Millis, Since(3)] = 0
+    paused_until_ms: Millis = 0
 
     @property
     def concurrency(self) -> int:
@@ -221,8 +221,6 @@ class LimitRow(Record, frozen=True):
 
 class KeySettings(Record, frozen=True):
     """What applies to one key of a limit. The fields are those of `LimitRow`; see `actions.limits.limit_of`."""
-
-    since: ClassVar[int] = 3
 
     limit: str
     key: str
@@ -247,7 +245,7 @@ class Starts(Record, frozen=True):
     count: int
     check_at_ms: Millis
     project: str = DEFAULT_PROJECT
-    cost: Annotated[int, Since(3)] = 0  #: of all these attempts; 0 if the limit has no cost
+    cost: int = 0  #: of all these attempts; 0 if the limit has no cost
 
 
 class Project(Record, frozen=True):

@@ -14,7 +14,6 @@ from tiflow.sched.actions.admin.destinations import add_destination, find_destin
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.access import Destination
 from tiflow.security.principal import MASTER, Caller, Principal
-from tiflow.spec.record import check_format
 from tiflow.spec.rules import check_id
 from tiflow.spec.secrets import scheme_of
 from tiflow.views.overview import ClusterOverview, DestinationInfo
@@ -34,7 +33,6 @@ class AlertService:
         check_id("name", request.name)
         destination = Destination(request.name, scheme_of(url), request.project, caller.name)
         state = await context.read()
-        check_format(destination, state.cluster_row.format)
         if request.project:
             find_project(state, request.project)
         if error := await delivery.check(url):
