@@ -110,7 +110,7 @@ class Hello(_message.Message):
     def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ..., has_lapsed: bool = ..., installation: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage", "apps", "certificate_due_ms")
+    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage", "apps", "certificate_due_ms", "load_failures")
     class PreparingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +129,7 @@ class Heartbeat(_message.Message):
     USAGE_FIELD_NUMBER: _ClassVar[int]
     APPS_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_DUE_MS_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FAILURES_FIELD_NUMBER: _ClassVar[int]
     seq: int
     unhealthy: str
     stuck: str
@@ -140,7 +141,24 @@ class Heartbeat(_message.Message):
     usage: Usage
     apps: _containers.RepeatedCompositeFieldContainer[AppInUse]
     certificate_due_ms: int
-    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., apps: _Optional[_Iterable[_Union[AppInUse, _Mapping]]] = ..., certificate_due_ms: _Optional[int] = ...) -> None: ...
+    load_failures: LoadFailures
+    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., apps: _Optional[_Iterable[_Union[AppInUse, _Mapping]]] = ..., certificate_due_ms: _Optional[int] = ..., load_failures: _Optional[_Union[LoadFailures, _Mapping]] = ...) -> None: ...
+
+class LoadFailures(_message.Message):
+    __slots__ = ("versions",)
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    versions: _containers.RepeatedCompositeFieldContainer[LoadFailure]
+    def __init__(self, versions: _Optional[_Iterable[_Union[LoadFailure, _Mapping]]] = ...) -> None: ...
+
+class LoadFailure(_message.Message):
+    __slots__ = ("app", "version", "error")
+    APP_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    app: str
+    version: str
+    error: str
+    def __init__(self, app: _Optional[str] = ..., version: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
 
 class AppInUse(_message.Message):
     __slots__ = ("app", "functions")
@@ -385,7 +403,7 @@ class Access(_message.Message):
     def __init__(self, revoked_revision: _Optional[int] = ..., authorities: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("template", "is_whole_job", "fence", "job_id", "job_uid", "spec", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "allocation", "devices", "headers", "is_spare", "expires_in_ms", "priority", "is_medium")
+    __slots__ = ("template", "is_whole_job", "fence", "job_id", "job_uid", "spec", "start", "stop", "attempt", "items", "left", "tentative", "secrets", "project", "failures", "job_key", "losses", "worker", "allocation", "devices", "headers", "is_spare", "expires_in_ms", "priority", "is_medium", "deployed_code")
     class SecretsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -418,6 +436,7 @@ class Assignment(_message.Message):
     EXPIRES_IN_MS_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     IS_MEDIUM_FIELD_NUMBER: _ClassVar[int]
+    DEPLOYED_CODE_FIELD_NUMBER: _ClassVar[int]
     template: int
     is_whole_job: bool
     fence: int
@@ -443,7 +462,18 @@ class Assignment(_message.Message):
     expires_in_ms: int
     priority: int
     is_medium: bool
-    def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., fence: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., spec: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., allocation: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ..., headers: _Optional[str] = ..., is_spare: bool = ..., expires_in_ms: _Optional[int] = ..., priority: _Optional[int] = ..., is_medium: bool = ...) -> None: ...
+    deployed_code: DeployedCode
+    def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., fence: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., spec: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., allocation: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ..., headers: _Optional[str] = ..., is_spare: bool = ..., expires_in_ms: _Optional[int] = ..., priority: _Optional[int] = ..., is_medium: bool = ..., deployed_code: _Optional[_Union[DeployedCode, _Mapping]] = ...) -> None: ...
+
+class DeployedCode(_message.Message):
+    __slots__ = ("app", "version", "module")
+    APP_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    MODULE_FIELD_NUMBER: _ClassVar[int]
+    app: str
+    version: str
+    module: str
+    def __init__(self, app: _Optional[str] = ..., version: _Optional[str] = ..., module: _Optional[str] = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")

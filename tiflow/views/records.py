@@ -78,8 +78,8 @@ class Acknowledged(Struct, frozen=True):
 class Filter(Struct, frozen=True):
     """A condition that an executor has to meet to run a task."""
 
-    #: disk, connected, drain, selector, capacity, project, dedicated, slots, resource, max-per-executor, lost
-    #: or heartbeat
+    #: disk, connected, drain, version, selector, capacity, project, dedicated, slots, resource, max-per-executor,
+    #: lost or heartbeat
     name: str
     wants: str  #: required value, as in a job file, for example "gpu=1"
     removes: int  #: number of executors that do not meet this condition
@@ -546,7 +546,8 @@ class ExecutorInfo(Struct, frozen=True):
     #: name of the master that relays the session if the executor cannot reach the leader; otherwise ""
     relay: str = ""
     requested: dict[str, int] = {}  #: resources that the placed tasks need, in the units of `capacity`
-    #: why the executor is disconnected, excluded, unhealthy or stuck, or that it keeps losing its lease; otherwise ""
+    #: why the executor is disconnected, excluded, unhealthy or stuck, which apps it cannot load, or that it keeps
+    #: losing its lease; otherwise ""
     trouble: str = ""
     gone_at_ms: Millis | None = None  #: time at which the executor stopped or was lost; None if it is alive
     lease_age_ms: Millis | None = None  #: time since the executor's lease was renewed; None if unknown

@@ -119,7 +119,7 @@ from tests.system.security import probe; probe.install("step", 0.001)
 NOT_SENT = {"RaftTransfer", "ReadArchive", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
 NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "PutBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
-NOT_SENT |= {"RefuseLease", "JoinGang", "KeepResult"}  # only executors send them
+NOT_SENT |= {"RefuseLease", "GetTrial", "JoinGang", "KeepResult"}  # only executors send them
 NOT_SENT |= {"ReadResult"}  # it needs a result from an executor
 NOT_SENT |= {"GetStack", "Publish", "GetCheckpoint"}  # these need a running task
 NOT_SENT |= {"AddLogin", "AddCommandLineToken", "EndLogin"}  # only masters send them, and they read no job

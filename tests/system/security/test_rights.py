@@ -69,7 +69,7 @@ ALLOWED = {
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|(Backup|Resume)Cluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|.*Secrets?|.*Destinations?|RotateSecretKey|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|IssueCertificate"
-    "|(Find|Read|Report)Blobs|RefuseLease|JoinGang|KeepResult|IsHolderDown",
+    "|(Find|Read|Report)Blobs|RefuseLease|GetTrial|JoinGang|KeepResult|IsHolderDown",
     "metrics": "GetCaller",
     "join": "GetCaller|IssueCertificate",
     "master": ".*",

@@ -191,9 +191,12 @@ def _conditions(info: ExecutorInfo) -> dict[str, str]:
     if given().is_stale:
         return {"health-unknown": "health unknown without a leader"}
     failures = f"{info.failures} failures, last: {info.failure}"
+    problem = info.unhealthy
+    if info.connected and not (info.excluded_ms or info.stuck):  # these have their own words
+        problem = problem or info.trouble
     conditions = {
         "disconnected": "" if info.connected else "not connected to the leader",
-        "unhealthy": info.unhealthy and f"unhealthy: {info.unhealthy}",
+        "unhealthy": problem and f"unhealthy: {problem}",
         "excluded": f"excluded for {span(info.excluded_ms / 1_000)}: {failures}" if info.excluded_ms else "",
         "stuck": info.stuck and f"cannot kill: {info.stuck}",
         "relayed": info.relay and f"relayed by {info.relay}",

@@ -27,12 +27,25 @@ class Container(Struct, frozen=True):
     mounts: tuple[Mount, ...] = ()
 
 
+class DeployedCode(Struct, frozen=True):
+    """The part of a deployed version that a call needs. See `tiflow.exec.run.version_trials`."""
+
+    app: str  #: with its project
+    version: str
+    module: str  #: of the call's function
+
+    @property
+    def release(self) -> tuple[str, str]:
+        return self.app, self.version
+
+
 class DecodedTemplate(Struct, eq=False):
     """The code and the options that assignments have in common. It is decoded once per session."""
 
     spec: TaskSpec
     project: str
     is_ready: bool  #: whether its tasks need no preparation
+    deployed_code: DeployedCode | None = None  #: None unless its tasks run in the environment of a deployed version
     #: An earlier assignment after its preparation, without its arguments and secrets. Later assignments reuse that
     #: preparation; see `tiflow.exec.prepare.pipeline`.
     prepared: "Assignment | None" = None
@@ -76,6 +89,11 @@ class Assignment(Struct, frozen=True):
     expires_in_s: float = 0.0  #: how long it may wait for a slot; 0: no limit. See `expiries`
     priority: int = 0  #: it goes before `tentative` assignments with a lower priority
     is_medium: bool = False  #: whether the tasks of its allocation are expected to last; see `backlog`
+    refusal: str = ""  #: why its preparation must fail, as far as that was known on its arrival
+
+    @property
+    def deployed_code(self) -> DeployedCode | None:
+        return None if self.template is None else self.template.deployed_code
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)
@@ -145,6 +163,7 @@ class CallEnd(Struct, frozen=True):
     cpu_us: int = 0
     memory_bytes: int = 0
     retry_after_ms: int = 0
+    is_unloaded: bool = False  #: see `End.is_unloaded`
 
 
 def call_id(number: int, index: int) -> int:

@@ -94,6 +94,7 @@ class Death(NamedTuple):
 
     error: str
     has_begun: bool = False  #: whether the process had begun its newest call
+    has_loaded: bool = True  #: False if the process was still loading its first call
 
 
 class SharedProcess:

@@ -178,8 +178,15 @@ class Agent:
         return actions + self._fill(now)
 
     def not_prepared(self, fence: int, error: str, *, final: bool) -> None:
-        """Fail the tasks of an assignment that cannot become ready or, without an `error`, release them."""
+        """Fail the tasks of an assignment that cannot become ready or, without an `error`, release them. The tasks
+        of a deployed version first wait for `version_tried`."""
         self.leases.not_prepared(fence, error, final=final)
+
+    def version_tried(self, fence: int, now: float, *, has_loaded: bool) -> list[Action]:
+        """Record the outcome of the trial that a lease in `Leases.untried` waits for."""
+        actions = self._check_lease(now)
+        self.leases.end_trial(fence, has_loaded=has_loaded)
+        return actions + self._fill(now)
 
     def replicated(self, fence: int, result: Result | None, error: str = "") -> None:
         """Report a task after `Replicate`. Without a result, the task fails with `error`, or is released."""
@@ -240,6 +247,12 @@ class Agent:
         if batch is not None:
             self._outcomes.stopped(batch, run_us, used, now, leaves=leaves, cleanup=cleanup)
         return actions
+
+    def not_loaded(self, slot: int, number: int) -> bool:
+        """Record that the next task of the batch has ended before its code was loaded, and that its process begins
+        no further task. Return whether the task waits for `version_tried`. Otherwise the caller reports its end."""
+        batch = self.slots.edit(slot, number)
+        return batch is not None and self._outcomes.not_loaded(batch)
 
     def moved_on(self, slot: int, number: int) -> None:
         """Record that a worker process has completed a batch, and has reached the next prefetched call."""

@@ -33,7 +33,7 @@ class GangReservations:
             lease = self._leases.by_fence.get(fence)
             if lease is None or not lease.waiting:
                 del self.by_fence[fence]
-            elif lease.assignment.is_ready:
+            elif lease.assignment.is_ready and not lease.awaits_trial:
                 del self.by_fence[fence]
                 yield lease, reservation
 

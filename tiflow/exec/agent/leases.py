@@ -12,6 +12,9 @@ from tiflow.exec.agent.report_queue import ReportQueue, TaskEnd
 from tiflow.spec.gangs import GANG_BROKEN
 from tiflow.spec.model import NOT_STARTED, STOPPED_WITH_GANG
 
+#: A task that fails to load once more, although this many trials of its version have succeeded, is at fault itself.
+TRIALS_MAX = 2
+
 
 class Lease(Struct):
     """A range of tasks of one job, such as items 0 to 499 of a map.
@@ -33,6 +36,8 @@ class Lease(Struct):
     stop_reason: str = ""  #: the reason for `ending` that its tasks are told; see `Terminate`
     revoked: frozenset[int] = frozenset()  #: individually canceled tasks; the others continue
     is_outdated: bool = False  #: whether it was recalled or has expired, so that only its running tasks stay here
+    awaits_trial: bool = False  #: whether its waiting tasks get no slot until `Leases.end_trial`
+    trials: int = 0
 
     @property
     def waiting_indexes(self) -> list[int]:
@@ -57,6 +62,7 @@ class Leases:
         #: leaves at once, although its batches stay until they are killed.
         self.by_fence: dict[int, Lease] = {}
         self.ended: list[int] = []  #: the fences that have left `by_fence`; the runner empties it
+        self.untried: list[Assignment] = []  #: the leases that have begun to await a trial; the runner empties it
         self.tentative: dict[int, Lease] = {}  #: those of `by_fence` that the leader has sent ahead
         self.waiting_tasks = 0
         self.lanes = Lanes[Lease]()  #: the leases that wait for a slot, and not for their preparation
@@ -101,12 +107,37 @@ class Leases:
 
     def not_prepared(self, fence: int, error: str, *, final: bool) -> None:
         lease = self.by_fence.get(fence)
-        if lease is None:
+        if lease is None or (error and self.await_trial(lease)):
             return
         kind, code = ("failed", NOT_STARTED) if error else ("released", 0)
         for start, stop in lease.waiting:
             self._queue.ended(fence, start, stop, kind, error=error, exit_code=code, final=final)
         self._remove(lease)
+
+    def await_trial(self, lease: Lease) -> bool:
+        """Hold the waiting tasks of a lease until it is known whether this machine can load their version. Return
+        False if the failure of a task to load is its own."""
+        if lease.awaits_trial:
+            return True
+        if lease.assignment.deployed_code is None or lease.trials >= TRIALS_MAX or lease.ending:
+            return False
+        lease.awaits_trial = True
+        lease.trials += 1
+        self._update_lane(lease)
+        self.untried.append(lease.assignment)
+        return True
+
+    def end_trial(self, fence: int, *, has_loaded: bool) -> None:
+        """Let the waiting tasks start again if the trial has loaded their version, and otherwise release them."""
+        lease = self.by_fence.get(fence)
+        if lease is None:
+            return
+        lease.awaits_trial = False
+        if has_loaded:
+            self._update_lane(lease)
+        else:
+            lease.is_outdated = True
+            self.end_waiting(lease, "released", NOT_STARTED)
 
     def move_to_end(self, lease: Lease) -> None:
         if self.in_lanes.pop(lease.fence, None) is not None:
@@ -120,7 +151,7 @@ class Leases:
         while self.spares and not self.spares[0].batches:
             lease = self.spares[0]
             if lease.waiting and lease.fence in self.by_fence:
-                return lease if lease.assignment.is_ready else None
+                return lease if lease.assignment.is_ready and not lease.awaits_trial else None
             self.spares.popleft()
         return None
 
@@ -162,6 +193,8 @@ class Leases:
         """Let a lease enter or leave its lane. A gang needs its slots before it can become ready."""
         assignment = lease.assignment
         needs_slot = lease.waiting and not assignment.is_spare and (assignment.is_ready or assignment.spec.gang)
+        if lease.awaits_trial:
+            needs_slot = False
         if needs_slot and lease.fence not in self.in_lanes:
             self.in_lanes[lease.fence] = lease
             self.lanes.add(lease.lane, lease.rank, lease)

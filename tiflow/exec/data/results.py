@@ -49,6 +49,8 @@ class End(Struct, array_like=True, frozen=True):
     retry_after_ms: Count = 0  #: see `Raised.retry_after_ms`
     step: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: the step of a workflow that has raised `exception`
     is_snooze: bool = False
+    #: Whether the task has ended while its process was loading a deployed version. The process begins no more tasks.
+    is_unloaded: bool = False
 
     @property
     def exit_code(self) -> int:

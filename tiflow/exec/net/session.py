@@ -355,6 +355,7 @@ class LeaderSession:
         self._context.usage.resend()
         self._step_calls.resend_all()
         self._runner.ready_apps.report_all()
+        self._runner.trials.is_unreported = True
         if is_new:
             self._spool.begin(self._last_hello())
         self._context.supervisor.set_final_report(
@@ -371,6 +372,7 @@ class LeaderSession:
             agent.intake.is_draining
             or agent.executor_lease.has_lapsed
             or agent.intake.problem != self._sent_unhealthy
+            or self._runner.trials.is_unreported
         ):
             self._wake.set()  # `_send` tells the leader first, or the leader would refill the slots
         elif self._stream is not None and (agent.report_queue.pending or self._step_calls.unsent):
@@ -397,7 +399,8 @@ class LeaderSession:
             if now() >= held_at:
                 held_at = now() + HELD_BEATS * self._pace.interval_s
                 stream.send(pb.ExecutorMessage(held=pb.Held(fences=self._agent.leases.held())))
-            if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.intake.problem:
+            has_news = self._sent_unhealthy != self._agent.intake.problem or self._runner.trials.is_unreported
+            if has_news or now() >= last_beat_at + self._pace.interval_s:
                 last_beat_at = self._beat_time()
                 self._sent_unhealthy = self._agent.intake.problem
                 self._send_heartbeat(stream)
@@ -510,6 +513,8 @@ class LeaderSession:
         beat.certificate_due_ms = self._certificate_due_ms
         beat.full_projects.extend(self._context.disk_space.full_projects)
         beat.apps.extend(self._runner.ready_apps.take_report())
+        if self._runner.trials.is_unreported:
+            beat.load_failures.CopyFrom(self._runner.trials.take_report())
         preparing = self._runner.preparer.activities() | self._runner.start_gate.activities()
         if preparing:
             beat.preparing.update(preparing)

@@ -24,6 +24,7 @@ from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks, current_activ
 from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.rpc.api.executors import RefuseLease
 from tiflow.spec import placeholders
+from tiflow.spec.deployed.apps import is_check
 from tiflow.spec.failures import CannotRun, cut
 from tiflow.spec.model import Command, Python, TaskSpec
 
@@ -75,7 +76,7 @@ class Preparer:
                 checked.add(template)
                 if not self._is_intact(template.prepared):
                     template.prepared = None
-            if template is not None and template.prepared is not None:
+            if template is not None and template.prepared is not None and not assignment.refusal:
                 assignment = _prepared_like(assignment, template.prepared)
             reused.append(assignment)
         return reused
@@ -113,7 +114,7 @@ class Preparer:
         while True:
             prepared, error = await self.run_steps(assignment)
             is_released = False
-            if not isinstance(error, NoSpace):
+            if error is None or not (isinstance(error, NoSpace) or is_check(assignment.spec)):
                 break
             is_released = await self._is_better_elsewhere(assignment, error)
             if is_released or not assignment.spec.is_workflow_or_step:
@@ -147,6 +148,8 @@ class Preparer:
 
     async def run_steps(self, assignment: Assignment) -> tuple[Assignment, Exception | None]:
         """Return the prepared assignment, and the error if a step has failed. The agent learns nothing of it."""
+        if assignment.refusal:
+            return assignment, OSError(assignment.refusal)
         try:
             with bugs_fail_tasks(assignment.job_id):
                 assignment = await self.blobs.prepare(assignment)
@@ -160,9 +163,11 @@ class Preparer:
             return assignment, error
         return assignment, None
 
-    async def _is_better_elsewhere(self, assignment: Assignment, error: NoSpace) -> bool:
-        """Tell the leader that there is no room here. Return whether another executor may have room."""
-        log.warning("no_room_for_tasks", throttle="no_room_for_tasks", job=assignment.job_id, reason=str(error))
+    async def _is_better_elsewhere(self, assignment: Assignment, error: Exception) -> bool:
+        """Tell the leader that there is no room here, or no environment for the check of a deploy. Return whether
+        another executor may do better."""
+        event = "no_room_for_tasks" if isinstance(error, NoSpace) else "check_not_prepared"
+        log.warning(event, throttle=event, job=assignment.job_id, reason=str(error))
         try:
             return await self._context.masters.call(RefuseLease(assignment.fence, cut(str(error))))
         except TiflowError:

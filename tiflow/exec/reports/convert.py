@@ -6,7 +6,7 @@ import msgspec
 from msgspec import Raw, msgpack
 
 from tiflow.errors import InvalidArgument
-from tiflow.exec.agent.actions import Assignment, DecodedTemplate
+from tiflow.exec.agent.actions import Assignment, DecodedTemplate, DeployedCode
 from tiflow.exec.agent.report_queue import PendingReport, ReportBatch
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
@@ -27,7 +27,10 @@ def template(message: pb.Assignment) -> DecodedTemplate:
         raise InvalidArgument(f"{error}; upgrade the executor") from None
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(str(error)) from None
-    return DecodedTemplate(spec, message.project, is_ready=not _needs_preparation(spec))
+    code = None
+    if message.HasField("deployed_code"):
+        code = DeployedCode(message.deployed_code.app, message.deployed_code.version, message.deployed_code.module)
+    return DecodedTemplate(spec, message.project, not _needs_preparation(spec), code)
 
 
 def assignment(
@@ -44,9 +47,14 @@ def assignment(
         raise InvalidArgument(f"items: {error}") from None
     if items and len(items) != message.stop - message.start:
         raise InvalidArgument(f"items: {len(items)} for {message.stop - message.start} tasks")
-    secrets = {}
+    secrets, refusal = {}, ""
     if spec.secrets:
-        secrets = dict(message.secrets) | read_files(spec.secrets, known.project, secret_files)
+        try:
+            secrets = dict(message.secrets) | read_files(spec.secrets, known.project, secret_files)
+        except InvalidArgument as error:
+            if known.deployed_code is None:
+                raise
+            refusal = str(error)  # the whole version may need this file
     return Assignment(
         fence=message.fence,
         job_id=message.job_id,
@@ -68,7 +76,8 @@ def assignment(
         tentative=message.tentative,
         secrets=secrets,
         project=known.project,
-        is_ready=known.is_ready,
+        is_ready=known.is_ready and not refusal,
+        refusal=refusal,
         template=known,
         is_whole_job=message.is_whole_job,
         is_spare=message.is_spare,

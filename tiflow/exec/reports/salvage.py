@@ -15,7 +15,7 @@ from tiflow.exec.data import layout, persist
 from tiflow.exec.data.results import End
 from tiflow.exec.supervisor.protocol import EndedCommand
 from tiflow.exec.worker.protocol.memory import DamagedMemory, SharedMemory
-from tiflow.spec.model import ERROR_CHARS_MAX
+from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED
 
 
 def commands(fd: int) -> list[PendingReport]:
@@ -96,6 +96,8 @@ def _reports_of(sandbox: str, batch: _SalvagedBatch, part: _Tasks, ends: list[En
             continue  # the task does not count as ended until its outcome is on two machines
         if end.result is not None:
             report = PendingReport(part.fence, at, at + 1, "succeeded", [end.result])
+        elif end.is_unloaded:
+            report = PendingReport(part.fence, at, at + 1, "released", exit_code=NOT_STARTED)
         elif end.stopped:
             continue  # only the agent knew the reason
         else:

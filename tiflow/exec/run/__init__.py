@@ -17,6 +17,7 @@ routes the supervisor's events to the driver that owns the child. Drivers tell t
     start_gate          holds a batch back until its GPUs are free, or until a process is warm
     process_leases      tells the supervisor which processes have long leases
     ready_apps          keeps a fork server for the current version of each app that runs here
+    version_trials      finds out whether this machine can load a version, after a call has failed to
     start_ups           lets one process run the start-up of a deployed version, while the others wait
     pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader

@@ -35,8 +35,7 @@ from tiflow.exec.supervisor.protocol import StartForkServer
 from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
 from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
-from tiflow.spec import names
-from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, MIDDLEWARE_VARIABLE, is_app_name, sharing_app
+from tiflow.spec.deployed.apps import MIDDLEWARE_VARIABLE, app_of_code, is_check, sharing_app
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Python
 
@@ -267,8 +266,9 @@ class ForkServers:
     # ---- ends of workers
 
     def note_outdated(self, worker: WorkerProcess) -> None:
-        """Replace the server of a worker that could not run its first call, as the next fork could not either."""
-        self.by_token[worker.server].key = None
+        """Replace the server of a worker that could not load a call, as the next fork could not either."""
+        if worker.server in self.by_token:
+            self.by_token[worker.server].key = None
 
     def remove_worker(self, worker: WorkerProcess) -> None:
         server = self.by_token[worker.server]
@@ -383,18 +383,7 @@ def work_of(assignment: Assignment) -> Python:
 
 def app_of(assignment: Assignment) -> str:
     """Return the key of the app whose code an assignment runs or checks; "" if there is none."""
-    spec, work = assignment.spec, assignment.spec.work
-    if not (type(work) is Python and work.program.is_deployed):
-        return ""
-    # The variable comes last, because a caller can set it to anything.
-    app = sharing_app(spec) or work.deployed.partition("/")[0] or spec.env.get(APP_VARIABLE, "")
-    return names.key_of(assignment.project, app) if is_app_name(app) else ""
-
-
-def is_check(assignment: Assignment) -> bool:
-    """Whether an assignment checks a new version of an app."""
-    work = assignment.spec.work
-    return type(work) is Python and work.function == DESCRIBE_APP
+    return app_of_code(assignment.spec, assignment.project)
 
 
 def shared_sandbox(sandboxes: SandboxPool, assignment: Assignment) -> Sandbox | None:
@@ -411,7 +400,7 @@ def _wants_forks(assignment: Assignment) -> bool:
     if spec.gang or any(pack.stop for pack in assignment.packs):  # the imports may read a task's rank or its inputs
         return False
     if work.program.is_deployed:
-        return work.fork != "never" and not is_check(assignment)  # the check of a deploy observes the imports
+        return work.fork != "never" and not is_check(spec)  # the check of a deploy observes the imports
     return bool(spec.recycle_after)
 
 

@@ -164,6 +164,9 @@ class PythonDriver(Driver[WorkerProcess]):
         return self._agent.succeeded(run.slot, run.number, results, run_us, now(), **used)
 
     def _report_failure(self, run: Run, end: End) -> list[Action]:
+        if end.is_unloaded and self._agent.not_loaded(run.slot, run.number):
+            self.workers.servers.note_outdated(self.busy[run.slot])
+            return []
         used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
         if end.leaves:  # the last report of a workflow is shown while it waits
             self.busy[run.slot].ends_job = False
@@ -241,7 +244,9 @@ class PythonDriver(Driver[WorkerProcess]):
                 error = f"{error}: {last_line}"
         if is_shared:
             error = cut(f"{error} (threads of earlier calls were still running)")
-        if running is not None:
+        was_loading = running is not None and not (worker.memory.has_loaded or worker.is_damaged)
+        is_taken_back = was_loading and self._agent.not_loaded(run.slot, run.number)
+        if running is not None and not is_taken_back:
             await self._collect_files(worker, run, running)
             self._mark_shared(run)
         worker.close()

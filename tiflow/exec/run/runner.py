@@ -33,6 +33,7 @@ from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.ready_apps import ReadyApps
 from tiflow.exec.run.shared_driver import SharedDriver
 from tiflow.exec.run.start_gate import StartGate
+from tiflow.exec.run.version_trials import VersionTrials
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.supervisor.protocol import (
     ChildEnded,
@@ -79,6 +80,7 @@ class AgentRunner:
         self.start_gate = StartGate(context, self.workers, self._started_slots)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.start_gate.secure)
         self.ready_apps = ReadyApps(context, self.preparer, self.workers)
+        self.trials = VersionTrials(context, self.preparer, self.workers, self.perform)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
         self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed
@@ -120,6 +122,8 @@ class AgentRunner:
                 driver.warm_up()
         gate = self.start_gate
         waiting = deque(actions)
+        while agent.leases.untried:
+            waiting += self.trials.begin(agent.leases.untried.pop())
         if gate.held and not agent.executor_lease.is_killing:
             waiting.extendleft(reversed(gate.retry()))
         while waiting:
@@ -251,6 +255,7 @@ class AgentRunner:
         self.ready_apps.cancel_all()
         await self._supervisor.kill_all()
         self._is_warm = False
+        self.trials.note_all_killed()
         for driver in self._drivers:
             driver.forget_all()
 
@@ -274,6 +279,7 @@ class AgentRunner:
             if driver.owns(token):
                 driver.child_ended(end, kill_reason)
                 return
+        self.trials.child_ended(end)
 
     def _child_is_stuck(self, token: str, processes: str) -> None:
         """Log that a killed child hangs in the kernel. Its slot stays busy."""
@@ -369,4 +375,5 @@ class AgentRunner:
 
     def _assignments_in_use(self) -> list[Assignment]:
         """Return the assignments whose files a task or a worker process may use."""
-        return self._agent.leases.assignments() + self.workers.assignments() + self.ready_apps.preparing()
+        without_lease = [*self.ready_apps.preparing(), *self.trials.in_use.values()]
+        return self._agent.leases.assignments() + self.workers.assignments() + without_lease

@@ -169,6 +169,7 @@ class _Channel:
         self._context = context
         self._step_calls = workers.step_calls
         self._start_ups = workers.start_ups
+        self._servers = workers.servers
         self._on_message = on_message
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
@@ -308,6 +309,8 @@ class _Channel:
         (end,) = persist.store_ends(sandbox.path, task, [ended.end], tally, has_outputs=False, fence=fence)
         if end.trace:
             self._log(call, "stderr", end.trace.encode(), is_last=True, is_traceback=True)
+        if end.is_unloaded:
+            self._servers.note_outdated(self.process)
         return CallEnd(
             ended.call,
             end.result,
@@ -318,6 +321,7 @@ class _Channel:
             exception=end.exception,
             exit_code=end.exit_code,
             stopped=end.stopped,
+            is_unloaded=end.is_unloaded,
             cpu_us=end.cpu_us,
             memory_bytes=end.memory_bytes,
         )
@@ -350,7 +354,8 @@ class _Channel:
             self._log(call, stream, b"", is_last=True)
 
     def death(self, error: str) -> Death:
-        return Death(error, has_begun=self.process.memory.newest_shared_batch == self._newest)
+        memory = self.process.memory
+        return Death(error, has_begun=memory.newest_shared_batch == self._newest, has_loaded=memory.has_loaded)
 
     def close(self) -> None:
         """Give the socket back to the process."""

@@ -27,7 +27,7 @@ from typing import NamedTuple, Protocol
 import structlog
 from msgspec.structs import replace
 
-from tiflow.exec.agent.actions import Assignment, Perform, Run
+from tiflow.exec.agent.actions import Assignment, DeployedCode, Perform, Run
 from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.agent.gpu_choice import Share, Warm
 from tiflow.exec.context import ExecutorContext
@@ -38,7 +38,6 @@ from tiflow.exec.run.fork_servers import (
     ServerProcess,
     app_of,
     import_settings,
-    is_check,
     shared_sandbox,
     work_of,
 )
@@ -48,7 +47,7 @@ from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.sandboxes.pool import Sandbox, SandboxGroup
 from tiflow.exec.supervisor.protocol import StartFork, StartWorker
-from tiflow.spec.deployed.apps import DESCRIBE_APP
+from tiflow.spec.deployed.apps import DESCRIBE_APP, is_check
 from tiflow.spec.model import Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
@@ -150,7 +149,7 @@ class WorkerPool:
     def warming_for(self, assignment: Assignment) -> set[WorkerProcess]:
         """Return the warming processes that could run an assignment, or none if an idle process can run it now."""
         key = _key(assignment)
-        if assignment.spec.gang or is_check(assignment) or any(self._idle_for(assignment, key)):
+        if assignment.spec.gang or is_check(assignment.spec) or any(self._idle_for(assignment, key)):
             return set()
         found = {process for process in self.warming if process.key == key and not process.is_retired}
         if work_of(assignment).program.id:
@@ -322,7 +321,7 @@ class WorkerPool:
             first = process.assignment
             if first is None or app_of(first) != app or work_of(first).program.id == version:
                 continue
-            if includes_checks or not is_check(first):
+            if includes_checks or not is_check(first.spec):
                 process.is_superseded = True
                 process.idle_until_s = min(process.idle_until_s, now() + SUPERSEDED_S)
 
@@ -330,6 +329,11 @@ class WorkerPool:
         """End the worker processes that have one of these secrets. Busy processes complete their batch first."""
         self.servers.retire_with_secrets(names)
         self._retire(lambda process, first: not names.isdisjoint(first.spec.secrets.values()))
+
+    def end_version(self, code: DeployedCode) -> None:
+        """End the processes of a version that gets no calls for now. They may hold what a new process lacks, such as
+        memory or connections to a database."""
+        self._retire(lambda process, first: (app_of(first), work_of(first).program.id) == code.release)
 
     def end_group(self, group: SandboxGroup) -> None:
         """End the processes of a group, so that its files are removed. Busy processes complete their batch first."""
@@ -341,7 +345,7 @@ class WorkerPool:
         """The process that has checked a deploy serves calls only until a fork server has the same version."""
         forked = {_version_of(server.assignment) for server in self.servers.by_token.values() if server.is_ready}
         if forked:
-            self._retire(lambda process, first: is_check(first) and _version_of(first) in forked)
+            self._retire(lambda process, first: is_check(first.spec) and _version_of(first) in forked)
 
     def _retire(self, condition: Callable[[WorkerProcess, Assignment], bool]) -> None:
         """`condition` receives each process that has had a batch, and the assignment of its first batch."""

@@ -22,6 +22,13 @@ from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MA
 LOGGED_EXCEPTIONS_BYTES = 8 << 20
 
 
+class NotLoaded(Exception):
+    """The code of a deployed version has failed to load with `error`. See `End.is_unloaded`."""
+
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
+
+
 class Outcomes:
     def __init__(self, settings: Settings, memory: SharedMemory, streams: Streams) -> None:
         self._result_writer = settings.result_writer(settings.sandbox)
@@ -77,6 +84,9 @@ class Outcomes:
             loaded: The arguments that `Functions.find` has returned; () if the task could not be loaded.
             is_calling: Whether the user's code has raised the exception.
         """
+        if isinstance(error, NotLoaded):
+            end = self.failure(batch, index, (), error.error, run_us, is_calling=True, stop_reason=stop_reason)
+            return replace(end, is_unloaded=True)
         name, retry = functions.name_in(batch), batch.spec.retry
         if isinstance(error, CannotRun | ResultTooLarge):
             middleware.log_failure(name, error)

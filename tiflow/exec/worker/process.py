@@ -11,7 +11,7 @@ from tiflow.exec.worker import env_entry
 from tiflow.exec.worker.connection import AgentConnection
 from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Functions
-from tiflow.exec.worker.outcomes import Outcomes
+from tiflow.exec.worker.outcomes import NotLoaded, Outcomes
 from tiflow.exec.worker.protocol.memory import SharedMemory
 from tiflow.exec.worker.protocol.messages import IS_FIRST, Batch
 from tiflow.exec.worker.protocol.settings import Settings
@@ -107,7 +107,10 @@ class Worker:
     ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Provide the files of a task, and return its function and arguments as `Functions.find` does.
 
-        Raises Withdrawn if the task must not run here. The process has then loaded its program, and is warm."""
+        Raises:
+            Withdrawn: The task must not run here. The process has loaded its program, and is warm.
+            NotLoaded: The code of a deployed version has failed to load.
+        """
         try:
             self.workspace.before_loading(batch, index)
             found = self.functions.find(batch, index, host)
@@ -121,6 +124,11 @@ class Worker:
             if not self._module_count:
                 self.leftovers.keep_children()
             self._module_count = len(sys.modules)
+        except BaseException as error:
+            if self.connection.is_in_child or not self.functions.lacks_deployed_code(batch, error):
+                raise
+            self.retire()
+            raise NotLoaded(error) from None
         finally:  # not even the error of a task that was withdrawn may be published
             if self._is_first_task and not self.connection.is_in_child:
                 self._is_first_task = False

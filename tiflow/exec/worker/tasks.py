@@ -41,7 +41,7 @@ class TaskRunner:
             return self._host.finish_leaving()
         # The agent ignores the outcome of a stopped task, but the agent may die, and `salvage` then trusts the End.
         if self._worker.memory.stop_reason:
-            return End(None, end.run_us, stopped=True, trace=end.trace)
+            return End(None, end.run_us, stopped=True, trace=end.trace, is_unloaded=end.is_unloaded)
         return end
 
     def _load_and_call(self, index: int) -> End:

@@ -3,16 +3,17 @@
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import in_slices
+from tiflow.errors import PermissionDenied, Unavailable
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.views.executors import executor_info
 from tiflow.master.views.placed import reserved_rooms
-from tiflow.rpc.api.executors import DrainExecutor, JoinGang, ListExecutors, RefuseLease, UndrainExecutor
+from tiflow.rpc.api.executors import DrainExecutor, GetTrial, JoinGang, ListExecutors, RefuseLease, UndrainExecutor
 from tiflow.rpc.api.request import WAIT_MS_MAX
 from tiflow.sched.actions import executors, gangs
 from tiflow.sched.actions.lookup import call_with_fence
-from tiflow.security.principal import Caller
+from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec.model import TIMEOUT_MS_MAX
 from tiflow.spec.rules import Between
 from tiflow.views.records import (
@@ -82,6 +83,15 @@ class ExecutorService:
         refusals = self._context.leader.refusals
         call = self._context.own_call(request.fence, caller)
         return call is not None and refusals.refuse(call, request.reason)
+
+    async def get_trial(self, request: GetTrial, caller: Caller) -> bytes | None:
+        context = self._context
+        session = context.leader.sessions.get(request.executor)
+        if session is None:
+            raise Unavailable(f"executor {request.executor[:128]} has no session with the leader")
+        if caller.principal.kind == EXECUTOR and caller.principal.name != session.name:
+            raise PermissionDenied(f"executor {session.name} is not {caller.principal}")
+        return context.leader.trials.describe(session, request, context.own_call(request.fence, caller))
 
     async def drain_executor(self, request: DrainExecutor, caller: Caller) -> ExecutorInfo:
         leader = self._context.leader

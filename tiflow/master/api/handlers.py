@@ -205,6 +205,7 @@ class Services:
             blobs.RenewPins: self.blobs.renew_pins,
             blobs.FindBlobs: self.blobs.find_blobs,
             blobs.IsHolderDown: self.blobs.is_holder_down,
+            executors.GetTrial: self.executors.get_trial,
             executors.RefuseLease: self.executors.refuse_lease,
             executors.JoinGang: self.executors.join_gang,
             blobs.ReportBlobs: self.blobs.report_blobs,

@@ -152,7 +152,7 @@ class OverviewService:
         state = await self._context.read()
         if not any(one.name == request.name for one in state.executors.values()):
             raise NotFound(f"executor {request.name[:260]} not found; `tiflow executor list` lists the executors")
-        problems = await _executors(state, self._context.leader, self._context.clocks.own.now_ms())
+        problems = await _executors(state, self._context.leader, self._context.clocks.own.now_ms(), caller.principal)
         chosen = [one for one in problems if one.name == request.name]
         return await self._acknowledge(f"executor {request.name}", chosen, request.revision, caller)
 
@@ -189,7 +189,7 @@ class OverviewService:
             *failed,
             *await self._retrying.problems(state, principal, self._failed.retries(state), now_ms),
             *await self._active_jobs(state, now_ms, principal),
-            *await _executors(state, leader, now_ms),
+            *await _executors(state, leader, now_ms, principal),
             *await _schedules(state, principal, now_ms),
         )
         return list(problems), warning
@@ -360,11 +360,11 @@ def _blocked_revision(state: State, schedule: Schedule) -> int:
     return schedule.last_firing.revision
 
 
-async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:
+async def _executors(state: State, leader: Leader | None, now_ms: int, principal: Principal) -> list[Problem]:
     unhealthy, gone = [], dict[str, Problem]()
     log_ms = leader.term.proposer.now_ms() if leader else 0
     async for one in in_slices(sorted(state.executors.values(), key=attrgetter("ended_revision"))):
-        reason = trouble_of(state, one, leader.sessions.get(one.uid), log_ms) if leader else ""
+        reason = trouble_of(state, one, leader.sessions.get(one.uid), log_ms, principal) if leader else ""
         if reason:
             unhealthy.append(Problem("executor", one.name, "unhealthy", reason))
         elif one.ending is Ending.SHUT_DOWN:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.sessions.templates import EncodedTaskSpec
-from tiflow.master.work import input_jobs, outcomes, payloads, round_versions, steps
+from tiflow.master.work import input_jobs, outcomes, payloads, releases, round_versions, steps
 from tiflow.master.work.cache import Cache
 from tiflow.master.work.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
@@ -95,6 +95,17 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
     if lease.left != (1 << call.count) - 1:
         message.left = lease.left.to_bytes((call.count + 7) // 8, "little")
     return message, encoded
+
+
+def name_deployed_code(state: State, assignment: pb.Assignment, task: TaskSpec) -> None:
+    """Tell the executor which version to try if it fails to load a template; see `trials`."""
+    release = releases.release_of(state, task, assignment.project)
+    if release is None:
+        return
+    assert isinstance(task.work, Python)
+    code = assignment.deployed_code
+    code.app, code.version = release.app, release.version
+    code.module, _, _ = task.work.function.partition(":")
 
 
 def _completed(task: TaskSpec, state: State, call: Call, job: Call, arguments: Arguments) -> TaskSpec:

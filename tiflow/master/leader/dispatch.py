@@ -15,7 +15,7 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Rejected
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
-from tiflow.master.leader.assignments import assignment_of
+from tiflow.master.leader.assignments import assignment_of, name_deployed_code
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.lease_deadlines import SMALL_CLUSTER
 from tiflow.master.sessions.session import Session
@@ -179,6 +179,8 @@ class Dispatcher:
             values = self._secrets.reveal(assignment.project, assignment.job_id, task.spec.secrets, session.caller)
             assignment.secrets.update(values)
         session.templates.attach(assignment, task)  # last, because the assignment must be sent now
+        if assignment.spec:
+            name_deployed_code(state, assignment, task.spec)
         return assignment
 
     def _end_lease(self, call: Call, outcome: Outcome) -> None:

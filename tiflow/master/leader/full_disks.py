@@ -1,10 +1,12 @@
-"""Keeps calls away from executors whose disks have no room for their data or their packages."""
+"""Keeps calls away from executors whose disks have no room for their data or their packages, and the check of a
+deploy from executors that lack its environment."""
 
 import time
 from collections.abc import Callable
 
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.waiting_tasks import Waits
+from tiflow.master.work import payloads
 from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.plan import fit
@@ -17,6 +19,7 @@ from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
 AVOIDED_S = 30.0
 #: how long a refusal is remembered; each other executor may need a long build before it also refuses
 REMEMBERED_S = 7_200.0
+CHECK_BUILDS_MAX = 3  #: if this many executors cannot build the environment of a new version, its packages are wrong
 
 
 class Refusals:
@@ -45,6 +48,10 @@ class Refusals:
         refused = self._refused.setdefault(job.uid, {})
         refused[lease.seat.executor] = now_s
 
+        packages = payloads.task_spec_of(state, call).packages
+        is_built = packages is not None and not packages.prebuilt
+        if is_built and len(refused) >= CHECK_BUILDS_MAX and self._conditions.checks_deploy(call):
+            return False
         template = template_of(state, call) or Template(call.request.function)
         demand = Demand(sched_class_of(call), call, template, options_of(state, call))
         for uid in state.index.executors.values():

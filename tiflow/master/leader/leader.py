@@ -28,11 +28,12 @@ from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.quota_reserve import Reserve
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.term import Term
+from tiflow.master.leader.trials import Trials
 from tiflow.master.leader.waiting_tasks import Waits
 from tiflow.master.leader.warm_ups import WarmUps
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.replica import Replica
-from tiflow.master.work import payloads
+from tiflow.master.work import payloads, releases
 from tiflow.sched.actions.admin.secrets import is_usable
 from tiflow.sched.actions.submissions import expire_client, expire_job
 from tiflow.sched.machine import Applied
@@ -40,7 +41,7 @@ from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.plan.planner import Planner
 from tiflow.sched.state.access import Destination
 from tiflow.sched.state.calls import Call
-from tiflow.spec.deployed.apps import DESCRIBE_APP
+from tiflow.spec.deployed.apps import is_check
 from tiflow.spec.model import Python
 
 REVIEW_S = 1.0  #: interval at which the leader checks for changes that no log entry announces
@@ -88,10 +89,13 @@ class Leader:
             stopping=term.stopping_allocations,
             has_worker=self._has_worker,
             checks_deploy=self._checks_deploy,
+            load_failures=term.load_failures,
+            release_of=lambda call: releases.key_of_call(term.state, call),
             is_entry_late=self._proposer.is_entry_late,
             has_missed_heartbeat=self.leases.has_missed_heartbeat,
         )
         self.refusals = Refusals(term, self.conditions, self.waits)
+        self.trials = Trials(term, secrets)
         self.dispatcher = Dispatcher(term, identity, secrets)
         warm_ups = WarmUps(term, secrets)
         term.listeners.append(self.dispatcher.follow)
@@ -182,8 +186,7 @@ class Leader:
     def _checks_deploy(self, call: Call) -> bool:
         if payloads.is_deployed(call.request.function):  # its template may be missing
             return False
-        work = payloads.task_spec_of(self.term.state, call).work
-        return isinstance(work, Python) and work.function == DESCRIBE_APP
+        return is_check(payloads.task_spec_of(self.term.state, call))
 
     def _is_secret_usable(self, name: str) -> bool:
         return is_usable(self._machine.state, self._secrets.key_ids, name)

@@ -31,6 +31,7 @@ class Term:
         self.clocks = replica.clocks
         self.sessions: dict[str, Session] = {}  #: by the uid of the executor
         self.available: set[str] = set()  #: the uids of the executors whose sessions take tasks
+        self.load_failures: dict[str, dict[tuple[str, str], str]] = {}  #: see `Conditions.load_failures`
         self.stopping_allocations: set[int] = set()  #: see `Conditions.stopping`
         #: Spreads the reads and writes of all sessions over iterations of the event loop.
         self.throttle = LoopThrottle()
@@ -45,9 +46,16 @@ class Term:
         return self.machine.state
 
     def review_session(self, session: Session) -> None:
-        """Update `available` after a session has opened or closed, or its executor's condition may have changed."""
+        """Update `available` and `load_failures` after a session has opened or closed, or its executor's condition
+        may have changed."""
         uid = session.executor_uid
         current = self.sessions.get(uid)
+        failures = {} if current is None else current.load_failures
+        if failures != self.load_failures.get(uid, {}):
+            self.load_failures[uid] = failures
+            if not failures:
+                del self.load_failures[uid]
+            self.proposer.wake_planner()
         takes_tasks = current is not None and current.takes_tasks
         if takes_tasks == (uid in self.available):
             return

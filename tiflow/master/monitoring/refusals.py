@@ -13,7 +13,7 @@ INTERVAL_S: Final = 10.0
 CLASSES_MAX: Final = 10_000  #: scheduling classes among which one is chosen
 FILTERS: Final = (
     *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
-    *("project", "dedicated", "heartbeat", "reserved", "gang-size", "gang"),
+    *("project", "dedicated", "version", "heartbeat", "reserved", "gang-size", "gang"),
     *("quota", "limit", "secret", "backoff", "none"),
 )
 

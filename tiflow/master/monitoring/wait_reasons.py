@@ -85,7 +85,7 @@ class WaitReasons:
 def _reason(job: JobInfo, first: Explanation | None) -> WaitReason:
     if first is None:
         return WaitReason(None, False, job.revision, monotonic())
-    lasting = ("disk", "drain", "selector", "capacity", "project", "dedicated")
+    lasting = ("disk", "drain", "version", "selector", "capacity", "project", "dedicated")
     has_none = any(one.name in lasting and not one.leaves for one in first.filters)
     is_urgent = has_none or first.cause == "room"
     return WaitReason(first, is_urgent, job.revision, monotonic())

@@ -18,7 +18,7 @@ SEND_QUEUE_MAX = 10_000  #: maximum number of queued messages; the session of a 
 UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it
 CLOCK_WARNING_S = 3_600.0  #: time between two warnings about an executor's clock
 DELAY_S = 0.01  #: time for which a message that is not urgent waits for another one
-FULL_PROJECTS_MAX = 100  #: per heartbeat
+FULL_PROJECTS_MAX, LOAD_FAILURES_MAX = 100, 1_000  #: per heartbeat
 PREPARING_MAX, ACTIVITY_CHARS_MAX = 100, 200  #: limits for `Heartbeat.preparing`
 MERGED_BYTES_MAX = 1 << 20  #: waiting messages are sent as one if they are smaller than this together
 
@@ -41,6 +41,7 @@ class Session:
         self.draining = False  #: whether the executor accepts no more tasks
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.full_projects: list[str] = []  #: see `exec.data.disk_space`
+        self.load_failures: dict[tuple[str, str], str] = {}  #: the errors, by the key of each `Release`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
         self.apps: dict[str, list[str]] = {}  #: the functions of each `pb.AppInUse`; see `leader.warm_ups`
@@ -83,6 +84,9 @@ class Session:
         self.hold = beat.hold
         self.certificate_due_ms = min(beat.certificate_due_ms, START_AT_MS_MAX)  # it must be a valid date
         self.full_projects = beat.full_projects[:FULL_PROJECTS_MAX]
+        if beat.HasField("load_failures"):
+            failures = beat.load_failures.versions[:LOAD_FAILURES_MAX]
+            self.load_failures = {(one.app, one.version): one.error[:ERROR_CHARS_MAX] for one in failures}
         if beat.HasField("usage"):
             self.usage = Sample(beat.usage)
         if self.preparing or beat.preparing:

@@ -203,6 +203,8 @@ def _interruption(event: pb.TaskEvent) -> Outcome:
     """The start of a short attempt is not reported, so only the event shows whether the tasks have begun. An attempt
     that has begun keeps its number, under which the executor has stored its log."""
     code = Code.STOPPED
+    if event.kind == "released" and event.exit_code == NOT_STARTED:
+        return Outcome(Code.GIVEN_BACK, caused_by=Code.NOT_STARTED)
     if event.exit_code == RUN_ALONE:
         code = Code.RUN_ALONE
     elif event.kind == "released" and not event.run_us and not event.error:

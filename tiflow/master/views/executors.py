@@ -6,12 +6,15 @@ from msgspec.structs import replace
 
 from tiflow.master.sessions.session import Session
 from tiflow.master.work.outcomes import ENDINGS
+from tiflow.master.work.releases import is_needed
 from tiflow.sched.actions.executor_exclusion import FREE_CRASHES, UNSTARTED_FUNCTIONS
 from tiflow.sched.state.cluster import Executor, Faults
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Principal
 from tiflow.spec.model import Dedication, Millis
 from tiflow.views.records import ExecutorInfo
+
+LOAD_FAILURES_SHOWN = 3
 
 
 def executor_info(
@@ -47,7 +50,7 @@ def executor_info(
         drain_left_ms=drain_left_ms,
         excluded_ms=_excluded_ms(state, executor, now_ms),
         requested=requested,
-        trouble=trouble_of(state, executor, session, now_ms),
+        trouble=trouble_of(state, executor, session, now_ms, viewer),
         gone_at_ms=None if executor.is_alive else executor.ended_at_ms,
     )
     faults = state.faults.get(executor.name)
@@ -90,7 +93,7 @@ def requested_of(state: State, uid: str) -> dict[str, int]:
     return requested
 
 
-def trouble_of(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> str:
+def trouble_of(state: State, executor: Executor, session: Session | None, now_ms: Millis, viewer: Principal) -> str:
     """See `ExecutorInfo.trouble`."""
     if not executor.is_alive:
         return ""
@@ -100,7 +103,22 @@ def trouble_of(state: State, executor: Executor, session: Session | None, now_ms
     if left_ms:
         fault = _fault_text(state.faults[executor.name])
         return f"gets only the tasks that no other executor can run, for {left_ms // 1_000} s: {fault}"
-    return session.unhealthy or session.stuck or _repeated_losses(state, executor, now_ms)
+    trouble = session.unhealthy or session.stuck or _load_failures(state, session, viewer)
+    return trouble or _repeated_losses(state, executor, now_ms)
+
+
+def _load_failures(state: State, session: Session, viewer: Principal) -> str:
+    """Describe the needed versions that an executor cannot load, as far as the viewer may see their projects."""
+    texts = []
+    for key, error in session.load_failures.items():
+        release = state.releases.get(key)
+        if release is not None and viewer.sees(release.project) and is_needed(state, release):
+            texts.append(f"version {release.version} of app {release.app} ({error})")
+    if not texts:
+        return ""
+    if len(texts) > LOAD_FAILURES_SHOWN:
+        texts[LOAD_FAILURES_SHOWN:] = [f"{len(texts) - LOAD_FAILURES_SHOWN} more"]
+    return f"cannot load {' and '.join(texts)}; it keeps trying, and runs only other work until then"
 
 
 def _repeated_losses(state: State, executor: Executor, now_ms: Millis) -> str:

@@ -513,6 +513,14 @@ def _conditions(
     obstacles = {obstacle.reason: obstacle for obstacle in found.executors}
     yield "connected", "a connection to the leader", Reason.OFFLINE, None
     yield "drain", "not drained", Reason.DRAINED, None
+    if Reason.NOT_LOADED in obstacles:
+        app, version, executor, error = obstacles[Reason.NOT_LOADED].subject
+        yield (
+            "version",
+            f"to load version {version} of app {bare(app)} ({executor}: {error})",
+            Reason.NOT_LOADED,
+            None,
+        )
     for selector in options.selectors:
         yield "selector", show(selector), Reason.SELECTOR, selector
     for name, amount in options.resources:
@@ -605,6 +613,8 @@ def _missing(filters: tuple[Filter, ...], alive: int) -> str:
     for one in filters:
         if one.removes and one.name in ("slots", "resource", "reserved"):
             return one.wants
+    if any(one.name == "version" for one in filters):
+        return "an executor that can load its app"
     if any(one.name in ("project", "dedicated") and not one.leaves for one in filters):
         return "an executor that is not dedicated to other work"
     return ""
@@ -625,6 +635,8 @@ def _sentence(one: Filter, alive: int) -> str:
             return f"{removed} are not connected to the leader, are stopping, or keep failing"
         case "drain":
             return f"{removed} are draining"
+        case "version":
+            return f"{removed} have failed {one.wants}"
         case "project":
             return f"{removed} are dedicated to other projects"
         case "dedicated":

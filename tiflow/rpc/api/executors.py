@@ -32,12 +32,26 @@ class UndrainExecutor(Request[ExecutorInfo], frozen=True):
 
 
 class RefuseLease(Request[bool], frozen=True):
-    """Tell the leader that an executor lacks the room that tasks need. Return whether they can run elsewhere."""
+    """Tell the leader that an executor lacks the room that tasks need, or the environment for the check of a deploy.
+    Return whether the tasks can run elsewhere."""
 
     right = Right(also=(EXECUTOR,))
     reads = True
     fence: Count
     reason: Text = ""
+
+
+class GetTrial(Request[bytes | None], frozen=True):
+    """Return an encoded `Assignment` without a lease, which only loads a module of a deployed version. Return None if
+    the executor would get no calls of that version in any case."""
+
+    right = Right(also=(EXECUTOR,), is_routine=True)
+    reads = True
+    executor: Text  #: its uid
+    app: Text  #: with its project
+    version: Text
+    module: Text  #: if the deploy has not checked this module, the trial loads all that it has checked
+    fence: Count = 0  #: a lease of the executor that needs the version, if there is one
 
 
 class JoinGang(Request[tuple[str, int] | None], frozen=True):

@@ -227,7 +227,8 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
         elif call.cleanup_from and lease.prefetched and not call.attempt:  # there is nothing to clean up
             call = replace(call, stop=call.stop or Outcome(Code.CANCELED))
     else:
-        if outcome.code is Code.GIVEN_BACK and options_of(state, call).at_most_once:
+        is_unloaded = outcome.caused_by is Code.NOT_STARTED  # a slow import in a shared process looks like a start
+        if outcome.code is Code.GIVEN_BACK and not is_unloaded and options_of(state, call).at_most_once:
             outcome = Outcome(Code.STOPPED)  # its start was reported
         if lease.prefetched and call.attempt == 1:
             began_at_ms = state.clock.wall_ms - report.run_us // 1_000

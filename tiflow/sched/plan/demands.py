@@ -47,6 +47,10 @@ class Conditions(Struct, frozen=True):
     has_worker: Callable[[Call], bool] = lambda call: False
     #: returns whether a call only imports a new version of an app, which must be possible in a paused cluster
     checks_deploy: Callable[[Call], bool] = lambda call: False
+    #: By executor, the deployed versions that it cannot load, each with its error. Executors without any are missing.
+    load_failures: Mapping[str, Mapping[tuple[str, str], str]] = {}
+    #: Returns the app and the version whose environment a call needs. The version is "" for the check of a deploy.
+    release_of: Callable[[Call], tuple[str, str] | None] = lambda call: None
     warmth: dict[Bucket, Warmth] = {}  #: only the planner changes it
     #: Returns whether the log entry that is being made has taken too long, because the leader is short of CPU. Each
     #: loop that adds to the entry then ends, once it has had ROUNDS_MIN rounds.

@@ -85,6 +85,10 @@ def mismatch(state: State, conditions: Conditions, executor: Executor, demand: D
         return Obstacle(Reason.OFFLINE)
     if executor.name in state.drains:
         return Obstacle(Reason.DRAINED)
+    if executor.uid in conditions.load_failures:
+        release, errors = conditions.release_of(demand.call), conditions.load_failures[executor.uid]
+        if release in errors:
+            return Obstacle(Reason.NOT_LOADED, (*release, executor.name, errors[release]))
     options = demand.options
     if not options.selectors and not options.resources and executor.dedication is None:
         return None
@@ -195,9 +199,10 @@ def shunned_executors(state: State, conditions: Conditions, demand: Demand) -> C
     calls down again.
     """
     full = conditions.full.get(demand.sched_class.project, ())  # these are never used
-    if not demand.sched_class.avoided and not state.faults and not conditions.refusing:
+    if not (demand.sched_class.avoided or state.faults or conditions.refusing or conditions.load_failures):
         return full
-    shunned = {*full, *demand.sched_class.avoided, *conditions.refusing.get(demand.sched_class.function, ())}
+    refusing = conditions.refusing.get(demand.sched_class.function) or _unfit_for_check(conditions, demand.call)
+    shunned = {*full, *demand.sched_class.avoided, *refusing}
     for faults in state.faults.values():
         if faults.excluded_until_ms and faults.name in state.index.executors:
             shunned.add(state.index.executors[faults.name])
@@ -206,3 +211,11 @@ def shunned_executors(state: State, conditions: Conditions, demand: Demand) -> C
     if not shunned or not could_ever_fit(state, conditions, demand, shunned):
         return full
     return shunned
+
+
+def _unfit_for_check(conditions: Conditions, call: Call) -> list[str]:
+    """If a call checks a deploy, return the executors that cannot load some version of its app."""
+    release = conditions.release_of(call) if conditions.load_failures else None
+    if release is None or release[1]:
+        return []
+    return [uid for uid, errors in conditions.load_failures.items() if any(app == release[0] for app, _ in errors)]

@@ -31,6 +31,7 @@ class Reason(Enum):
     # These reasons hold on an executor even if it is idle.
     OFFLINE = auto()
     DRAINED = auto()
+    NOT_LOADED = auto()  #: the app and the version that the executor cannot load, its name, and its error
     SELECTOR = auto()  #: the selector
     CAPACITY = auto()  #: the name of the resource
     DEDICATED_PROJECTS = auto()  #: the executor is dedicated to other projects

@@ -28,6 +28,7 @@ from tiflow.spec.rules import Length, OneOf
 
 #: The stored name of the function that checks a new version. Its code is in `tiflow.exec.worker.discovery`.
 DESCRIBE_APP = "tiflow.python.discovery:describe_app"
+TRY_VERSION = "tiflow.builtin:try_version"  #: the function of a trial; see `tiflow.exec.run.version_trials`
 OUTBOX_SWEEP = "._sweep"  #: follows the path of an outbox in the target of its scheduled task
 APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of this app by name
 #: These variables tell the tasks of an app what the decorators in its code do not say: `defaults` as JSON, and the
@@ -230,13 +231,28 @@ def deployed_work(spec: JobSpec) -> Python | None:
     return None
 
 
+def is_check(task: TaskSpec) -> bool:
+    """Whether a task spec checks a new version of an app."""
+    return type(task.work) is Python and task.work.function == DESCRIBE_APP
+
+
+def app_of_code(task: TaskSpec, project: str) -> str:
+    """Return the key of the app whose code a task spec runs or checks; "" if there is none."""
+    work = task.work
+    if not (type(work) is Python and work.program.is_deployed):
+        return ""
+    # The variable comes last, because a caller can set it to anything.
+    app = sharing_app(task) or work.deployed.partition("/")[0] or task.env.get(APP_VARIABLE, "")
+    return names.key_of(project, app) if is_app_name(app) else ""
+
+
 def app_of(task: TaskSpec, project: str) -> str:
     """Return the key of the app whose work a task spec does; "" if there is none.
 
     The checks of a deploy and of an upgrade do not count, because they must also run while the app is paused.
     """
-    is_check = isinstance(task.work, Python) and (task.work.function == DESCRIBE_APP or task.work.checks is not None)
-    if is_check or APP_VARIABLE not in task.env:
+    checks_upgrade = isinstance(task.work, Python) and task.work.checks is not None
+    if is_check(task) or checks_upgrade or APP_VARIABLE not in task.env:
         return ""
     return names.key_of(project, task.env[APP_VARIABLE])
 

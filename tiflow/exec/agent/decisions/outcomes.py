@@ -110,6 +110,14 @@ class Outcomes:
         self._reporting.ended(batch, end)
         batch.advance(1, end.run_us, now)
 
+    def not_loaded(self, batch: Batch) -> bool:
+        """Take the rest of the batch back, if the machine may be to blame. That includes an import that hangs."""
+        is_stopped = bool(batch.reason) and batch.timeout is None
+        if is_stopped or batch.next >= batch.stop or not self._leases.await_trial(batch.lease):
+            return False
+        self._requeue.put_back(batch, batch.next)
+        return True
+
     # ---- the slot becomes free
 
     def batch_ended(self, batch: Batch) -> None:

@@ -47,7 +47,8 @@ class SharedOutcomes:
         self._slots.remove_process(process)
         actions: list[Action] = []
         for call in process.calls.values():
-            end = call.failure or CallEnd(call.id, None, int((now - call.since) * 1e6))
+            run_us = int((now - call.since) * 1e6)
+            end = call.failure or CallEnd(call.id, None, run_us, is_unloaded=not death.has_loaded)
             actions += self._end(process, call, end, process.verdict_after(death, call))
         return actions
 
@@ -59,7 +60,9 @@ class SharedOutcomes:
             return []
         actions: list[Action] = []
         used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
-        if verdict is not None:
+        if end.is_unloaded and call.reason in ("", "timeout") and self._leases.await_trial(batch.lease):
+            self._requeue.put_back(batch, call.index)
+        elif verdict is not None:
             forced = TaskEnd(verdict.kind, end.run_us, used, verdict.error, verdict.exit_code)
             if verdict.kind == "canceled" and end.stopped:  # its cleanup may have failed
                 forced.error, forced.exception = end.error, end.exception

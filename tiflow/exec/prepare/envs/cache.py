@@ -101,7 +101,8 @@ class Environments:
         return self._use(_key(prepared)) == prepared.variables["VIRTUAL_ENV"]
 
     def _remember(self, key: tuple[str, int, int], outcome: Exception | None) -> None:
-        if key not in self._outcomes:
+        _, job_uid, _ = key
+        if job_uid and key not in self._outcomes:  # warm-ups and trials have no job, and must look again
             self._outcomes[key] = outcome
             asyncio.get_running_loop().call_later(REMEMBERED_S, self._outcomes.pop, key)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, Unauthenticated
 from tiflow.exec.worker.loading.modules import Modules, shadowed
 from tiflow.exec.worker.loading.pages import MemoryPages
 from tiflow.exec.worker.protocol.messages import Batch
@@ -22,7 +22,7 @@ from tiflow.python.pickling import packing
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
-from tiflow.spec.deployed.apps import DESCRIBE_APP, MIDDLEWARE_VARIABLE, MODULES_VARIABLE
+from tiflow.spec.deployed.apps import DESCRIBE_APP, MIDDLEWARE_VARIABLE, MODULES_VARIABLE, TRY_VERSION
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import WEBHOOK, Blob, Python, TaskSpec
 
@@ -32,7 +32,11 @@ if TYPE_CHECKING:
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
 #: where the functions with a stored name are
-_BUILT_IN = {DESCRIBE_APP: "tiflow.exec.worker.discovery:describe_app", WEBHOOK: "tiflow.exec.worker.webhook:post"}
+_BUILT_IN = {
+    DESCRIBE_APP: "tiflow.exec.worker.discovery:describe_app",
+    TRY_VERSION: "builtins:bool",  # only the loading matters
+    WEBHOOK: "tiflow.exec.worker.webhook:post",
+}
 PAUSED = (
     "tiflow: the asyncio tasks that setup has started run only during async calls, and pause during this call; "
     "if this call needs them, make its function async, or do their work in a thread\n"
@@ -67,6 +71,7 @@ class Functions:
         self._has_shared_copy = has_shared_copy
         self.is_reusable = True  #: False: a new process must run the remaining tasks
         self.modules: Modules | None = None  #: created for the first task
+        self._is_set_up = False
         self._spec: TaskSpec | None = None  #: the template for which `modules` were checked
         self._checked_for = 0, ""  #: the job uid and `Python.runs_as` for which `modules` were checked
         self._workflow_uid = 0  #: the job of the last replay or step
@@ -126,7 +131,18 @@ class Functions:
         for name in batch.spec.env.get(MIDDLEWARE_VARIABLE, "").split():
             with importing():
                 importlib.import_module(name)
-        self.is_reusable = True
+        self.is_reusable = self._is_set_up = True
+
+    def lacks_deployed_code(self, batch: Batch, error: BaseException) -> bool:
+        """After `find` has failed, return whether it did so before the deployed code of the task was loaded."""
+        work = batch.spec.work
+        assert type(work) is Python
+        # A trial has no token, so code that calls the cluster while it is loaded must not count as broken.
+        lacks_token = isinstance(error, Unauthenticated) or isinstance(error.__context__, Unauthenticated)
+        if lacks_token or not work.program.is_deployed:
+            return False
+        module, _, _ = _BUILT_IN.get(work.function, work.function).partition(":")
+        return not self._is_set_up or module not in sys.modules
 
     def preload(self, batch: Batch) -> None:
         """Load the function of a batch and the other modules of its app, in a fork server. Raises any exception."""
@@ -336,7 +352,7 @@ def warm_up(example: Batch) -> None:
 def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], batch: Batch) -> bytes:
     """Call the function and encode its return value; see `calls.encode`. Raises CallFailed, too."""
     function = undecorated(function)
-    if middleware.installed and getattr(batch.spec.work, "function", "") != DESCRIBE_APP:
+    if middleware.installed and getattr(batch.spec.work, "function", "") not in (DESCRIBE_APP, TRY_VERSION):
         function = middleware.surrounded(function)
     return encode_result(run(function, *args, **kwargs), batch)
 

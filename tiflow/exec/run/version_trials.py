@@ -1,0 +1,206 @@
+"""Finds out whether this machine or a call is to blame when the call's code does not load.
+
+A deployed version has been loaded once, by the check of its deploy. So when a call fails before its function has
+begun, the agent lets the call wait, and a *trial* loads the version in a process of its own, without the call's
+options and arguments. If the trial succeeds, the call starts again, and soon fails by its own fault. If the trial
+fails too, the call is given back, and the leader sends no calls of that version until a later trial succeeds.
+
+A trial takes no slot and has no lease. Its output goes to the executor's log of workers. See decision 144.
+"""
+
+import asyncio
+import itertools
+import os
+import socket
+from contextlib import suppress
+
+import structlog
+
+from tiflow.daemon.eventloop import next_round
+from tiflow.errors import InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.exec.agent.actions import Action, Assignment, DeployedCode, Perform, Run
+from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.linux.procs import now
+from tiflow.exec.prepare.pipeline import Preparer
+from tiflow.exec.reports import convert
+from tiflow.exec.run.driver import batch_variables
+from tiflow.exec.run.worker_pool import WorkerPool
+from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.supervisor.protocol import ChildEnded, StartFailed, StartWorker
+from tiflow.exec.worker.protocol.memory import DamagedMemory
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.executors import GetTrial
+from tiflow.spec.failures import cut
+
+PAUSE_S_MIN, PAUSE_S_MAX = 2.0, 60.0  #: between the trials of a version; the pause doubles each time
+CHECK_S = 0.05  #: how often a trial looks at its process
+
+log = structlog.get_logger()
+
+
+class _TrialProcess(WorkerProcess):
+    """A worker process that belongs to no job."""
+
+    death = ""  #: how the process has ended; "" while it lives
+
+    def position(self) -> None:
+        return None
+
+    async def wait(self, for_s: float, *, until_exit: bool = False) -> None:
+        """Wait until the process has finished its batch, or has exited."""
+        until_s = now() + for_s
+        while not self.death and (until_exit or not self.done) and now() < until_s:
+            await next_round(CHECK_S)
+
+    def failure(self) -> str:
+        """Return why the process has not loaded its code; "" if it has."""
+        if self.death:
+            self.note_exit()
+        if not self.memory.look_for_ends():
+            return self.death or f"its imports have not ended within {LOAD_S_MAX:g} s"
+        try:
+            (end,) = self.memory.take_ends(1, is_durable=True)
+        except DamagedMemory as error:
+            return f"its imports have overwritten the worker's memory: {error}"
+        self.write("stderr", end.trace.encode())
+        return end.error if end.is_unloaded else ""
+
+
+class VersionTrials:
+    def __init__(self, context: ExecutorContext, preparer: Preparer, workers: WorkerPool, perform: Perform) -> None:
+        self.is_unreported = False  #: whether the leader must learn of `_errors` before it receives any report
+        self.in_use: dict[DeployedCode, Assignment] = {}  #: the trials whose files must stay
+        self._processes: dict[str, _TrialProcess] = {}  #: by token
+        self._context = context
+        self._preparer = preparer
+        self._workers = workers
+        self._perform = perform
+        self._errors: dict[DeployedCode, str] = {}  #: of the code whose newest trial has failed
+        self._waiting: dict[DeployedCode, list[int]] = {}  #: the fences of the leases that wait for a first trial
+        self._numbers = itertools.count(1)
+
+    def begin(self, assignment: Assignment) -> list[Action]:
+        """Decide about a lease whose code has not loaded, now or after a trial."""
+        code = assignment.deployed_code
+        assert code is not None
+        if any(code.release == failed.release for failed in self._errors):
+            return self._context.agent.version_tried(assignment.fence, now(), has_loaded=False)
+        if code not in self._waiting:
+            self._waiting[code] = []
+            self._context.tasks.spawn(self._try_until_loaded(code, assignment.fence))
+        self._waiting[code].append(assignment.fence)
+        return []
+
+    def take_report(self) -> pb.LoadFailures:
+        """Return the value of `Heartbeat.load_failures`."""
+        self.is_unreported = False
+        report = pb.LoadFailures()
+        for code, error in self._errors.items():
+            report.versions.add(app=code.app, version=code.version, error=error)
+        return report
+
+    async def _try_until_loaded(self, code: DeployedCode, fence: int) -> None:
+        error = await self._try(code, fence)
+        self._note(code, error)
+        for waiting in self._waiting.pop(code):
+            self._settle(waiting, has_loaded=not error)
+        pause_s = PAUSE_S_MIN
+        while error:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+            error = await self._try(code, 0)
+            self._note(code, error)
+
+    def _note(self, code: DeployedCode, error: str) -> None:
+        if error == self._errors.get(code, ""):
+            return
+        if error:
+            log.error("version_not_loaded", app=code.app, version=code.version, reason=error)
+            self._errors[code] = error
+            self._workers.end_version(code)
+        else:
+            log.info("version_accepted_again", app=code.app, version=code.version)
+            del self._errors[code]
+        self.is_unreported = True
+        self._perform(())
+
+    def _settle(self, fence: int, *, has_loaded: bool) -> None:
+        agent = self._context.agent
+        self._perform(agent.version_tried(fence, now(), has_loaded=has_loaded))
+        lease = agent.leases.by_fence.get(fence)
+        if lease is not None and not lease.assignment.is_ready:
+            self._preparer.begin(lease.assignment)
+
+    # ---- one trial
+
+    async def _try(self, code: DeployedCode, fence: int) -> str:
+        """Return why the code cannot be loaded; "" if it can, or if the leader has no use for a trial."""
+        while True:
+            try:
+                return cut(await self._prepare_and_load(code, fence))
+            except (Unavailable, OutcomeUnknown):  # an outage says nothing about this machine
+                await asyncio.sleep(PAUSE_S_MIN)
+            except TiflowError as error:
+                log.warning("version_not_tried", app=code.app, version=code.version, reason=str(error))
+                return ""
+            except OSError as error:
+                return cut(str(error))
+            finally:
+                self.in_use.pop(code, None)
+
+    async def _prepare_and_load(self, code: DeployedCode, fence: int) -> str:
+        request = GetTrial(self._context.uid, code.app, code.version, code.module, fence)
+        encoded = await self._context.masters.call(request)
+        if encoded is None:
+            return ""
+        try:
+            assignment = convert.assignment(pb.Assignment.FromString(encoded), self._context.config.secrets.files)
+        except InvalidArgument as refusal:
+            return str(refusal)
+        self.in_use[code] = assignment
+        assignment, error = await self._preparer.run_steps(assignment)
+        if error is not None:
+            return str(error) or type(error).__name__
+        await self._context.supervisor.wait_for_lease()
+        process = self._start(assignment)
+        try:
+            await process.wait(LOAD_S_MAX)
+            if process.death and now() >= self._context.agent.executor_lease.until:
+                raise Unavailable("the executor's lease has ended")
+            failure = process.failure()
+            with suppress(OSError):  # it has died
+                process.sock.shutdown(socket.SHUT_WR)
+            await process.wait(process.grace_s, until_exit=True)
+            return failure
+        finally:
+            del self._processes[process.token]
+            self._context.supervisor.release_child(process.token)
+            process.close(may_run=True)
+
+    def _start(self, assignment: Assignment) -> _TrialProcess:
+        context, workers = self._context, self._workers
+        token = f"t{next(self._numbers)}"
+        sandbox = context.sandboxes.take(token)
+        sandbox.gid = assignment.gid
+        process = self._processes[token] = _TrialProcess(
+            context, token, lambda _: None, workers.step_calls, workers.start_ups, self._perform, sandbox
+        )
+        order = StartWorker(token, sandbox.spec, assignment.container, assignment.spec.ulimits)
+        context.supervisor.start_worker(order, process.child_fds)
+        for fd in process.child_fds:
+            os.close(fd)
+        run = Run(0, 1, assignment, assignment.start, assignment.stop, ())
+        process.start(run, batch_variables(context, run, assignment.spec.env))
+        return process
+
+    def child_ended(self, end: ChildEnded) -> None:
+        process = self._processes.get(end.token)
+        if process is None:
+            return
+        cause = end.error if isinstance(end, StartFailed) else end.describe()
+        process.death = f"its worker has ended during the imports ({cause})"
+
+    def note_all_killed(self) -> None:
+        for process in self._processes.values():
+            process.death = "its worker was killed"
