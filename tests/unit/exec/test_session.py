@@ -20,6 +20,7 @@ from tiflow.exec.net.pace import Pace
 from tiflow.exec.net.session import BUSY_FLUSH_S, COMMANDS_FLUSH_S, LeaderSession
 from tiflow.exec.net.stream import connect
 from tiflow.exec.run.step_calls import StepCalls
+from tiflow.exec.run.version_trials import VersionTrials
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.server import Connections
 
@@ -33,6 +34,7 @@ def idle_runner() -> Any:
         preparer=SimpleNamespace(activities=dict, blobs=Mock()),
         start_gate=SimpleNamespace(activities=dict),
         ready_apps=Mock(take_report=list),
+        trials=VersionTrials(Mock(), Mock(), Mock(), Mock()),
         perform=lambda _: None,
         sandboxes=list,
         on_change=None,

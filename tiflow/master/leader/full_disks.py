@@ -48,10 +48,10 @@ class Refusals:
         refused = self._refused.setdefault(job.uid, {})
         refused[lease.seat.executor] = now_s
 
-        packages = payloads.task_spec_of(state, call).packages
-        is_built = packages is not None and not packages.prebuilt
-        if is_built and len(refused) >= CHECK_BUILDS_MAX and self._conditions.checks_deploy(call):
-            return False
+        if len(refused) >= CHECK_BUILDS_MAX and self._conditions.checks_deploy(call):
+            packages = payloads.task_spec_of(state, call).packages
+            if packages is not None and not packages.prebuilt:
+                return False
         template = template_of(state, call) or Template(call.request.function)
         demand = Demand(sched_class_of(call), call, template, options_of(state, call))
         for uid in state.index.executors.values():

@@ -87,7 +87,7 @@ def mismatch(state: State, conditions: Conditions, executor: Executor, demand: D
         return Obstacle(Reason.DRAINED)
     if executor.uid in conditions.load_failures:
         release, errors = conditions.release_of(demand.call), conditions.load_failures[executor.uid]
-        if release in errors:
+        if release is not None and release in errors:
             return Obstacle(Reason.NOT_LOADED, (*release, executor.name, errors[release]))
     options = demand.options
     if not options.selectors and not options.resources and executor.dedication is None:
