@@ -45,6 +45,12 @@ def refusals(app: Any, settings: CelerySettings) -> Iterator[str]:
         yield no_backend.REFUSAL
     elif isinstance(app.backend, RPCBackend):
         yield "result_backend = rpc:// needs a broker's queues; use Redis, a database or no result backend"
+    if conf.task_always_eager:
+        yield (
+            f"task_always_eager = {conf.task_always_eager!r} on the executors would run all retries at once, and "
+            "ignore every countdown; turn it off in your settings, or set the variable that they read with env in "
+            "[tool.tiflow]"
+        )
     if conf.task_protocol != 2:
         yield f"task_protocol = {conf.task_protocol} is not supported; remove this setting"
     if conf.broker_transport or not str(conf.broker_write_url).startswith("tiflow://"):
@@ -86,8 +92,6 @@ def warnings(app: Any, settings: CelerySettings, catalog: Catalog) -> Iterator[s
             "task_acks_late = True: a restart of an executor stops these tasks after its drain-timeout, and Airflow "
             "does not run them again; set task_acks_late = False in the section [celery] of Airflow's settings"
         )
-    if app.conf.task_always_eager:
-        yield "task_always_eager is set on the executors, so the tasks that a task sends run in its own process"
     yield from _queue_warnings(app, catalog)
     yield from _pool_warnings(app, settings)
     yield from _worker_warnings(app)

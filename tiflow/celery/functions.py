@@ -103,6 +103,6 @@ if CELERY_VARIABLE in os.environ:
     deploy_checks.check_version()
     middleware.installing_modules[__name__] = None  # native tasks need the application too, to send Celery tasks
     _settings = json.decode(os.environ[CELERY_VARIABLE], type=CelerySettings)
-    _worker = CeleryWorker(os.environ[APP_VARIABLE], _settings.target)
+    _worker = CeleryWorker(os.environ[APP_VARIABLE], _settings)
     waits.install(_worker.url)
     _define_all()

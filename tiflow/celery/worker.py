@@ -17,7 +17,7 @@ from typing import Any
 
 from celery import signals
 from celery.app import trace
-from celery.app.utils import find_app
+from celery.app.utils import Settings, find_app
 from celery.exceptions import Retry
 from celery.result import denied_join_result
 from celery.utils.log import LoggingProxy, get_logger
@@ -25,6 +25,7 @@ from celery.utils.log import LoggingProxy, get_logger
 from tiflow.celery import threads
 from tiflow.celery.bootsteps import Bootsteps
 from tiflow.celery.broker import Broker, broker_for
+from tiflow.client.apps.celery_settings import BROKER_VARIABLE, CelerySettings
 from tiflow.errors import TaskStopped
 from tiflow.python import middleware, running
 from tiflow.sdk.current import stop_reason
@@ -35,12 +36,14 @@ class CeleryWorker:
 
     pool_cls = "prefork"  #: Celery's support for Django reads this
 
-    def __init__(self, app_name: str, target: str) -> None:
+    def __init__(self, app_name: str, settings: CelerySettings) -> None:
         """Do what the main process of a Celery worker does. Worker processes are usually forked afterwards."""
         self.app_name = app_name
         self.url = f"tiflow://{app_name}"
         self.hostname = f"celery@{socket.gethostname()}"
-        self.app = app = find_app(target)
+        if settings.has_default_broker:
+            _keep_own_brokers(self.url)
+        self.app = app = find_app(settings.target)
         self._initialized_pid = 0
         self._ready_pid = 0
         self._preparing = threading.Lock()  #: with `calls_per_worker`, many tasks begin at once
@@ -125,6 +128,21 @@ class CeleryWorker:
                 task.__trace__ = trace.build_tracer(name, task, self.app.loader, self.hostname, app=self.app)
                 self._traced.add(name)
         return task
+
+
+def _keep_own_brokers(default_url: str) -> None:
+    """Let the `broker_url` of each Celery instance take precedence over the variable that the deploy has set.
+
+    Celery prefers the variable, so a second instance would send the messages for another system to this app.
+    """
+    original = Settings.broker_url.fget
+
+    def broker_url(conf: Any) -> Any:
+        if os.environ.get(BROKER_VARIABLE) == default_url:
+            return conf.first("broker_url", "broker_host") or default_url
+        return original(conf)
+
+    Settings.broker_url = property(broker_url)
 
 
 def _send_before_task(signal: Any, sender: object) -> None:

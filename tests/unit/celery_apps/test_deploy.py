@@ -64,6 +64,7 @@ def test_invalid_settings(table, error):
     [
         ({"result_backend": "rpc://"}, "rpc://"),
         ({"result_backend": "tiflow://shop"}, "set result_backend to its old URL"),
+        ({"task_always_eager": True}, "task_always_eager = True on the executors"),
         ({"task_protocol": 1}, "task_protocol"),
         ({"broker_transport": "redis"}, "another broker"),
         ({"task_annotations": {"f": {"Strategy": "batches:strategy"}}}, "base class for f"),

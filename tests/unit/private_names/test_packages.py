@@ -227,6 +227,23 @@ def test_the_members_of_a_celery_group_are_sent_together_before_it_returns(run_s
     assert output.split() == ["3", "3"]
 
 
+def test_the_default_broker_variable_overrides_no_celery_instance(run_script):
+    output = run_script("""
+        import os
+        from celery import Celery
+        from tiflow.celery.worker import CeleryWorker
+        from tiflow.client.apps.celery_settings import CelerySettings
+
+        os.environ["CELERY_BROKER_URL"] = "tiflow://shop"
+        app, partner, plain = Celery(), Celery(broker="amqp://partner"), Celery()
+        for has_default_broker in False, True:
+            CeleryWorker("shop", CelerySettings("__main__:app", has_default_broker=has_default_broker))
+            print(partner.conf.broker_write_url, plain.conf.broker_write_url)
+    """)
+
+    assert output.split() == ["tiflow://shop", "tiflow://shop", "amqp://partner", "tiflow://shop"]
+
+
 def test_a_channel_of_kombu_counts_its_queue_with_size():
     from kombu import Connection
 
@@ -241,6 +258,7 @@ def test_a_message_from_our_transport_runs_through_the_tracer_of_celery(run_scri
         from celery import Celery
         from tiflow.celery import attempts, sending, transport
         from tiflow.celery.worker import CeleryWorker
+        from tiflow.client.apps.celery_settings import CelerySettings
 
         app = Celery()
 
@@ -248,7 +266,7 @@ def test_a_message_from_our_transport_runs_through_the_tracer_of_celery(run_scri
         def divide(dividend, divisor):
             return dividend / divisor
 
-        worker = CeleryWorker("shop", "__main__:app")
+        worker = CeleryWorker("shop", CelerySettings("__main__:app"))
         for divisor in 2, 0:
             with patch.object(transport, "broker_for"), patch.object(sending, "publish") as publish:
                 divide.delay(6, divisor)

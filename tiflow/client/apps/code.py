@@ -10,7 +10,7 @@ from itertools import chain
 from msgspec import json
 from msgspec.structs import replace
 
-from tiflow.client.apps.celery_settings import CELERY_VARIABLE
+from tiflow.client.apps.celery_settings import BROKER_VARIABLE, CELERY_VARIABLE
 from tiflow.client.apps.files import explaining_errors
 from tiflow.client.apps.settings import MODULES_MAX, AppSettings
 from tiflow.client.apps.workspace_members import copied_members
@@ -74,7 +74,10 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     if settings.defaults:
         env[DEFAULTS_VARIABLE] = _as_variable(settings.defaults)
     if settings.celery is not None:
-        env[CELERY_VARIABLE] = _as_variable(settings.celery)
+        has_default_broker = not _sets_variable(settings, BROKER_VARIABLE)
+        if has_default_broker:  # without a broker, the settings of many applications run tasks eagerly
+            env[BROKER_VARIABLE] = f"tiflow://{settings.name}"
+        env[CELERY_VARIABLE] = _as_variable(replace(settings.celery, has_default_broker=has_default_broker))
     if settings.always_forks:
         env[ALWAYS_FORK_VARIABLE] = "1"
     if settings.fork is not False:
@@ -97,6 +100,11 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     task = replace(task, attachments=(*task.attachments, *packer.attachments))
     content = json.encode([settings.modules, task], order="deterministic")
     return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task)
+
+
+def _sets_variable(settings: AppSettings, name: str) -> bool:
+    tables = settings.options, settings.defaults
+    return any(name in (table.get(key) or {}) for table in tables for key in ("env", "secrets"))
 
 
 def _as_variable(value: object) -> str:

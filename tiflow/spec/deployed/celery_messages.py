@@ -200,4 +200,8 @@ def _names_its_signatures(signature: dict[str, Any]) -> bool:
 
 
 def _refusal(what: str, remedy: str) -> PermissionDenied:
-    return PermissionDenied(f"message: has {what}, but this sender may send only plain JSON; {remedy}")
+    return PermissionDenied(
+        f"message: has {what}, but the role caller and an outbox that is data only may send only plain JSON; "
+        f"{remedy}. To send other messages, such as signed pickles, use the role submitter, and an outbox that is "
+        "not data only"
+    )
