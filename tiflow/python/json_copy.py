@@ -49,7 +49,7 @@ def of_pickled(value: object, pickle_bytes: int) -> bytes:
 
 def with_named_floats(value: object) -> Any:
     """Return a plain value with strings in place of NaN and infinities, which JSON encoders would write as null."""
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return [with_named_floats(part) for part in value]
     if isinstance(value, dict):
         return {key: with_named_floats(part) for key, part in value.items()}

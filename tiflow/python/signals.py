@@ -12,8 +12,9 @@ from weakref import WeakSet
 from msgspec import json
 
 from tiflow.errors import InvalidArgument
+from tiflow.python import running
 from tiflow.python.encoding import NoJson
-from tiflow.spec.model import INLINE_BYTES_MAX
+from tiflow.spec.model import INLINE_BYTES_MAX, RULES_0_4, Python
 from tiflow.spec.steps import check_name
 
 T = TypeVar("T")
@@ -73,7 +74,25 @@ class Signal(Generic[T]):
         converted = signatures.value_from_json(f"signal {self.name}", self._type, text)
         if value not in (converted, json.decode(text)):  # for example, the JSON of a model may hide its secrets
             raise InvalidArgument(f"{wanted}, and a conversion would change this value; pass that type, or JSON data")
+        if _has_same_types(value, converted) and not _follows_old_rules():
+            return value  # JSON has lost what `==` ignores, such as the unset fields of the models in a list
         return converted
+
+
+def _has_same_types(value: Any, converted: Any) -> bool:
+    if type(value) is not type(converted):
+        return False
+    if isinstance(value, dict):
+        value, converted = list(value.items()), list(converted.items())
+    if isinstance(value, list | tuple | set | frozenset):
+        return len(value) == len(converted) and all(map(_has_same_types, value, converted))
+    return True
+
+
+def _follows_old_rules() -> bool:
+    """A run that began with an older release may have passed the converted value to a step."""
+    spec = running.own_task_spec()
+    return spec is not None and isinstance(spec.work, Python) and spec.work.rules < RULES_0_4
 
 
 def load_data(text: bytes) -> Any:

@@ -216,11 +216,10 @@ class _Hints:
             return Hint(_SCALAR_KINDS[kind])
         name = f"{kind.__module__}:{kind.__qualname__}"
         if issubclass(kind, Enum):
-            members = {json.dumps(one.value, default=str): one for one in kind}
-            self._constructors[name] = members.__getitem__
-            return Hint("choice", name, choices=tuple(members))
+            self._constructors[name] = constructor_of(kind)
+            return Hint("choice", name, choices=tuple(_members_of(kind)))
         if hasattr(kind, "model_validate_json"):
-            self._constructors[name] = partial(pydantic_model, kind)
+            self._constructors[name] = constructor_of(kind)
             return Hint("model", name)
         if name in self.records:
             return Hint("record", name)
@@ -228,7 +227,7 @@ class _Hints:
         if fields is None:
             return Hint("unsupported", name)
         self.records[name] = ()  # a field may refer to its own class
-        self._constructors[name] = lambda values: kind(**values)
+        self._constructors[name] = constructor_of(kind)
         outer, self._expanding = self._expanding, []
         self.records[name] = tuple(
             RecordField(field, self.of(annotation, _namespace_of(kind, field)), is_required)
@@ -258,6 +257,19 @@ class _SignalHints(_Hints):
         if _is_read_alike(_Hints({}).of(annotation, {})):
             return self.of(annotation, {})
         return Hint()
+
+
+def constructor_of(kind: type) -> Callable[[Any], Any]:
+    """Return the entry of `json_arguments.Constructors` for an enum, a pydantic model or a record."""
+    if issubclass(kind, Enum):
+        return _members_of(kind).__getitem__
+    if hasattr(kind, "model_validate_json"):
+        return partial(_pydantic_model, kind)
+    return lambda values: kind(**values)
+
+
+def _members_of(kind: type[Enum]) -> dict[str, Enum]:
+    return {json.dumps(one.value, default=str): one for one in kind}
 
 
 def _is_read_alike(hint: Hint) -> bool:
@@ -334,7 +346,7 @@ def _namespace_of(kind: type, field: str) -> dict[str, Any]:
     return getattr(sys.modules.get(owner.__module__), "__dict__", {})
 
 
-def pydantic_model(kind: Any, value: Any) -> Any:
+def _pydantic_model(kind: Any, value: Any) -> Any:
     """Pydantic ignores unknown fields by default, which would silently drop them. They are refused, unless the model
     that gets them sets `extra` itself."""
     if "extra" not in signature_of(kind.model_validate_json).parameters:

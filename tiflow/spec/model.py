@@ -177,7 +177,8 @@ class CheckedRun(Record, frozen=True):
 
 RULES_0_1 = 1  #: see `Python.rules`
 RULES_0_2 = 2  #: the `unique` keys of decorators have placeholders, and steps must not lose `inputs` or `outputs`
-CURRENT_RULES = RULES_0_2
+RULES_0_4 = 3  #: the models within the value of a typed signal keep their unset fields
+CURRENT_RULES = RULES_0_4
 
 
 #: "never" is `fork = false`. Only executors of release 0.2 tell the other two apart, of which "shared" is

@@ -80,9 +80,12 @@ def test_a_web_server_starts_tasks_of_django_celery_and_tiflow(site: Site):
     assert answers["direct"] == f"({ORDER}, {DAY!r})"
     assert site.client.job(answers["through_outbox"]).result() == f"({ORDER}, Decimal('1.10'))"
     assert site.client.job(answers["django_task"]).result() == 42
-    assert "args[1]: the type set cannot be sent as data" in answers["not_data"]
+    assert "the type set can be sent as data only if a type hint names it" in answers["not_data"]
     assert "site_tasks:Order can be sent as data only if a type hint names it" in answers["not_annotated"]
     assert 'set task_serializer = "json"' in answers["celery_pickle"]
+    assert "such as signed pickles, use the role submitter" in answers["celery_pickle"]
+    for page in "partial_update", "partial_update_through_outbox":
+        assert site.client.job(answers[page]).result() == ({"name": "Ada"}, "chosen by the sender", (1, 2))
     assert site.noted("canvas") == "[3, [7], 5]"
     assert site.noted("outbox") == repr(DAY)
     (job,) = site.admin.jobs(labels={"celery-queue": "mail"})
@@ -96,7 +99,9 @@ def test_arguments_and_signals_keep_their_types(site: Site):
     assert job.arguments() == ((values,), {})
     assert echo.start(values[-1]).result() == repr(values[-1])
     assert echo.start_map(iter(values)).result() == list(map(repr, values))
-    with pytest.raises(InvalidArgument, match=r"items\[1\]: args\[0\]: the type tuple"):
+    with pytest.raises(InvalidArgument, match=r"items\[1\]: args\[0\]: the type bytearray"):
+        echo.start_map([1, bytearray()])
+    with pytest.raises(InvalidArgument, match="the type tuple can be sent as data only if"):
         echo.start_map([1, (2,)])
 
     mirror = site.client.function("site/mirror").options(unique="types").start(DAY)

@@ -11,7 +11,6 @@ from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from msgspec import msgpack
 from pydantic import BaseModel, Field, SecretStr
 
 from tiflow.client.shipping import data
@@ -100,18 +99,18 @@ def test_a_model_can_have_a_time_whose_offset_never_changes(zone: tzinfo):
 def test_the_unset_fields_of_a_model_stay_unset():
     customer = arrived(Customer(addresses=[Address()]))
 
-    assert customer.model_dump(exclude_unset=True, exclude={"id"}) == {"addresses": [{}]}
+    assert customer.model_dump(exclude_unset=True) == {"addresses": [{}]}
 
 
 @pytest.mark.parametrize(
     ("value", "error"),
     [
-        ([(1, 2)], r"args\[0\]\[0\]: the type tuple"),
-        ({"a": {1}}, r"args\[0\].a: the type set"),
+        ([(1, 2)], r"value\[0\]: the type tuple .* only if a type hint names it"),
+        ({"a": {1}}, "value.a: the type set"),
         ({1: "a"}, "keys of the type int"),
-        (Color.RED, "the type Color"),
-        (IntEnum("Level", "LOW").LOW, "the type Level"),
-        ({StrEnum("Key", "A").A: 1}, "keys of the type Key"),
+        (Color.RED, "Color can be sent as data only if"),
+        (IntEnum("Level", "LOW").LOW, "Level can be sent as data only if"),
+        ({StrEnum("Key", "A").A: 1}, "Key can be sent as data only if"),
         (OrderedDict(), "the type OrderedDict"),
         (bytearray(), "the type bytearray"),
         (Path(), "cannot be sent as data"),
@@ -132,10 +131,8 @@ def test_any_other_value_is_refused(value: object, error: str):
         arrived(value)
 
 
-def test_a_signal_is_readable_and_has_no_pickle_for_an_older_worker():
+def test_a_signal_is_readable():
     encoded = data.signal_as_data(calls.encode([DAY]))
 
     assert calls.decode(encoded) == [DAY]
     assert "2030" in previews.result_text(encoded)
-    with pytest.raises(ValueError, match="Expected `array`"):  # release 0.2 takes each unknown extension for this
-        msgpack.decode(msgpack.decode(encoded).data, type=tuple[bytes, bytes, str, str])

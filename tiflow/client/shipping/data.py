@@ -1,15 +1,18 @@
 """Encodes arguments and signals as data, for senders that may send no pickles. See `json_arguments.Data`.
 
-A value either arrives with the type that it has here, or is refused here.
+A value either arrives unchanged, or is refused here. To make sure of that, the sender decodes any value that
+could change as the worker will, and compares the copy with the original.
 """
 
 import dataclasses
 import json
 import math
-from collections.abc import Mapping, Sequence
-from copy import deepcopy
-from datetime import date, datetime, time, timedelta
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
+from enum import Enum
+from functools import cached_property
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -21,25 +24,28 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import calls
 from tiflow.python.encoding import JSON, json_item, json_text_of, plain_arguments
 from tiflow.python.json_copy import with_named_floats
-from tiflow.python.signatures import pydantic_model
+from tiflow.python.signatures import constructor_of
 from tiflow.rpc.api.arguments import JSON_ARGUMENTS_BYTES_MAX
-from tiflow.spec.deployed.json_arguments import parse_json
+from tiflow.spec.deployed.json_arguments import load_data, parse_json
+from tiflow.spec.deployed.model_fields import can_vary, is_model, json_of, parts_of
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX
 
 _TAGS = {bytes: "$bytes", date: "$date", timedelta: "$timedelta", Decimal: "$decimal", UUID: "$uuid"}
 _REMEDY = (
-    "pass None, a bool, a number, a string, bytes, a date or time, a Decimal, a UUID, a dataclass, a pydantic model, "
-    "or lists and dicts of these"
+    "pass None, a bool, a number, a string, bytes, a date or time, a Decimal, a UUID, an enum, a dataclass, a "
+    "pydantic model, or lists, tuples, sets and dicts of these"
 )
+#: the factories whose value is the same at any time and in any process
+_CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 
 
 def arguments_item(args: Sequence[Any], kwargs: Mapping[str, Any], prefix: str = "") -> msgpack.Ext:
     """Return the item of a call. Raises InvalidArgument, whose message begins with `prefix`."""
-    item = plain_arguments(args, dict(kwargs))  # executors of release 0.2 can run such calls too
+    item = plain_arguments(args, dict(kwargs))
     if item is None:
-        positional = [_tagged(value, f"{prefix}args[{at}]") for at, value in enumerate(args)]
-        named = {key: _tagged(value, f"{prefix}{key}") for key, value in kwargs.items()}
+        positional = [_checked(value, f"{prefix}args[{at}]") for at, value in enumerate(args)]
+        named = {key: _checked(value, f"{prefix}{key}") for key, value in kwargs.items()}
         item = json_item(_text([positional, named, "data"], f"{prefix}arguments"))
     _check_size(f"{prefix}arguments", memoryview(item.data).nbytes)
     if item.code != JSON and has_more_values(bytes(item.data)):
@@ -71,7 +77,7 @@ def _check_size(key: str, size_bytes: int) -> None:
 
 def signal_as_data(encoded: bytes) -> bytes:
     """Convert the value of a signal that this process has pickled. Raises InvalidArgument."""
-    data = msgpack.encode(json_item(_text(_tagged(calls.decode(encoded), "value"), "value")))
+    data = msgpack.encode(json_item(_text(_checked(calls.decode(encoded), "value"), "value")))
     if len(data) > INLINE_BYTES_MAX:
         raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send a URL")
     return data
@@ -93,126 +99,245 @@ def _too_many_values(key: str) -> InvalidArgument:
     return InvalidArgument(f"{key}: can have at most {VALUES_MAX} values as data; store them, and pass their id")
 
 
-def _tagged(value: Any, path: str, depth: int = 0) -> object:
-    """Types must match exactly, because a subclass would arrive as its base class."""
-    kind = type(value)
-    if depth > DEPTH_MAX:
-        raise InvalidArgument(f"{path[:80]}: contains itself, or {TOO_DEEP}")
-    if value is None or kind in (bool, int, str):
-        return value
-    if kind is float:
-        return value if math.isfinite(value) else {"$float": with_named_floats(value)}
-    if kind in _TAGS:
-        return {_TAGS[kind]: to_builtins(value)}
-    if kind in (datetime, time):
-        return _tagged_time(value, path)
-    if kind is list:
-        return [_tagged(part, f"{path}[{at}]", depth + 1) for at, part in enumerate(value)]
-    if kind is dict:
-        entries = _entries(value, path, depth)
-        looks_tagged = len(entries) == 1 and next(iter(entries)).startswith("$")
-        return {"$dict": entries} if looks_tagged else entries
-    if dataclasses.is_dataclass(kind):
-        return {"$dataclass": [_name_of(kind), _dataclass_fields(value, path, depth)]}
-    if hasattr(kind, "model_validate_json"):
-        return {"$model": [_name_of(kind), _model_json(value, path)]}
-    raise InvalidArgument(f"{path}: the type {kind.__qualname__} cannot be sent as data; {_REMEDY}")
-
-
-def _tagged_time(value: datetime | time, path: str) -> object:
-    if isinstance(value, time):
-        if value.tzinfo is not None and value.utcoffset() is None:
-            raise InvalidArgument(f"{path}: a time of day with a named zone cannot be sent as data; pass a datetime")
-        return {"$time": value.isoformat()}
-    if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
-        return {"$zoned": [value.tzinfo.key, value.isoformat()]}
-    return {"$datetime": value.isoformat()}
-
-
-def _entries(value: dict[Any, Any], path: str, depth: int) -> dict[str, object]:
-    for key in value:
-        if type(key) is not str:
-            raise InvalidArgument(
-                f"{path}: a dict with keys of the type {type(key).__qualname__} cannot be sent as data; use strings "
-                "as keys, or a list of pairs"
-            )
-    return {key: _tagged(part, f"{path}.{key[:80]}", depth + 1) for key, part in value.items()}
-
-
-def _name_of(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
-
-
-def _dataclass_fields(value: Any, path: str, depth: int) -> dict[str, object]:
-    fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.init}
-    entries = _entries(fields, path, depth)
+def _checked(value: Any, path: str) -> object:
+    """Return the form of a value in JSON. Raises InvalidArgument unless that form decodes to the same value."""
+    tagger = _Tagger()
+    tagged = tagger.tagged(value, path, 0)
+    if tagger.is_exact:
+        return tagged
+    parsed = parse_json(_text(tagged, path))
     try:
-        copy = type(value)(**deepcopy(fields))  # `__post_init__` may change a list in place
-    except Exception as error:  # whatever the user's class raises
-        raise _changed(value, path, describe(error)) from error
-    if not _is_same(value, copy):
-        raise _changed(value, path, "its constructor changes or omits a field")
-    return entries
-
-
-def _model_json(value: Any, path: str) -> str:
-    try:
-        text: str = value.model_dump_json(by_alias=True, round_trip=True, exclude=_unset(value), warnings=False)
-        copy = pydantic_model(type(value), parse_json(text.encode()))
-    except Exception as error:  # whatever the user's serializers and validators raise
-        raise _changed(value, path, describe(error)) from error
-    if not _is_same(value, copy):
-        raise _changed(value, path, "a field has another type, value or time zone after its JSON is validated")
-    return text
-
-
-def _unset(value: Any) -> dict[Any, Any]:
-    """Return pydantic's `exclude` for the fields that have their constant default, so that they stay unset."""
-    excluded: dict[Any, Any] = {}
-    parts: dict[Any, Any] = {}
-    if hasattr(type(value), "model_validate_json"):
-        parts = vars(value)
-        for name, field in type(value).model_fields.items():
-            is_unset = name not in value.model_fields_set
-            if is_unset and field.default_factory is None and _is_same(parts.get(name), field.default):
-                excluded[name] = True
-    elif isinstance(value, list | tuple):
-        parts = dict(enumerate(value))
-    elif isinstance(value, dict):
-        parts = value
-    within = {key: _unset(part) for key, part in parts.items()}
-    return {key: inner for key, inner in within.items() if inner} | excluded
-
-
-def _is_same(one: Any, other: Any) -> bool:
-    """Unlike `==`, this tells 1 from 1.0 and from True, at any depth."""
-    if one is other:
-        return True
-    if type(one) is not type(other):
-        return False
-    if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(_is_same, one, other))
-    if isinstance(one, dict):
-        return _is_same(list(one.items()), list(other.items()))
-    if dataclasses.is_dataclass(one):
-        names = [field.name for field in dataclasses.fields(one)]
-        return all(_is_same(getattr(one, name, None), getattr(other, name, None)) for name in names)
-    if hasattr(type(one), "model_validate_json"):
-        return _is_same([dict(one), one.__pydantic_private__], [dict(other), other.__pydantic_private__])
-    if isinstance(one, datetime) and _changing_zone(one) != _changing_zone(other):
-        return False
-    return bool(one == other) or (isinstance(one, float) and math.isnan(one) and math.isnan(other))
-
-
-def _changing_zone(value: datetime) -> str | None:
-    """Return the name of a zone whose offset can change. Equal times give different sums in different zones."""
-    if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.utcoffset(None) is None:
-        return value.tzinfo.key
-    return None
+        copy = load_data(parsed, path, tagger.constructors)
+    except InvalidArgument as error:
+        raise _changed(value, path, str(error)) from None
+    difference = _difference(value, copy, path)
+    if difference:
+        raise _changed(value, path, difference)
+    return tagged
 
 
 def _changed(value: object, path: str, reason: str) -> InvalidArgument:
     return InvalidArgument(
-        f"{path}: this {type(value).__qualname__} would not arrive unchanged as data ({reason[:300]}); pass its id "
-        "or its fields instead"
+        f"{path}: this {type(value).__qualname__} would not arrive unchanged as data ({reason[:300]}); pass an id "
+        "or simpler values instead"
     )
+
+
+class _Tagger:
+    """Converts a value to the forms of `json_arguments.Data`, and collects the constructors of its classes."""
+
+    def __init__(self) -> None:
+        self.constructors: dict[str, Callable[[Any], Any]] = {}
+        self.is_exact = True  #: whether all values so far are of a kind that cannot change, and so need no comparison
+
+    def tagged(self, value: Any, path: str, depth: int) -> object:
+        """Types must match exactly, because a subclass would arrive as its base class."""
+        kind = type(value)
+        if depth > DEPTH_MAX:
+            raise InvalidArgument(f"{path[:80]}: contains itself, or {TOO_DEEP}")
+        if kind is str and not value.isascii():  # JSON joins two surrogates into one character
+            self.is_exact = False
+        if value is None or kind in (bool, int, str):
+            return value
+        if kind is float:
+            return value if math.isfinite(value) else {"$float": with_named_floats(value)}
+        if kind in _TAGS:
+            return {_TAGS[kind]: to_builtins(value)}
+        if kind in (datetime, time):
+            if value.fold or (value.tzinfo is not None and value.tzinfo is not UTC):
+                self.is_exact = False
+            return _tagged_time(value)
+        if kind in (list, tuple, set, frozenset):
+            return self._array(value, path, depth)
+        if kind is dict:
+            return self._dict(value, path, depth)
+        if isinstance(value, Enum):
+            return {"$enum": [self._name_of(kind), json.loads(json.dumps(value.value, default=str))]}
+        if is_model(value):
+            return self._model(value, path)
+        if dataclasses.is_dataclass(kind):
+            _check_factories(value, path)
+            names = [field.name for field in dataclasses.fields(kind) if field.init]
+        elif isinstance(value, tuple) and hasattr(kind, "_fields"):
+            names = kind._fields
+        else:
+            raise InvalidArgument(f"{path}: the type {kind.__qualname__} cannot be sent as data; {_REMEDY}")
+        fields = {name: self.tagged(getattr(value, name), f"{path}.{name}", depth + 1) for name in names}
+        return {"$dataclass": [self._name_of(kind), fields]}
+
+    def _array(self, value: Any, path: str, depth: int) -> object:
+        parts = [self.tagged(part, f"{path}[{at}]", depth + 1) for at, part in enumerate(value)]
+        if type(value) is list:
+            return parts
+        if type(value) is not tuple:  # a repeated start must have the same text, even in another process
+            parts.sort(key=lambda part: _text(part, path))
+        return {f"${type(value).__name__}": parts}
+
+    def _dict(self, value: dict[Any, Any], path: str, depth: int) -> object:
+        pairs: list[tuple[Any, object]] = []
+        for key, part in value.items():
+            if type(key) is not str and not isinstance(key, Enum):
+                raise InvalidArgument(
+                    f"{path}: a dict with keys of the type {type(key).__qualname__} cannot be sent as data; use "
+                    "strings or enums as keys, or a list of pairs"
+                )
+            pairs.append((self.tagged(key, path, depth), self.tagged(part, f"{path}.{key!s:.80}", depth + 1)))
+        if any(type(key) is not str for key in value):
+            return {"$pairs": pairs}
+        looks_tagged = len(pairs) == 1 and pairs[0][0].startswith("$")
+        return {"$dict": dict(pairs)} if looks_tagged else dict(pairs)
+
+    def _model(self, value: Any, path: str) -> object:
+        name = self._name_of(type(value))
+        try:
+            unset = _unset_fields(value, path)
+            text = json_of(value, unset)
+        except InvalidArgument:
+            raise
+        except Exception as error:  # whatever the user's serializers raise
+            raise _changed(value, path, describe(error)) from error
+        if unset:
+            return {"$partial": [name, text, unset]}
+        return {"$model": [name, text]}
+
+    def _name_of(self, kind: type) -> str:
+        name = f"{kind.__module__}:{kind.__qualname__}"
+        self.is_exact = False
+        if name not in self.constructors:
+            self.constructors[name] = constructor_of(kind)
+        return name
+
+
+def _tagged_time(value: datetime | time) -> object:
+    text = value.isoformat()
+    if isinstance(value, time):
+        return {"$time": text}
+    if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
+        return {"$zoned": [value.tzinfo.key, text]}
+    name = _name_of_offset(value)
+    if value.fold or name is not None:
+        return {"$clock": [text, value.fold, name]}
+    return {"$datetime": text}
+
+
+def _unset_fields(value: Any, path: str) -> dict[str, Any]:
+    """Return the tree of the unset fields whose values must be sent. See `model_fields`."""
+    _check_factories(value, path)
+    if isinstance(value, set | frozenset) and any(_unset_fields(part, path) for part in value):
+        raise _changed(value, path, "its models have unset default_factory fields, which only a list or a dict keeps")
+    tree: dict[str, Any] = {}
+    for key, part in parts_of(value).items():
+        if is_model(value) and key not in value.model_fields_set:
+            if _is_made_again(type(value).model_fields[key], part):
+                continue
+            tree.setdefault("", []).append(key)
+        inner = _unset_fields(part, f"{path}.{key}")
+        if inner:
+            tree[key] = inner
+    return tree
+
+
+def _is_made_again(field: Any, value: object) -> bool:
+    """Return whether validation gives this value to an unset field."""
+    if field.default_factory in _CONSTANT_FACTORIES:
+        return not _difference(value, field.default_factory(), "")
+    if field.default_factory is not None:
+        return False
+    return not can_vary(field) or not _difference(value, field.default, "")
+
+
+def _check_factories(value: Any, path: str) -> None:
+    """Refuse an attribute that is not sent, and that a factory makes again. The copy in this process may have the
+    same value, as with `date.today`, but the worker's copy need not."""
+    unsent: dict[str, Any] = {}
+    if is_model(value):
+        unsent = {name: field for name, field in type(value).model_fields.items() if field.exclude}
+        unsent |= value.__private_attributes__
+    elif dataclasses.is_dataclass(type(value)):
+        unsent = {field.name: field for field in dataclasses.fields(value) if not field.init}
+    for name, field in unsent.items():
+        if field.default_factory in (None, dataclasses.MISSING, *_CONSTANT_FACTORIES):
+            continue
+        part = getattr(value, name, None)
+        if not isinstance(part, list | dict | set | deque) or part:
+            raise _changed(value, path, f"{name} is not sent, and its default_factory may make another value")
+
+
+# ---- comparing
+
+
+def _difference(one: Any, other: Any, path: str) -> str:
+    """Describe the first difference between two values, or return "". Unlike `==`, this tells 1 from 1.0 and from
+    True, at any depth. The description has no values, because they may be secrets."""
+    if one is other:
+        return ""
+    if type(one) is not type(other):
+        return f"{path} would have the type {type(other).__qualname__}"
+    if isinstance(one, datetime | time) and _clock_of(one) != _clock_of(other):
+        return f"{path} would lose its time zone or its fold; convert it to UTC"
+    if is_model(one) and one.model_fields_set != other.model_fields_set:
+        names = ", ".join(sorted(one.model_fields_set ^ other.model_fields_set))
+        return f"{path} would not keep which of these fields are set: {names}"
+    if isinstance(one, dict) and _difference(list(one), list(other), path):
+        return f"{path} would have other keys"
+
+    parts, other_parts = _state_of(one), _state_of(other)
+    if parts is None or other_parts is None:
+        is_same = repr(one) == repr(other) if isinstance(one, float | Decimal) else one == other
+        return "" if is_same else f"{path} would have another value"
+    if parts.keys() != other_parts.keys():
+        return f"{path} would have other attributes or elements"
+    for key, part in parts.items():
+        difference = _difference(part, other_parts[key], f"{path}.{key}")
+        if difference:
+            return difference
+    return ""
+
+
+def _state_of(value: Any) -> dict[Any, Any] | None:
+    """Return everything that a container or an object holds, or None if it must be compared as a whole."""
+    state: dict[Any, Any]
+    if is_model(value) or dataclasses.is_dataclass(type(value)) or isinstance(value, list | tuple | deque):
+        state = parts_of(value)
+    elif isinstance(value, dict):
+        state = dict(value)
+    elif isinstance(value, set | frozenset):
+        state = dict(enumerate(sorted(value, key=_order_in_set)))
+    else:
+        return None
+    if isinstance(value, deque):
+        state["maxlen"] = value.maxlen
+    if isinstance(value, defaultdict):
+        return {"items": state, "default_factory": value.default_factory}
+    for name, part in getattr(value, "__dict__", {}).items():
+        if not isinstance(getattr(type(value), name, None), cached_property):
+            state[name] = part
+    if is_model(value):
+        state |= {"model_extra": value.model_extra, **(value.__pydantic_private__ or {})}
+    return state
+
+
+def _order_in_set(value: object) -> tuple[int, str]:
+    return hash(value), repr(value)  # -1 and -2 have the same hash
+
+
+def _clock_of(value: datetime | time) -> tuple[object, ...]:
+    """Return what `==` ignores. Equal times give different sums in zones whose offsets change."""
+    zone = value.tzinfo
+    if zone is None or _is_fixed(zone):
+        return value.fold, value.utcoffset(), _name_of_offset(value)
+    return value.fold, value.utcoffset(), getattr(zone, "key", None) or id(zone)
+
+
+def _is_fixed(zone: tzinfo) -> bool:
+    """Most zones with rules have no offset without a date, but some then return their offset in winter."""
+    offset = zone.utcoffset(None)
+    return offset is not None and all(zone.utcoffset(datetime(2030, month, 1)) == offset for month in (1, 7))
+
+
+def _name_of_offset(value: datetime | time) -> str | None:
+    """Return a name such as CET, which `astimezone` gives to an offset."""
+    zone = value.tzinfo
+    if isinstance(zone, timezone) and zone.tzname(None) != timezone(zone.utcoffset(None)).tzname(None):
+        return zone.tzname(None)
+    return None

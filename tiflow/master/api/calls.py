@@ -85,7 +85,7 @@ def _admit(
         request = data_calls.checked_call(state, template, request, steps_max)
     arguments, is_id_generated = request.arguments, request.is_id_generated
     if isinstance(arguments, JsonArguments):
-        arguments = _from_json(template, arguments.text, steps_max, needs_digest=not is_id_generated)
+        arguments = _from_json(state, template, arguments.text, steps_max, needs_digest=not is_id_generated)
     admitted = admit_call(state, template.name, arguments, request.options, by, request.new_id, is_id_generated)
     if template.version and not (is_scheduled or template.ignores_time):
         check_has_times(template, arguments)
@@ -94,14 +94,16 @@ def _admit(
     return admitted
 
 
-def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest: bool) -> EncodedArguments:
+def _from_json(
+    state: State, template: Template, text: bytes, steps_max: int, *, needs_digest: bool
+) -> EncodedArguments:
     name, function = names.bare(template.name), payloads.function_of(template)
     if has_too_many_values(text):
         raise InvalidArgument(f"{name}: the arguments must have at most {VALUES_MAX} values; pass a URL instead")
     args, kwargs = parse_arguments(text)
     check_fit(name, function.parameters, len(args), tuple(kwargs))
     try:
-        args, kwargs = convert_arguments(function.parameters, args, kwargs, steps_max=steps_max)
+        args, kwargs = convert_arguments(function.parameters, args, kwargs, None, steps_max, state.cluster_row.format)
     except InvalidArgument as error:
         raise type(error)(f"{name}: {error}") from None
     keys = argument_keys([value] for value in (*args, *kwargs.values()))

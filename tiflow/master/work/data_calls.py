@@ -54,7 +54,7 @@ def checked_call(state: State, template: Template, request: StartCall, steps_max
     _check_options(request.options)
     if isinstance(request.arguments, JsonArguments):  # the leader builds the item itself
         return request
-    arguments, _ = _checked_arguments(template, request.arguments, steps_max)
+    arguments, _ = _checked_arguments(state, template, request.arguments, steps_max)
     return replace(request, arguments=arguments)
 
 
@@ -82,7 +82,7 @@ def _check_options(options: Mapping[str, Any]) -> None:
 
 
 def _checked_arguments(
-    template: Template, given: EncodedArguments, steps_max: int
+    state: State, template: Template, given: EncodedArguments, steps_max: int
 ) -> tuple[EncodedArguments, list[_Call]]:
     """Return the arguments with keys and texts of the leader, and the decoded calls."""
     # Fields that are not copied here must have their defaults.
@@ -90,7 +90,7 @@ def _checked_arguments(
     checked = replace(checked, digest=given.digest)
     if replace(given, keys=(), texts=()) != checked:
         raise _not_data("arguments", "an upload, a job or a pickle")
-    calls = list(_calls_in(template, given, steps_max))
+    calls = list(_calls_in(template, given, steps_max, state.cluster_row.format))
     columns = zip(*([*args, *kwargs.values()] for args, kwargs in calls), strict=True)
     checked = replace(checked, keys=argument_keys(columns))
     if given.map_count is None:
@@ -98,7 +98,7 @@ def _checked_arguments(
     return checked, calls
 
 
-def _calls_in(template: Template, given: EncodedArguments, steps_max: int) -> Iterator[_Call]:
+def _calls_in(template: Template, given: EncodedArguments, steps_max: int, format: int) -> Iterator[_Call]:
     """Yield the arguments of each call. All calls together have one budget."""
     size_bytes = sum(map(len, given.items))
     if size_bytes > 2 * JSON_ARGUMENTS_BYTES_MAX:  # clients stop earlier, and do not count the envelopes
@@ -115,7 +115,7 @@ def _calls_in(template: Template, given: EncodedArguments, steps_max: int) -> It
             found += 1
             if found > count:
                 break
-            yield _call_in(template, given, item, _share(steps_max, item, size_bytes))
+            yield _call_in(template, given, item, _share(steps_max, item, size_bytes), format)
     if found != count:  # a task without an item would receive its index
         raise InvalidArgument(f"items: must have {count} items")
 
@@ -127,13 +127,13 @@ def _share(steps_max: int, item: object, size_bytes: int) -> int:
     return steps_max * memoryview(item.data).nbytes // size_bytes
 
 
-def _call_in(template: Template, given: EncodedArguments, item: Any, steps_max: int) -> _Call:
+def _call_in(template: Template, given: EncodedArguments, item: Any, steps_max: int, format: int) -> _Call:
     if isinstance(item, msgpack.Ext) and item.code == ARGUMENTS:
         call = _plain(_decode(bytes(item.data), "arguments"))
     elif isinstance(item, msgpack.Ext):
         args, kwargs = parse_arguments(_json_in(item, "arguments"))
         parameters = payloads.function_of(template).parameters
-        call = convert_arguments(parameters, args, kwargs, steps_max=steps_max)
+        call = convert_arguments(parameters, args, kwargs, steps_max=steps_max, format=format)
     elif template.is_workflow:  # its worker would read a dict as a `WorkflowItem`, which can hold a pickle
         raise _not_data("arguments", "an item that is not the arguments of a call")
     else:
@@ -196,7 +196,7 @@ def _checked_message(state: State, template: Template, request: StartCall, steps
     given = request.arguments
     if not isinstance(given, EncodedArguments) or given.map_count is not None:
         raise PermissionDenied(_ONLY_MESSAGES)
-    arguments, calls = _checked_arguments(template, given, steps_max)
+    arguments, calls = _checked_arguments(state, template, given, steps_max)
     match calls:
         case [([bytes() as message], kwargs)] if not kwargs:
             task, queue = celery_messages.check_is_data(message)

@@ -1,5 +1,8 @@
 """Checks signals against the types that an app has declared with `tiflow.Signal`."""
 
+import math
+import re
+
 from msgspec import MsgspecError, json, msgpack
 from msgspec.structs import replace
 
@@ -17,6 +20,8 @@ from tiflow.spec.deployed.signatures import Parameter
 
 STEPS_MAX = 20_000  #: the budget of a check in a thread
 ACTION_STEPS_MAX = 200  #: an action blocks the event loop, and one request can carry hundreds of signals
+#: the forms of `Data` that need a type hint or a format, and the escapes with which a sender could disguise them
+_CHECKED_FORMS = re.compile(rb'"\$(dataclass|model|partial|enum|tuple|set|frozenset|pairs|clock)"|\\u00(24|[67])')
 
 
 def declared_for(state: State, job: Call) -> tuple[Parameter, ...]:
@@ -39,8 +44,8 @@ def type_of(state: State, job: Call, name: str, data: bytes) -> Parameter | None
 
 
 def _has_objects(data: bytes) -> bool:
-    """Whether a value may be `Data` with a dataclass or a model."""
-    return data[:1] in (b"\xc7", b"\xc8", b"\xc9") and (b'"$dataclass"' in data or b'"$model"' in data)
+    """Whether a value may be `Data` that needs a check. The first bytes are those of a msgpack extension."""
+    return data[:1] in (b"\xc7", b"\xc8", b"\xc9", b"\xd8") and _CHECKED_FORMS.search(data) is not None
 
 
 def send(
@@ -63,15 +68,15 @@ def send(
     signal = type_of(state, job, name, data)
     if signal is not None and not is_checked and (job.uid, token) not in state.signals:
         try:
-            check(signal, data, ACTION_STEPS_MAX)
+            check(signal, data, ACTION_STEPS_MAX, state.cluster_row.format)
         except TooCostly:
             if not is_of_start:
                 raise
     workflows.send_signal(state, job_id, uid, token, name, steps.signal_value(data), is_of_start=is_of_start)
 
 
-def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX) -> None:
-    """Raise InvalidArgument unless an encoded value fits its type. See `convert_arguments` for the budget."""
+def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX, format: float = math.inf) -> None:
+    """Raise InvalidArgument unless an encoded value fits its type. See `convert_arguments` for the rest."""
     key = f"signal {signal.name}"
     if has_more_values(data, steps_max):  # decoding them takes as long as checking them
         raise TooCostly(f"{key}: must have at most {steps_max} keys and values; store them elsewhere, and send a URL")
@@ -81,7 +86,7 @@ def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX) -> None:
         value = msgpack.decode(data)
         if isinstance(value, msgpack.Ext) and value.code == JSON:
             sent = Data(parse_json(msgpack.decode(value.data, type=bytes)))
-            (value,), _ = convert_arguments([replace(signal, name=key)], [sent], {}, steps_max=steps_max)
+            (value,), _ = convert_arguments([replace(signal, name=key)], [sent], {}, None, steps_max, format)
         if isinstance(value, msgpack.Ext):  # only its sender and the workflow can load a pickle
             return
         text = json.encode(with_named_floats(value))

@@ -12,7 +12,7 @@ import json
 import math
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import partial
 from hashlib import sha256
@@ -25,7 +25,8 @@ import msgspec
 
 from tiflow.base.counting import TOO_DEEP, is_too_deep
 from tiflow.base.values import elided, parse_duration_ms, suggest
-from tiflow.errors import InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.spec.deployed.model_fields import with_unset_fields
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField, match_arguments
 from tiflow.spec.failures import is_passing_fault
 
@@ -67,6 +68,16 @@ _MISFIT_STEPS = 2  #: what a member of a union costs in addition if it does not 
 _SMALL_BYTES = 128  #: the memory of an ordinary string or number, which costs no further steps
 _STEP_BYTES = 32  #: a long string or number costs one step for this many bytes
 _NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: spelled as in results
+#: the containers of `Data` that need a type hint, and the kinds of hints that name each of them
+_HINTED = {"$tuple": ("tuple", "variadic"), **dict.fromkeys(("$set", "$frozenset"), ("set", "frozenset"))}
+#: The forms of `Data` that release 0.3 refuses, and what they hold. They are accepted once the upgrade is final,
+#: because a call with such a form would fail after a return to that release.
+_FORMS_OF_FORMAT_4 = {
+    **{tag: f"a {tag[1:]}" for tag in _HINTED},
+    **dict.fromkeys(("$enum", "$pairs"), "an enum"),
+    "$clock": "a time with a fold or a named offset",
+    "$partial": "a model with an unset field whose value is not a constant",
+}
 
 
 class TooCostly(InvalidArgument):
@@ -118,11 +129,17 @@ class Data(msgspec.Struct, frozen=True):
 
         {"$date": "2026-03-01"}               any key of SCALARS
         {"$zoned": [ZONE, TIME]}              a datetime in a zone such as Europe/Berlin
+        {"$clock": [TIME, FOLD, NAME]}        any other datetime, with its `fold` and the name of its offset, or null
         {"$dict": {"$ref": 1}}                a dict that would otherwise look like one of these forms
-        {"$dataclass": [CLASS, {FIELDS}]}     the fields are data too
+        {"$pairs": [[KEY, VALUE]]}            a dict with enums among its keys
+        {"$tuple": [1, 2]}                    likewise "$set" and "$frozenset"
+        {"$enum": [CLASS, VALUE]}             the member with this value in JSON
+        {"$dataclass": [CLASS, {FIELDS}]}     a dataclass or a named tuple; the fields are data too
         {"$model": [CLASS, TEXT]}             a pydantic model, and its own JSON
+        {"$partial": [CLASS, TEXT, UNSET]}    the same, if TEXT has fields that are not set; see `model_fields`
 
     CLASS only selects one of the classes in the parameter's type hint, so a sender can make a worker import nothing.
+    A form never changes, because each release refuses the forms that it does not know.
     """
 
     json: Any  #: as `parse_json` returns it
@@ -177,19 +194,22 @@ def convert_arguments(
     kwargs: Mapping[str, Any],
     constructors: Constructors | None = None,
     steps_max: float = math.inf,
+    format: float = math.inf,
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Convert parsed arguments. Without `constructors`, records stay dicts, enums stay their values, and the keys of
-    dicts are strings.
+    """Convert parsed arguments. Without `constructors`, records stay dicts, sets stay lists, enums stay their
+    values, and the keys of dicts are strings.
 
     Args:
         steps_max: The budget. A step compares one value with one hint, and takes a few microseconds.
+        format: The format of the cluster, if the arguments will be stored.
 
     Raises:
+        FailedPrecondition: `Data` needs a newer format.
         TooCostly: The budget is used up.
         InvalidArgument: The arguments do not fit. The message names the argument and the field.
     """
     matched = match_arguments(parameters, len(args), kwargs)
-    converter = _Converter(constructors, steps_max)
+    converter = _Converter(constructors, steps_max, format)
     converted = []
     for parameter, (key, value) in zip(matched, (*enumerate(args), *kwargs.items()), strict=True):
         name = parameter.name[:100]
@@ -249,10 +269,16 @@ def _must_be(path: _Path, value: Any, wanted: Callable[[], str]) -> _Misfit:
     return _Misfit(lambda: f"{_path_text(path)} = {json_text(value)[:80]}: must be {wanted()}")
 
 
+def _not_annotated(name: str, path: _Path) -> _Misfit:
+    remedy = "annotate the parameter or the `tiflow.Signal` with exactly this class, and deploy"
+    return _invalid(path, lambda: f"{name} can be sent as data only if a type hint names it; {remedy}")
+
+
 class _Converter:
     """Converts the arguments of one call. Its methods raise `_Misfit` and `_OutOfSteps`."""
 
-    def __init__(self, constructors: Constructors | None, steps_max: float) -> None:
+    def __init__(self, constructors: Constructors | None, steps_max: float, format: float = math.inf) -> None:
+        self._format = format
         self._constructors = constructors
         self._steps_left = steps_max
         self._records: Mapping[str, Sequence[RecordField]] = {}  #: the classes of the current parameter
@@ -279,18 +305,34 @@ class _Converter:
             return self._untyped(value, path)
         if len(value) != 1 or not next(iter(value)).startswith("$"):
             return self._data_entries(value, path)
-        match next(iter(value.items())):
+        ((tag, content),) = value.items()
+        if self._format < 4 and tag in _FORMS_OF_FORMAT_4:
+            raise FailedPrecondition(
+                f"{_path_text(path)}: {_FORMS_OF_FORMAT_4[tag]} needs format 4 as data, and the cluster has "
+                f"{self._format}; upgrade all masters and executors, then run `tiflow cluster finalize-upgrade`"
+            )
+        match tag, content:
             case "$dict", dict() as entries:
                 return self._data_entries(entries, path)
+            case "$pairs", list() as pairs:
+                return self._data_pairs(pairs, path)
+            case tag, list() as parts if tag in _HINTED:
+                return self._data_container(tag, parts, path)
+            case "$enum", [str() as name, member]:
+                return self._data_enum(name, member, path)
             case "$dataclass", [str() as name, dict() as fields]:
                 hint = self._annotated_class(name, path)
                 if name in self._records:
                     self._check_fields(fields, hint, path)
                 return self._construct(hint, self._data_entries(fields, path), path)
             case "$model", [str() as name, str() as text]:
-                return self._data_model(self._annotated_class(name, path), text, path)
+                return self._data_model(self._annotated_class(name, path), text, None, path)
+            case "$partial", [str() as name, str() as text, dict() as unset]:
+                return self._data_model(self._annotated_class(name, path), text, unset, path)
             case "$zoned", [str() as zone, text]:
                 return self._in_zone(self._scalar(text, "datetime", path), zone, path)
+            case "$clock", [text, int(0 | 1) as fold, str() | None as name]:
+                return _with_clock(self._scalar(text, "datetime", path), fold, name)
             case tag, str() as text if tag[1:] in SCALARS:
                 return self._scalar(text, tag[1:], path)
         raise _must_be(path, value, lambda: "data that this release of tiflow knows")
@@ -298,14 +340,46 @@ class _Converter:
     def _data_entries(self, entries: dict[str, Any], path: _Path) -> dict[str, Any]:
         return {key: self.convert_data(part, (path, key)) for key, part in entries.items()}
 
-    def _data_model(self, hint: Hint, text: str, path: _Path) -> Any:
+    def _data_pairs(self, pairs: list[Any], path: _Path) -> dict[Any, Any]:
+        converted = {}
+        for pair in pairs:
+            match pair:
+                case [str() | {"$enum": _} as tagged_key, part]:
+                    key = self.convert_data(tagged_key, (path, None))
+                case _:
+                    raise _must_be(path, pair, lambda: "a string or an enum, and a value")
+            if self._constructors is None:
+                key = str(key)
+            converted[key] = self.convert_data(part, (path, str(key)))
+        return converted
+
+    def _data_container(self, tag: str, parts: list[Any], path: _Path) -> Any:
+        if self._hint is not None and self._named_hints().keys().isdisjoint((kind, "") for kind in _HINTED[tag]):
+            raise _not_annotated(f"the type {tag[1:]}", path)
+        elements = self.convert_data(parts, path)
+        if tag == "$tuple":
+            return tuple(elements)
+        return self._collect(tag[1:], elements, path)
+
+    def _data_enum(self, name: str, member: Any, path: _Path) -> Any:
+        if self._hint is None:
+            member = self._untyped(member, path)
+            if self._constructors is None:
+                return member
+            return self._construct(Hint("choice", name[:500]), json.dumps(member), path)
+        hint = self._named_hints().get(("choice", name))
+        if hint is None or not name:
+            raise _not_annotated(name[:500], path)
+        return self._choice(member, hint, path)
+
+    def _data_model(self, hint: Hint, text: str, unset: dict[str, Any] | None, path: _Path) -> Any:
         try:
             value = self._parse(text)
         except InvalidArgument as error:
             raise _invalid(path, partial(str, error)) from None
         if self._constructors is None:
             return self._untyped(value, path)
-        return self._construct(hint, value, path)
+        return self._construct(hint, value, path, unset)
 
     def _in_zone(self, value: datetime, zone: str, path: _Path) -> datetime:
         if self._constructors is None:  # the leader reads no files for a call
@@ -316,27 +390,23 @@ class _Converter:
             raise _invalid(path, lambda: f"the time zone {zone[:80]} is not known here; install tzdata") from None
 
     def _annotated_class(self, name: str, path: _Path) -> Hint:
-        hint = Hint("record", name[:500])
-        if self._hint is None:
-            return hint
+        if self._hint is not None and self._named_hints().keys().isdisjoint((("record", name), ("model", name))):
+            raise _not_annotated(name[:500], path)
+        return Hint("record", name[:500])
+
+    def _named_hints(self) -> dict[tuple[str, str], Hint]:
+        """Return all parts of the current parameter's hint, by their kind and their name."""
         key = id(self._hint), id(self._records)
         if key not in self._indexes:
-            self._indexes[key] = self._classes_in(self._hint)
-        if name not in self._indexes[key]:
-            remedy = "annotate the parameter or the `tiflow.Signal` with exactly this class, and deploy"
-            raise _invalid(path, lambda: f"{hint.name} can be sent as data only if a type hint names it; {remedy}")
-        return hint
-
-    def _classes_in(self, hint: Hint) -> set[str]:
-        hints = [hint, *(field.hint for fields in self._records.values() for field in fields)]
-        names = set()
-        while hints:
-            self._spend(1)
-            hint = hints.pop()
-            hints += hint.parts
-            if hint.kind in ("record", "model"):
-                names.add(hint.name)
-        return names
+            hints: list[Any] = [self._hint, *(field.hint for fields in self._records.values() for field in fields)]
+            found = self._indexes[key] = {}
+            while hints:
+                self._spend(1)
+                hint = hints.pop()
+                hints += hint.parts
+                found[hint.kind, hint.name] = hint
+        named: dict[tuple[str, str], Hint] = self._indexes[key]
+        return named
 
     def _spend(self, steps: int) -> None:
         self._steps_left -= steps
@@ -412,10 +482,13 @@ class _Converter:
                 raise _must_be(path, value, lambda: f"an array of {len(hint.parts)} elements")
             return tuple(self._convert(value[at], part, (path, at)) for at, part in enumerate(hint.parts))
         elements = [self._convert(one, hint.parts[0], (path, at)) for at, one in enumerate(value)]
+        return self._collect(hint.kind, elements, path)
+
+    def _collect(self, kind: str, elements: list[Any], path: _Path) -> Any:
         if self._constructors is None:
             return elements  # records are still dicts, which cannot be put into a set
         try:
-            return _CONTAINERS[hint.kind](elements)
+            return _CONTAINERS[kind](elements)
         except TypeError as error:
             raise _invalid(path, partial("cannot be a set: {}".format, error)) from None
 
@@ -498,11 +571,16 @@ class _Converter:
                 raise _invalid((path, name), lambda: f"is required by {_class_name(hint)}")
         return hints
 
-    def _construct(self, hint: Hint, value: Any, path: _Path) -> Any:
+    def _construct(self, hint: Hint, value: Any, path: _Path, unset: dict[str, Any] | None = None) -> Any:
         if self._constructors is None:
             return value
         try:
-            return self._constructors[hint.name](value)
+            constructor = self._constructors[hint.name]
+            if unset is None:
+                return constructor(value)
+            partial_model, text = with_unset_fields(constructor(value), unset)
+            constructor(parse_json(text.encode()))  # validators may have rules about which fields are set
+            return partial_model
         except Exception as error:  # whatever the validation of the user's class raises
             if is_passing_fault(error):
                 raise
@@ -529,6 +607,13 @@ class _Converter:
             return _as_type(value, wanted)
         except (ValueError, ArithmeticError, InvalidArgument):
             raise _must_be(path, value, lambda: description) from None
+
+
+def _with_clock(value: datetime, fold: int, name: str | None) -> datetime:
+    offset = value.utcoffset()
+    if offset is not None and name is not None:
+        value = value.replace(tzinfo=timezone(offset, name))
+    return value.replace(fold=fold)
 
 
 def _members_for(members: Sequence[Hint], kind: type) -> Sequence[Hint]:

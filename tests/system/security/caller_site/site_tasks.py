@@ -5,6 +5,7 @@ from decimal import Decimal
 from pathlib import Path
 
 from django_tasks import task
+from pydantic import BaseModel, Field
 
 import tiflow
 
@@ -13,6 +14,12 @@ import tiflow
 class Order:
     day: date
     total: Decimal
+
+
+class Change(BaseModel):
+    name: str = ""
+    tags: list[str] = Field(default_factory=list)
+    origin: str = Field(default_factory=lambda: os.environ.get("ORIGIN", "chosen by the worker"))
 
 
 verdict = tiflow.Signal("verdict", Order)
@@ -26,6 +33,11 @@ def echo(value=None):
 @tiflow.task
 def book(order: Order | None, unannotated=None):
     return repr((order, unannotated))
+
+
+@tiflow.task
+def update(change: Change, ids: tuple[int, ...]):
+    return change.model_dump(exclude_unset=True), change.origin, ids
 
 
 @tiflow.task

@@ -1,6 +1,7 @@
 """A web server with the role `caller`. It asks itself for each page, and prints the answers."""
 
 import json
+import os
 from datetime import date
 from decimal import Decimal
 
@@ -17,11 +18,12 @@ import tiflow
 
 django.setup()
 
-from site_tasks import Order, book, double  # noqa: E402
+from site_tasks import Change, Order, book, double, update  # noqa: E402
 
 from tiflow.django import start_on_commit  # noqa: E402
 
 ORDER = Order(date(2030, 1, 2), Decimal("1.10"))
+os.environ["ORIGIN"] = "chosen by the sender"
 
 
 def direct():
@@ -30,6 +32,14 @@ def direct():
 
 def through_outbox():
     return start_on_commit(book, ORDER, ORDER.total)
+
+
+def partial_update():
+    return update.start(Change(name="Ada"), (1, 2)).id
+
+
+def partial_update_through_outbox():
+    return start_on_commit(update, Change(name="Ada"), (1, 2))
 
 
 def not_data():
@@ -67,4 +77,5 @@ urlpatterns = [path("<name>", page)]
 if __name__ == "__main__":
     call_command("migrate", verbosity=0)
     pages = direct, through_outbox, not_data, not_annotated, django_task, celery_canvas, celery_pickle
+    pages += partial_update, partial_update_through_outbox
     print(json.dumps({one.__name__: Client().get(f"/{one.__name__}").json() for one in pages}))
