@@ -19,6 +19,15 @@ def tiflow_eager() -> Iterator["EagerClient"]:
         yield client
 
 
+@pytest.fixture
+def tiflow_caller() -> Iterator["EagerClient"]:
+    """Like `tiflow_eager`, but the test has the role `caller`, as a web server has in production."""
+    from tiflow.testing import eager
+
+    with eager(role="caller") as client:
+        yield client
+
+
 @pytest.fixture(scope="session")
 def _tiflow_master_addrs() -> Iterator[str]:
     from tiflow.client.connecting.local_cluster import LocalCluster

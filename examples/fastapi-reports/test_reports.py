@@ -5,7 +5,7 @@ import pytest
 from fastapi import HTTPException
 from reports import web
 
-pytestmark = pytest.mark.usefixtures("tiflow_eager")  # the tasks run here, without a cluster
+pytestmark = pytest.mark.usefixtures("tiflow_caller")  # the tasks run here, and the test has a web server's role
 
 
 def test_a_report_tells_which_servers_are_unreachable():

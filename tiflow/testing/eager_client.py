@@ -7,7 +7,7 @@ from concurrent import futures as standard
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from hashlib import blake2b
-from typing import Any, Never, cast
+from typing import Any, Literal, Never, cast
 
 from msgspec.structs import replace
 
@@ -21,7 +21,7 @@ from tiflow.client.jobs.job import Job
 from tiflow.client.shipping import checks
 from tiflow.client.starting import determinism
 from tiflow.client.starting.workflows import pickling_arguments
-from tiflow.errors import FailedPrecondition, InvalidArgument, TaskFailed
+from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, TaskFailed
 from tiflow.python import calls, commands, middleware, runner, running, workflows
 from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
@@ -38,6 +38,7 @@ from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.rpc.pending import Waiting
 from tiflow.rpc.request_timeouts import Wait
+from tiflow.security.principal import CALLER, SUBMITTER
 from tiflow.spec.data.items import items_encode, job_text
 from tiflow.spec.failures import CannotRun, describe
 from tiflow.spec.job_file import job_spec
@@ -46,6 +47,7 @@ from tiflow.spec.limits import LimitUse, cannot_be_submitted
 from tiflow.spec.model import CURRENT_RULES, Command, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
+from tiflow.testing import eager_caller
 from tiflow.testing.eager_calls import MemoryStore, to_test_thread
 from tiflow.testing.eager_executor import EagerWork, command_function
 from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerMasters
@@ -55,7 +57,9 @@ _NOT_APPLIED = ("packages", "working_dir", "inputs", "limit", "concurrency", *FO
 
 
 @contextmanager
-def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
+def eager(
+    *, now: datetime | None = None, role: Literal["submitter", "caller"] = "submitter"
+) -> Iterator["EagerClient"]:
     """Run tasks and workflows in this process during the block, in all threads, without a cluster.
 
     `start`, `submit` and `map` run their calls before they return, and `tiflow.connect` returns the client of the
@@ -66,6 +70,10 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
 
     Delays, sleeps, `deadline`, `expires` and the timeouts of waits follow a simulated clock. It begins at `now`,
     which needs a time zone, and moves only when the test waits for a job or calls `EagerClient.skip_time`.
+
+    With ``role="caller"``, the test acts like a web server whose token has that role. Its arguments and signals
+    travel as data, and the values, options and methods that the role cannot use raise an error. Tasks are not
+    restricted.
 
     Example::
 
@@ -78,11 +86,13 @@ def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     """
     if now is not None and now.tzinfo is None:
         raise InvalidArgument(f"now = {now}: has no time zone; add one")
+    if role not in (SUBMITTER, CALLER):
+        raise InvalidArgument(f"role = {role}: is not supported in eager mode; use {SUBMITTER} or {CALLER}")
     directory = current_directory()
     defaults = {}
     if directory and settings.find_root(directory) is not None:
         defaults = settings.read_settings(directory).defaults
-    client = EagerClient(now)
+    client = EagerClient(now, role)
     outer_defaults, runner.eager_defaults = runner.eager_defaults, defaults
     outer, connect.substitute = connect.substitute, client
     outer_hooks = runner.eager_to_thread, runner.wall_time, runner.replacements
@@ -109,10 +119,9 @@ class EagerClient(Client):
     Its jobs can be read, awaited, canceled and signaled. Other requests raise FailedPrecondition.
     """
 
-    def __init__(
-        self, now: datetime | None = None
-    ) -> None:  # deliberately skips the settings and channels of a real connection
-        self._eager = EagerMasters(now)
+    def __init__(self, now: datetime | None = None, role: str = "submitter") -> None:
+        # This deliberately skips the settings and channels of a real connection.
+        self._eager = EagerMasters(now, role)
         self._runner = _Runner(self)
         self.services = _EagerServices(self._eager)
         self._masters = self.services.masters
@@ -175,7 +184,7 @@ class _EagerServices(Services):
 
     def sends_only_data(self, wait: Wait | None = None) -> Waiting[bool]:
         yield from ()
-        return False
+        return cast("EagerMasters", self.masters).is_asked_by_caller()
 
     def new_upload(self, project: str, *, dry_run: bool = False) -> Never:
         raise FailedPrecondition(f"storing a value or starting a job file {NEEDS_CLUSTER}")
@@ -226,6 +235,8 @@ class _Runner:
     def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
         if running.shared_call.get() is None and not function.is_command:  # the caller is the test, and not a task
             runner.refuse_submit_in_app(function)
+        if self._masters.is_asked_by_caller():
+            raise PermissionDenied(f"the role caller cannot use submit and map; write {function.__name__}.start(...)")
         function = middleware.prepared_for_submit(function, arguments)
         given = check_options(options_for(function, SUBMIT), SUBMIT)
         keys, futures = KeyReader(function, given), []
@@ -267,7 +278,14 @@ class _Runner:
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
         function = with_filled_key(function, args, kwargs)
         function = middleware.prepared(function, "start", (args, kwargs))
+        ((args, kwargs),) = self._as_sent(function, [(args, kwargs)])
         return self.start_prepared(function, args, kwargs)
+
+    def _as_sent(self, function: Function, arguments: Iterable[Arguments]) -> Iterable[Arguments]:
+        if not self._masters.is_asked_by_caller():
+            return arguments
+        eager_caller.check_function(function)
+        return eager_caller.as_received(function, arguments)
 
     def start_prepared(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
         """Start a call that middleware has already seen."""
@@ -282,7 +300,8 @@ class _Runner:
                 raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
         function = with_filled_key(function, iterables, kwargs, is_map=True)
         function = middleware.prepared(function, "start_map")
-        return self._start(function, ((args, kwargs) for args in zip(*iterables, strict=True)), is_call=False)
+        arguments = ((args, kwargs) for args in zip(*iterables, strict=True))
+        return self._start(function, self._as_sent(function, arguments), is_call=False)
 
     def _start(self, function: Function, arguments: Iterable[Arguments], *, is_call: bool) -> Job[Any]:
         place = WORKFLOW if function.is_workflow else START

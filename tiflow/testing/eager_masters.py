@@ -18,6 +18,7 @@ from tiflow.master.views.jobs import end_of_snooze, full_error, job_info, listed
 from tiflow.master.views.published import has_value, page_of, with_previews
 from tiflow.master.work import admission, outcomes, payloads, published, steps
 from tiflow.master.work.locations import running_call
+from tiflow.python import running
 from tiflow.python.encoding import call_item, plain_arguments
 from tiflow.rpc.api.arguments import GetArguments, JobArguments
 from tiflow.rpc.api.attempts import ListTasks
@@ -34,11 +35,13 @@ from tiflow.sched.actions.repairs.run_now import run_now
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.state import State
+from tiflow.security.principal import CALLER, SUBMITTER
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.spec.published import NEWEST, Author, ValuePage, outdated
 from tiflow.spec.steps import AWAIT
+from tiflow.testing import eager_caller
 from tiflow.testing.eager_executor import EagerExecutor, EagerWork
 from tiflow.testing.eager_scheduler import Scheduler, plain_job, plain_task_spec
 from tiflow.views.job_filter import matched_fields
@@ -54,13 +57,18 @@ class EagerMasters:
     addresses = given_addresses = ("eager",)
     timeout_s = 1.0
 
-    def __init__(self, now: datetime | None = None) -> None:
+    def __init__(self, now: datetime | None = None, role: str = SUBMITTER) -> None:
+        self._role = role
         self.scheduler = Scheduler(_now_ms() if now is None else round(now.timestamp() * 1_000))
         self.executor = EagerExecutor(self.scheduler)
         self._state = self.scheduler.state
         self._began_now = now is None
         self._numbers = count(1)
         self._read: set[int] = set()  #: the uids of the jobs that the test has looked at since their end
+
+    def is_asked_by_caller(self) -> bool:
+        """Return whether the running code has the role `caller`. Only the test can, because tasks are submitters."""
+        return self._role == CALLER and running.shared_call.get() is None
 
     # ---- running jobs
 
@@ -169,6 +177,8 @@ class EagerMasters:
                     batch = replace(request.batch, author=self._with_fence(request.batch.author))
                     return self.scheduler.commit(partial(published.take, batch=batch), None)
             case SendSignal():
+                if self.is_asked_by_caller():
+                    eager_caller.check_signal(request.name, request.data)
                 signal = request.token, request.name, steps.signal_value(request.data)
                 return self.executor.commit(
                     lambda state: workflows.send_signal(state, request.id, request.uid, *signal)

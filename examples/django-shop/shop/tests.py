@@ -9,7 +9,7 @@ from tiflow.testing import eager
 
 class OrderTests(TestCase):
     def setUp(self):
-        self.enterContext(eager())
+        self.enterContext(eager(role="caller"))  # the role of the web server in production
 
     def order(self):
         with self.captureOnCommitCallbacks(execute=True):  # a TestCase never commits

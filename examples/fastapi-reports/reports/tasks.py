@@ -24,8 +24,8 @@ async def probe(host: str, port: int) -> float:
 
 
 @tiflow.workflow
-def availability(servers: list[dict]) -> Report:
-    probes = {f"{server['host']}:{server['port']}": probe.submit(**server) for server in servers}
+def availability(servers: list[tuple[str, int]]) -> Report:
+    probes = {f"{host}:{port}": probe.submit(host, port) for host, port in servers}
     report = Report({}, [])
     for server, future in probes.items():
         if future.exception() is None:

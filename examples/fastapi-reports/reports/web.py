@@ -13,8 +13,7 @@ class Wanted(BaseModel):
 
 @app.post("/reports", status_code=202)
 async def start_report(wanted: Wanted):
-    servers = [{"host": host, "port": port} for host, port in wanted.servers]  # the role `caller` sends no tuples
-    job = await availability.astart(servers)
+    job = await availability.astart(wanted.servers)
     return {"id": job.id}
 
 
