@@ -164,7 +164,11 @@ class Replay:
             if outcome is not None:
                 return self._waiter.value_of_unconfirmed(spec, outcome)
         if spec.number in self.history.steps:
-            self._inputs[spec.number] = self.history.steps[spec.number].spec.needs
+            known = self.history.steps[spec.number]
+            self._inputs[spec.number] = known.spec.needs
+            if known.has_old_code:  # it must wait for its snooze or its backoff, so it cannot run here
+                shared = self.history.callers.shared_variables()
+                self._add(spec, callable_of(function), traits.options, (args, kwargs, shared), {})
         return StepFuture(self._waiter, spec.number).blocking_result()
 
     def _call_here(self, spec: StepSpec, task: Function, traits: StepTraits, given: Arguments) -> StepOutcome | None:
@@ -312,7 +316,7 @@ class Replay:
             self._check_files(spec, traits)
         given = args, kwargs, self.history.callers.shared_variables() if is_plain else None
         known = self.history.steps.get(spec.number)
-        if known is not None:
+        if known is not None and not known.has_old_code:
             self._inputs[spec.number] = known.spec.needs
         elif task.is_command:
             self._add_command(spec, task, options, args, keys)
@@ -469,6 +473,8 @@ class Replay:
     ) -> RemoteStep:
         kept = self._store.keep(pickled)
         earlier = losses - self.history.attempt_floor
+        if spec.number in self.history.steps:
+            earlier = self.history.steps[spec.number].earlier
         item = WorkflowItem(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=earlier)
         blob = kept if isinstance(kept, Blob) else None
         return RemoteStep(spec, spec_number, items_encode([item])[0], blob, keys)

@@ -251,6 +251,9 @@ class RecordedStep(Record, frozen=True):
     has_joined: bool = False  #: whether a START step has joined an existing job
     is_abandoned: bool = False  #: whether `StepRequest.abandons` has reached the step before its end
     was_attempted: bool = False  #: for an abandoned step, whether its call had to be interrupted
+    #: Whether the workflow has moved to another version, so that the function must send the waiting call again.
+    has_old_code: bool = False
+    earlier: int = 0  #: with `has_old_code`, the `WorkflowItem.earlier` that the call must keep
 
     @property
     def due_at_ms(self) -> Millis | None:

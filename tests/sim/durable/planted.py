@@ -225,7 +225,11 @@ PLANTS = {
         _UPGRADES,
     ),
     "upgrade-keeps-waiting-calls": _plant(
-        rewinding, "_delete_waiting_calls", "in some_steps", "in ()", _WAITING | {"first": [["forward", "a"]] * 3}
+        calls,
+        "is_held_by_owner",
+        "progress.moved_order and",
+        "False and",
+        _WAITING | {"first": [["forward", "a"]] * 3},
     ),
     "from-keeps-the-keys": _plant(Selection, "renews", "step.spec.kind in (CALL, SEND) and", "False and", _REPEATS),
     "signals-not-unarchived": _plant(

@@ -29,13 +29,18 @@ class Waits:
 
     def violation(self, work, index, options, now_ms):
         """Return why an item must not be granted now; "" if it may."""
-        if now_ms < self.until_ms[work, index] and not work.was_retried and work.owner is None:
+        if now_ms < self.until_ms[work, index] and not work.was_retried and not _may_be_repeated(work):
             return "is granted while it snoozes"
         for limit in options.limits:
             bucket = bucket_of(limit, work, index)
             if bucket in self.paused_keys or now_ms < self.until_ms[bucket]:
                 return f"is granted while {bucket} is paused"
         return ""
+
+
+def _may_be_repeated(work):
+    """Whether a call may have begun anew without a retry of its own."""
+    return work.owner is not None and (work.owner.program is None or work.may_begin_again)
 
 
 def bucket_of(limit, work, index):

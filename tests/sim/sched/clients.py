@@ -139,7 +139,10 @@ class Clients:
 
     def start_workflow(self, **fields):
         program = draw_program(self.rng, self.world.weather.functions)
-        yield from self._start_job(self.rng.choice(("flow", "capped-flow", "app/flow")), program=program, **fields)
+        function = self.rng.choice(("flow", "capped-flow", "app/flow"))
+        if self.world.weather.has_moves:
+            function = "app/flow"
+        yield from self._start_job(function, program=program, **fields)
 
     def start_burst(self):
         """Start more workflows than a project with tight quotas can run at once."""
@@ -347,6 +350,7 @@ class Clients:
             yield from self._retry(job)
 
     def _retry(self, job):
+        job.may_be_retried = True
         ranges = [self._some_range(job)] if job.request.items and self.world.chance(0.4) else []
         job.may_be_canceled |= bool(ranges)  # the other items may have been stopped with the job
         token = f"retry-{next(self._numbers)}"
@@ -369,9 +373,10 @@ class Clients:
 
     def upgrade(self):
         yield from self.deploy()
-        for job in self._some_job(
-            lambda job: job.request.function == "app/flow" and not job.owner and not job.outcome
-        ):
+        runs = self._some_job(_is_run_of_app)
+        if self.world.weather.has_moves:  # as a rollback does
+            runs = list(filter(_is_run_of_app, self.oracle.created))
+        for job in runs:
             yield Message(partial(_upgrade, job_id=job.name), lambda count: self.world.counts.update(upgrades=count))
 
     def recompute(self):
@@ -563,6 +568,10 @@ def _retry_workflow(state, job_id, token, keeps_version):
     how = WorkflowRetry(keeps_version=keeps_version)
     (move,) = workflow_retries.plan(state, find_job(state, job_id), how)
     manual_retries.retry(state, job_id, 0, token, how=replace(how, checked=move.digest))
+
+
+def _is_run_of_app(work):
+    return work.request.function == "app/flow" and not work.owner and not work.outcome
 
 
 def _upgrade(state, job_id):

@@ -64,11 +64,13 @@ class Work(Struct, eq=False):
     is_regular: bool = False  #: whether it is a regular run that was not postponed
     arguments: str = ""  #: the name of the newer work whose arguments it has taken
     uid: int = 0
+    rank: int = 0  #: the uid with which it was first accepted; only a retry gives a step a new rank
     key: str = ""
     outcome: object = None  #: as the state has last shown it
     not_before_ms: int = 0  #: wall clock
     may_be_canceled: bool = False
     may_be_withdrawn: bool = False  #: whether it may be canceled for as long as no attempt has begun
+    may_be_retried: bool = False
     was_retried: bool = False
     is_halted: bool = False  #: whether it is paused or canceled, so that none of its calls may be granted
     is_acknowledged: bool = False
@@ -80,6 +82,11 @@ class Work(Struct, eq=False):
 
     def __str__(self):
         return self.name
+
+    @property
+    def may_begin_again(self):
+        """Whether a user has asked to retry it, or to retry a workflow above it."""
+        return self.may_be_retried or (self.owner is not None and self.owner.may_begin_again)
 
 
 class GangAttempt(Struct):
@@ -227,7 +234,7 @@ class Oracle:
         if work.was_retried or not any(limit.ordered for limit in attempt.grant.options.limits):
             return
         self.world.note("ordered", attempt)
-        line, rank = (work.request.project, work.customers[attempt.index]), (work.uid, attempt.index)
+        line, rank = (work.request.project, work.customers[attempt.index]), (work.rank, attempt.index)
         require(rank >= self._newest_ordered.get(line, rank), attempt, "runs after a later call of its customer")
         self._newest_ordered[line] = rank
 
@@ -342,6 +349,7 @@ class Oracle:
         for _, call in changed:
             if call.lease is not None and call.lease.fence not in self.grants:
                 self._observe_grant(call, gangs, state.clock.now_ms)
+                self._check_version_of_step(state, call)
         for work, gang in gangs.items():
             require(len(gang.members) == len(work.items), work, "only a part of the gang was granted")
         for update in applied.archive:
@@ -359,6 +367,7 @@ class Oracle:
             self.works[request.cause.job_id].follow_ups[request.cause.outcome.code is Code.SUCCEEDED] += 1
         require(not work.uid, work, "was created twice")
         work.uid = call.uid
+        work.rank = work.rank or call.uid
         work.not_before_ms = call.submitted_at_ms + work.request.delay_ms if work.request.delay_ms else 0
         self._by_uid[call.uid] = work
         self.created.append(work)
@@ -414,6 +423,11 @@ class Oracle:
             require(not item.is_canceled, work, "an item is granted after it was canceled")
             item.grants += 1
         self.grants[call.lease.fence] = Grant(work, options, allowances, gang)
+
+    def _check_version_of_step(self, state, call):
+        if call.is_pinned and call.owner in state.workflows and not call.request.id:
+            version = state.calls[call.owner].version
+            require(call.version == version, self._by_uid[call.uid], f"is not granted with version {version}")
 
     def _observe_outcome(self, state, old, call):
         work, outcome = self._by_uid[call.uid], call.outcome
@@ -535,11 +549,15 @@ class Oracle:
             require(outcome.values[0] in item.accepted, name, f"has the wrong result {outcome}")
 
     def _forget_step(self, name):
-        """Allow a step that has not succeeded to begin again, after a retry or an upgrade of its workflow."""
+        """Allow a step that has not succeeded to begin again, after a retry or an upgrade of its workflow.
+        An upgrade must not give the step another rank or more retries."""
         self._recorded.pop(name, None)
         work = self.works.get(name)
-        if work is not None and not work.request.id:
-            work.uid = work.items[0].failures = 0
+        if work is None or work.request.id:
+            return
+        work.uid = 0
+        if work.may_begin_again:
+            work.rank = work.items[0].failures = 0
             work.items[0].is_spent = False
 
     def _observe_departure(self, update):

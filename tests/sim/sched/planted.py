@@ -20,9 +20,9 @@ from tiflow.sched.actions.busy import grace, held_workflows, spare_quantum
 from tiflow.sched.actions.data import results
 from tiflow.sched.actions.duplicates import newest_arguments, repeated_starts
 from tiflow.sched.actions.recovery import long_leases, outages
-from tiflow.sched.actions.repairs import manual_retries
+from tiflow.sched.actions.repairs import manual_retries, upgrading
 from tiflow.sched.actions.schedules import backfills, due_runs, runs
-from tiflow.sched.actions.workflows import history, rounds
+from tiflow.sched.actions.workflows import history, moved_calls, rounds
 from tiflow.sched.plan import (
     cost_claims,
     executor_choice,
@@ -69,6 +69,7 @@ ONCE = {
     "faults": ("crash", "elect"),
     "fault_rate": 0.03,
 }
+MOVES = {"activities": ("signal",), "functions": (), "activity_rate": 0.05, "has_moves": True}
 PLANTS = {
     # requests and reports
     "receipt-ignored": Plant(
@@ -173,6 +174,24 @@ PLANTS = {
     "freed-spare-wakes-nothing": Plant(
         (Edit(Planner, "_follow_call", "old.lease.seat.is_spare or ", ""),),
         changes=CROWDED,
+    ),
+    "move-reorders-calls": Plant(
+        (Edit(upgrading, "upgrade", "elif _older_processes(state):", "elif True:"),),
+        changes=MOVES | {"failure_rate": 0.03},
+    ),
+    "move-ends-a-snooze": Plant(
+        (
+            Edit(
+                moved_calls,
+                "replace_code",
+                "calls.wait(state, call)",
+                "calls.wait(state, replace(call, retry_at_ms=0))",
+            ),
+        ),
+        changes=MOVES | {"has_apis": True},
+    ),
+    "moved-call-runs-old-code": Plant(
+        (Edit(calls, "is_held_by_owner", "progress.moved_order and", "False and"),), changes=MOVES
     ),
     # schedules
     "run-ignores-its-turn": Plant(

@@ -23,7 +23,7 @@ from tests.sim.sched.leases import KILL_S
 from tests.sim.sched.masters import Masters, Message
 from tests.sim.sched.oracle import Oracle, Violation, require
 from tests.sim.sched.workflows import SIGNAL_NAME
-from tests.sim.sched.world import Weather, World, crowded, draw, with_apis, with_long_leases
+from tests.sim.sched.world import Weather, World, crowded, draw, with_apis, with_long_leases, with_moves
 from tiflow.master.sessions import lease_deadlines
 from tiflow.sched import entries, leader
 from tiflow.sched.actions import app_versions, archive, maps, quotas
@@ -45,6 +45,7 @@ DEDICATED_EVERY = 5  #: one of this many seeds has dedicated executors
 LONG_LEASES_EVERY = 3  #: one of this many seeds has long leases
 LAPSES_EVERY = 11  #: one of this many seeds has lapses; it is coprime to the others, so all combinations occur
 APIS_EVERY = 13  #: of this many seeds, three have snoozes and costs
+MOVES_EVERY = 17  #: of this many seeds, four move many runs to other versions
 #: by module, the sizes that a schedule would otherwise never reach
 SMALL_SIZES = {
     entries: {"SLICE_BYTES": 500, "_SLICE_ROWS": 3},
@@ -85,6 +86,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         weather = with_long_leases(weather)
     if weather.has_apis or (not changes and seed % APIS_EVERY >= 10):
         weather = with_apis(weather)
+    if weather.has_moves or (not changes and seed % MOVES_EVERY >= 13):
+        weather = with_moves(weather)
     with ExitStack() as patches:
         for module, values in (SMALL_SIZES | (TINY_ENTRIES if weather.has_tiny_entries else {})).items():
             patches.enter_context(mock.patch.multiple(module, **values))
@@ -95,7 +98,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         slots_max = 1 if weather.is_crowded else 3
         executors = [Executor(world, masters, uid, slots=rng.randint(1, slots_max)) for uid in catalog.MACHINES]
         clients, faults = Clients(world, masters), Faults(world, masters, executors)
-        while weather.has_apis and masters.state.cluster_row.format < FORMAT:
+        while (weather.has_apis or weather.has_moves) and masters.state.cluster_row.format < FORMAT:
             masters.receive(Message(partial(raise_format, format=FORMAT)))
             world.advance(100)
         masters.receive(setting_project(Project(catalog.PROJECTS[1])))

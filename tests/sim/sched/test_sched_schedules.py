@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.sim.raft.runner import find_planted_bug
-from tests.sim.sched.planted import APIS, BUSY, CROWDED, LONG_LEASES, ONCE, PLANTS, TIGHT
+from tests.sim.sched.planted import APIS, BUSY, CROWDED, LONG_LEASES, MOVES, ONCE, PLANTS, TIGHT
 from tests.sim.sched.schedule import run
 from tests.sim.sched.world import ACTIVITIES, FAULTS
 from tiflow.sched.entries import UnreadableEntry
@@ -89,6 +89,14 @@ def test_snoozes_pauses_and_costs_hold_across_elections():
     counts = sum((run(seed, changes=changes, steps=SHORT_STEPS) for seed in range(2)), Counter())
 
     for what in ("elect", "snoozes", "costs"):
+        assert counts[what], counts
+
+
+@pytest.mark.tier(2)
+def test_runs_move_between_versions_without_changing_the_order_of_their_calls():
+    counts = sum((run(seed, changes=MOVES, steps=SHORT_STEPS) for seed in range(2)), Counter())
+
+    for what in ("upgrades", "resent calls", "ordered"):
         assert counts[what], counts
 
 

@@ -10,8 +10,9 @@ from tests.sim.sched.oracle import UNCLAIMED, Violation, step_name
 from tiflow.errors import NotFound, ResourceExhausted, Unavailable
 from tiflow.sched.actions import templates, workflows
 from tiflow.sched.actions.inputs import InputSource
+from tiflow.sched.actions.lookup import call_with_old_code
 from tiflow.sched.actions.quotas import Level
-from tiflow.sched.actions.workflows import LeaseHolder, history
+from tiflow.sched.actions.workflows import LeaseHolder, history, moved_calls
 from tiflow.sched.state.calls import Code, Outcome
 from tiflow.spec import steps
 from tiflow.spec.steps import StepSpec
@@ -98,6 +99,7 @@ class Replay:
         self.is_spare = attempt.allocation.is_spare
         self.steps = {}  #: by number, as of the newest reply
         self.order = 0  #: of the newest change among them
+        self.moved = set()  #: the numbers of the steps whose calls need the new code
         self.handled = []  #: the numbers of the failed steps after which the function has continued
         self.round = 0
 
@@ -155,6 +157,8 @@ class Replay:
             raise _Exit(Outcome(Code.CRASHED))
         if number not in self.steps:
             yield from self._begin(spec, statement)
+        elif number in self.moved:
+            yield from self._resend(spec)
         if self.steps[number].spec != spec:
             raise Violation(f"{self.work.name} takes the step {spec}, but has recorded {self.steps[number].spec}")
         if statement.wait:
@@ -212,6 +216,12 @@ class Replay:
             action = partial(_unless_gone, job=work, action=action)
         yield from self._ask(partial(with_templates, request=work.request, action=action, level=Level.ADDED))
 
+    def _resend(self, spec):
+        work = self._work_of(spec.number)
+        self.world.note("resent calls", work)
+        action = partial(workflows.resend_call, holder=self.holder, spec=spec, request=work.request)
+        yield from self._ask(partial(with_templates, request=work.request, action=action, level=moved_calls.LEVEL))
+
     def _work_of(self, number):
         return self.oracle.works.get(step_name(self.work, self.steps[number].spec))
 
@@ -245,7 +255,9 @@ class Replay:
             raise Violation(f"a step of {self.work.name} was rejected: {reply.error}")
         if reply.value is None:
             raise _Exit([self._suspension(0)])
-        for step in reply.value.steps:
+        changed, moved = reply.value
+        self.moved |= moved
+        for step in changed:
             self.steps[step.number], self.order = step, step.order
 
 
@@ -255,7 +267,10 @@ def _do_nothing(state):
 
 def _read_steps_after(state, action, holder, after):
     action(state)
-    return history.read(state, holder.uid, holder.fence, after)
+    update = history.read(state, holder.uid, holder.fence, after)
+    if update is None:
+        return None
+    return update.steps, {step.number for step in update.steps if call_with_old_code(state, step.uid, step.number)}
 
 
 def _unless_gone(state, job, action):

@@ -71,6 +71,7 @@ class Weather(Struct, frozen=True):
     has_dedications: bool = False
     has_apis: bool = False  #: whether tasks snooze and have costs, and operators change single keys
     has_long_leases: bool = False
+    has_moves: bool = False  #: whether many runs change their version while their steps wait
     has_lapses: bool = False  #: whether some restarts of executors count as `Ending.LAPSED`
     is_crowded: bool = False  #: whether long tasks keep the slots busy for longer than a grace period
     has_tight_quotas: bool = False  #: see `draining`
@@ -122,6 +123,13 @@ def with_apis(weather):
     """Return a weather in which tasks call APIs that count tokens, and that ask them to wait."""
     functions = (*weather.functions[:3], "ordered", *catalog.API_TASKS)
     return replace(weather, activities=(*weather.activities, "set_limit"), functions=functions, has_apis=True)
+
+
+def with_moves(weather):
+    """Return a weather in which runs move to other versions while their steps wait under ordered limits."""
+    activities = (*weather.activities, "start_call", "start_workflow", "set_limit", *["upgrade"] * 4)
+    functions = (*weather.functions[:2], "ordered", "ordered", "ordered-capped", "app/short")
+    return replace(weather, activities=activities, functions=functions, has_moves=True)
 
 
 class World:

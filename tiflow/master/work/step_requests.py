@@ -23,9 +23,9 @@ from tiflow.python import previews
 from tiflow.sched.actions import attempts, workflows
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import key_of, leased_call, options_of
+from tiflow.sched.actions.lookup import call_with_old_code, key_of, leased_call, options_of
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota, has_room_to_run
-from tiflow.sched.actions.workflows import LeaseHolder, history
+from tiflow.sched.actions.workflows import LeaseHolder, history, moved_calls
 from tiflow.sched.actions.workflows.children import has_same_arguments
 from tiflow.sched.state import calls, parts, sizes
 from tiflow.sched.state.calls import Call, Code, Kind
@@ -322,11 +322,16 @@ def _try_to_begin(
     holder = admitted.holder
     if leased_call(state, holder.uid, holder.fence) is None:
         return False
-    if (holder.uid, spec.number) in state.steps:
+    is_recorded = (holder.uid, spec.number) in state.steps
+    if is_recorded and (remote is None or call_with_old_code(state, holder.uid, spec.number) is None):
         return True
     since = len(state.undo_log)
     try:
-        if remote is None and admitted.lost_job is not None:
+        if is_recorded:
+            assert work is not None
+            admission.store(state, work, moved_calls.LEVEL)
+            workflows.resend_call(state, holder, spec, work.request, _sources_of(state, holder.uid, spec))
+        elif remote is None and admitted.lost_job is not None:
             _meet_lost_job(state, admitted, spec, admitted.lost_job)
         elif work is None:
             _begin_without_work(state, admitted, spec)
@@ -489,8 +494,11 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
     if update.crash is not None:
         code, error = update.crash.code, outcomes.code_text(update.crash)
         crash = Crash(update.crashed_step, error, has_raised=code is Code.RAISED, is_snooze=code is Code.SNOOZED)
+    step_of = steps.step_of
+    if after < state.workflows[holder.uid].moved_order:
+        step_of = steps.step_after_move
     return StepReply(
-        tuple(map(partial(steps.step_of, state), update.steps)),
+        tuple(map(partial(step_of, state), update.steps)),
         update.has_more,
         confirmed_ms=confirmed_ms,
         crash=crash,

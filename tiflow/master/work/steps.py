@@ -1,11 +1,13 @@
 """Converts between the rows of a workflow's steps and the records that replays and clients exchange."""
 
 from collections import Counter
+from contextlib import suppress
 
-from msgspec import msgpack
+from msgspec import Struct, ValidationError, msgpack
 from msgspec.structs import replace
 
 from tiflow.master.work import outcomes, payloads
+from tiflow.sched.actions.lookup import call_with_old_code
 from tiflow.sched.actions.workflows.signals import unclaimed_steps
 from tiflow.sched.state import calls, parts
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code
@@ -18,6 +20,12 @@ WARNED_SIGNALS_MAX = 8  #: names of signals in the warning of a job
 #: Like `outcomes.decode_result`, but a step keeps larger values in the log than a call does.
 _decode_value = msgpack.Decoder(bytes | KeptResult).decode
 _NO_VALUE = StepOutcome(error="its result was not stored in the cluster, so a replay could not read it")
+
+
+class _StepItem(Struct):
+    """The only field of a `WorkflowItem` that a replay cannot produce again."""
+
+    earlier: int = 0
 
 
 def is_step(state: State, call: Call) -> bool:
@@ -64,6 +72,17 @@ def step_of(state: State, row: parts.Step) -> RecordedStep:
     if signal is not None:
         return replace(step, arrival=signal.arrival)
     return step
+
+
+def step_after_move(state: State, row: parts.Step) -> RecordedStep:
+    """Like `step_of`, but ask the replay to send a call again if that call has old code."""
+    step, call = step_of(state, row), call_with_old_code(state, row.uid, row.number)
+    if call is None:
+        return step
+    with suppress(ValidationError):  # the item of a command can be any value
+        (item,) = msgpack.decode(payloads.arguments_of(state, call).items[0], type=list[_StepItem])
+        step = replace(step, earlier=item.earlier)
+    return replace(step, has_old_code=True)
 
 
 def record_of(row: parts.Step) -> RecordedStep:

@@ -15,7 +15,14 @@ from msgspec.structs import replace
 from tiflow.sched.actions import limit_costs, limits
 from tiflow.sched.actions.busy import grace, spare_quantum
 from tiflow.sched.actions.data import published, results
-from tiflow.sched.actions.lookup import earlier_call, first_in_lines, on_failure_of, options_of, template_of
+from tiflow.sched.actions.lookup import (
+    call_with_old_code,
+    earlier_call,
+    first_in_lines,
+    on_failure_of,
+    options_of,
+    template_of,
+)
 from tiflow.sched.actions.quotas import has_much_code
 from tiflow.sched.state.calls import (
     CANCELLATIONS,
@@ -275,10 +282,10 @@ def discard(state: State, call: Call) -> None:
     if has_steps or state.index.parts.with_prefix((call.uid,), 1):
         state.chores.put(Chore(call.uid, Work.PURGE))
     if (call.request.function, "") not in state.index.template_uses:
-        _free_template(state, call.request.function)
+        free_template(state, call.request.function)
 
 
-def _free_template(state: State, name: str) -> None:
+def free_template(state: State, name: str) -> None:
     """Delete the unused template of a script or a command before its timer does, if its project needs the room.
 
     Each closure and each command line has a template of its own, so a loop can leave thousands of them behind.
@@ -367,8 +374,12 @@ def is_held_by_owner(state: State, call: Call) -> bool:
         return not (call.request.id and call.started_at_ms)
     if call.request.id:
         return False
-    if owner.kind is Kind.WORKFLOW and state.workflows[owner.uid].rewind is not None:
-        return True  # an upgrade is replacing the call
+    if owner.kind is Kind.WORKFLOW:
+        progress = state.workflows[owner.uid]
+        if progress.rewind is not None:
+            return True  # a chore is about to delete the call
+        if progress.moved_order and call_with_old_code(state, owner.uid, call.position) is not None:
+            return True
     return owner.is_paused or owner.phase is Phase.PAUSED or owner.phase in HELD_BACK
 
 

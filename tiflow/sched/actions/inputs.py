@@ -83,6 +83,12 @@ def link(state: State, uid: int, project: str, sources: Sequence[InputSource], s
     return missing
 
 
+def unlink(state: State, uid: int) -> None:
+    """Delete the inputs of a call."""
+    for row in inputs_of(state, uid):
+        state.inputs.delete((uid, 0, row.number))
+
+
 def with_outcome(row: Input, outcome: Outcome | None) -> Input:
     """Return an input with as much of its source's outcome as its call needs."""
     if outcome is not None and row.is_only_awaited:

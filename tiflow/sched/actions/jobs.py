@@ -111,7 +111,7 @@ def create(
     if request.items is not None:
         call = replace(call, count=request.items)
     if options.limits:
-        _check_keys(state, call, template, options, owner)
+        check_keys(state, call, template, options, owner)
     is_ordered = not state.index.ordered_limits.isdisjoint(map(_limit_id, options.limits))
     if is_ordered:
         ordered_limits.check_can_be_ordered(state, call, options, level)
@@ -170,7 +170,8 @@ def _owned_by(call: Call, owner: Call, position: int, template: Template) -> Cal
     return call
 
 
-def _check_keys(state: State, call: Call, template: Template, options: CallOptions, owner: Call | None) -> None:
+def check_keys(state: State, call: Call, template: Template, options: CallOptions, owner: Call | None) -> None:
+    """Raise an error if a call could never acquire its limits."""
     if call.kind is Kind.SUBMISSIONS or not call.count:
         return
     keys = limits.keys_of(state, call, template, options)

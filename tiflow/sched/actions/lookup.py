@@ -72,6 +72,18 @@ def newest_step(state: State, uid: int, below: int = 1 << 62) -> Step | None:
     return state.steps[key]
 
 
+def call_with_old_code(state: State, uid: int, number: int) -> Call | None:
+    """Return the call of a step if it has been waiting since before its workflow moved to another version, and the
+    replay has not yet sent the new code. Otherwise return None."""
+    step = state.steps.get((uid, number))
+    if step is None or step.job_id or step.order > state.workflows[uid].moved_order:
+        return None
+    call = state.calls.get(step.call)
+    if call is None or call.outcome is not None:
+        return None
+    return call
+
+
 def call_with_fence(state: State, fence: int) -> Call | None:
     """Return the call whose lease has this fencing token; None if the lease has ended."""
     return state.calls.get(state.index.fences.get(fence, 0))

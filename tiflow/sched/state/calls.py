@@ -174,7 +174,8 @@ class Cause(Record, frozen=True):
 
 
 class CallRequest(Record, frozen=True):
-    """What the caller has asked for. It changes only when another call joins it, so it is usually logged once."""
+    """What the caller has asked for. It is usually logged once, because it changes only when another call joins it,
+    or when its workflow moves to another version."""
 
     function: str  #: the name of a template
     arguments: bytes = b""  #: for a map, all its items; only clients and workers decode them

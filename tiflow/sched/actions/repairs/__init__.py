@@ -8,10 +8,10 @@
 3. The action (`manual_retries.retry`, `upgrading.upgrade`) receives the digest of the move that was checked.
    It is refused if the job or its app has changed since.
 
-A workflow may have 50,000 steps and as many children, so the actions change only a few rows. They store a `Rewind`,
-and a chore then deletes the steps in slices (`workflows.rewinding`). The replay begins these steps again. The
-children of a retry continue only when the replay reaches them (`workflows.children`), and each child of an upgrade
-has its own action.
+A workflow may have 50,000 steps and as many children, so the actions change only a few rows. A retry stores a
+`Rewind`, and a chore then deletes the steps in slices (`workflows.rewinding`). The replay begins these steps again,
+and the children continue only when the replay reaches them (`workflows.children`). An upgrade deletes nothing: the
+replay gives the waiting calls their new code (`workflows.moved_calls`). Each child of an upgrade has its own action.
 
 `run_now` is a simpler repair for any kind of job, which ends a backoff or a delay early (decision 114).
 """

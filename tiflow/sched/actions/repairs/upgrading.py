@@ -6,6 +6,8 @@ them is refused, the others keep their new version, and another upgrade continue
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.sched.actions import calls
 from tiflow.sched.actions.lookup import find_job, newest_step
@@ -15,6 +17,8 @@ from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import END
+
+_FORMAT_OF_MOVES = 4  #: has introduced `WorkflowRow.moved_order`
 
 
 def plan(state: State, job: Call) -> Iterator[Move]:
@@ -49,7 +53,13 @@ def upgrade(state: State, job_id: str, uid: int, checked: str, by: str = "") -> 
     if move is None:
         return
     workflow_retries.check_digest(move, checked)
-    workflow_retries.begin_rewind(state, job.uid, move.rewind)
+    progress = replace(state.workflows[job.uid], awaits=0, suspended_fence=0)  # a parked process has the old code
+    if job.uid not in state.index.owned_calls:
+        state.workflows.put(progress)
+    elif _older_processes(state):
+        workflow_retries.begin_rewind(state, job.uid, move.rewind)
+    else:
+        state.workflows.put(replace(progress, moved_order=progress.order))
     calls.wait(state, workflow_retries.with_version(state, job, move.version, by))
 
 
@@ -93,7 +103,38 @@ def _move_of(state: State, job: Call) -> Move | None:
         raise FailedPrecondition(
             f"job {job.request.id} has reached the end of its function, so it keeps its version; wait for it to end"
         )
+    _check_nothing_is_lost(state, job)
     digest = ""
     if progress.steps:
         digest = workflow_retries.digest_of(state, job, version)
     return Move(job, version, Rewind(is_upgrade=True), digest)
+
+
+def _check_nothing_is_lost(state: State, job: Call) -> None:
+    """Raise FailedPrecondition if a move would change more than the code of a workflow."""
+    number = state.workflows[job.uid].crashed_step
+    if number and (job.uid, number) not in state.steps:  # new code may take another step with this number
+        raise NotWaiting(
+            f"step {number} of job {job.request.id} has ended its process, and only the old code can record that "
+            "attempt; upgrade the job after it has continued, and resume it if it is paused"
+        )
+    remedy = _older_processes(state)
+    if not remedy:
+        return
+    for _, number, uid in state.index.owned.with_prefix((job.uid,)):
+        call = state.calls[uid]
+        if call.outcome is None and not call.request.id and (call.attempts or uid in state.places):
+            raise FailedPrecondition(
+                f"step {number} of job {job.request.id} would lose its attempts or its place under an ordered limit, "
+                f"which tiflow 0.3 cannot keep; to move the job, first {remedy}"
+            )
+
+
+def _older_processes(state: State) -> str:
+    """Return how to get rid of the processes that cannot give a waiting call new code; "" if there are none."""
+    if state.cluster_row.format < _FORMAT_OF_MOVES:
+        return "upgrade all masters and executors, and run `tiflow cluster finalize-upgrade`"
+    for name, uid in state.index.executors.items():
+        if state.executors[uid].version.startswith("0.3."):
+            return f"upgrade executor {name}"
+    return ""

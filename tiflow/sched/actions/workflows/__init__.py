@@ -9,7 +9,8 @@ workflow is suspended, and has no lease.
 - `steps` writes the rows of steps, and `signals` delivers messages to the steps that wait for them.
 - `successors` passes the signals of `start` on to the next run, if a run ends without receiving them.
 - `children` lets a step adopt the job that an earlier attempt of the same step has started.
-- Two chores delete steps: `rounds` after `continue_as_new`, and `rewinding` after a retry or an upgrade.
+- `moved_calls` gives waiting calls new code after an upgrade.
+- Two chores delete steps: `rounds` after `continue_as_new`, and `rewinding` after a retry.
 - `deadlocks` finds workflows that hold limits and wait for each other.
 
 The actions of one log entry become durable together, so the last step of a workflow can share an entry with the
@@ -32,6 +33,7 @@ from tiflow.sched.actions.workflows.process import (
     record_step,
     release_steps,
     reply,
+    resend_call,
     show_step,
     signal_job,
     start_job,
@@ -66,6 +68,7 @@ __all__ = [
     "record_step",
     "release_steps",
     "reply",
+    "resend_call",
     "rewind_slice",
     "send_signal",
     "show_step",

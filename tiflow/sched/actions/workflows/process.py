@@ -15,10 +15,10 @@ from tiflow.sched.actions.busy import held_workflows, spare_quantum
 from tiflow.sched.actions.data import published
 from tiflow.sched.actions.duplicates import unique_jobs
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import handlers_above, key_of, leased_call
+from tiflow.sched.actions.lookup import call_with_old_code, handlers_above, key_of, leased_call
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, level_of_start
 from tiflow.sched.actions.schedules import runs
-from tiflow.sched.actions.workflows import children, history, signals
+from tiflow.sched.actions.workflows import children, history, moved_calls, signals
 from tiflow.sched.actions.workflows.steps import (
     add_step,
     cancellation_of,
@@ -59,7 +59,12 @@ def record_step(
         QuotaExceeded: The process must keep the outcome, and try again later.
     """
     workflow = _workflow_of(state, holder)
-    if workflow is None or (holder.uid, spec.number) in state.steps:
+    if workflow is None:
+        return
+    if (holder.uid, spec.number) in state.steps:
+        moved = call_with_old_code(state, holder.uid, spec.number)
+        if moved is not None:
+            moved_calls.end_without_code(state, moved, outcome, cause)
         return
     may_continue = spec.unclaimed and workflow.stop is None and not workflow.cleanup_from
     if may_continue and signals.overtake_timers(state, holder.uid, spec.unclaimed):
@@ -137,6 +142,18 @@ def begin_call(
         retries.retry_or_close(state, replace(call, attempt=floor + 1, attempts=(attempt,)), failure)
     elif workflow.cleanup_from:
         calls.reconsider(state, call)  # only its step shows whether the call is held
+
+
+def resend_call(
+    state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest, sources: Sequence[InputSource] = ()
+) -> None:
+    """Give the call of a recorded step its new code; see `moved_calls`. The errors are those of `begin_call`."""
+    workflow = _workflow_of(state, holder)
+    if workflow is None or history.is_outdated(state, workflow):
+        return
+    call = call_with_old_code(state, workflow.uid, spec.number)
+    if call is not None:
+        moved_calls.replace_code(state, call, spec, _request_of_step(state, workflow, spec, request), sources)
 
 
 def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest) -> None:

@@ -1,4 +1,4 @@
-"""The chore that deletes the steps which a retry or an upgrade repeats, and then lets the function run again.
+"""The chore that deletes the steps which a retry repeats, and then lets the function run again.
 
 It goes through the steps by number, so the steps from which the `Selection` is derived are deleted last. It
 also runs to its end if the workflow is stopped meanwhile, so another retry never finds a half-deleted history.
@@ -38,7 +38,10 @@ def rewind_slice(state: State, chore: Chore) -> None:
 
 
 def _delete_waiting_calls(state: State, some_steps: list[Step]) -> None:
-    """Delete the steps whose calls still wait, because these calls have the old code and the old options."""
+    """Delete the steps whose calls still wait, because these calls have the old code and the old options.
+
+    Release 0.3 upgrades a run in this way, so this is needed for as long as its processes may be in the cluster.
+    """
     for step in some_steps:
         call = state.calls.get(step.call)
         if call is not None and call.outcome is None and not call.request.id:
