@@ -249,7 +249,7 @@ class Model:
             self._check_timeout(old, new)
         if new is None or (old is not None and old.notes == new.notes and old.phase is new.phase):
             return
-        if old is not None and old.version != new.version:  # new code begins the unfinished steps again
+        if old is not None and old.outcome is not None and old.version != new.version:  # a retry begins steps again
             self.jobs[new.uid].timed_out = 0
         self.counts["suspended"] += new.phase is Phase.SUSPENDED
         self.counts["refused"] += new.phase is Phase.BACKING_OFF and bool(new.attempts[-1:] and new.request.id)

@@ -189,9 +189,10 @@ PLANTS = {
             ),
         ),
         changes=MOVES | {"has_apis": True},
+        seeds=(9,),
     ),
     "moved-call-runs-old-code": Plant(
-        (Edit(calls, "is_held_by_owner", "progress.moved_order and", "False and"),), changes=MOVES
+        (Edit(calls, "is_held_by_owner", "progress.moved_order and", "False and"),), changes=MOVES, seeds=(4,)
     ),
     # schedules
     "run-ignores-its-turn": Plant(

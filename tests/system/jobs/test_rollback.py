@@ -186,3 +186,73 @@ def test_a_rollback_gives_no_advice_that_does_not_apply(cluster: Cluster, tmp_pa
     done = client.apps.rollback("advice", good)
     assert (len(done.moved), done.warnings) == (1, ())
     fitting.cancel(force=True)
+
+
+WAITING = """
+VERSION, SELECTORS = {version!r}, {selectors!r}
+accounts = tiflow.Limit("accounts", ordered=True, key="account")
+
+def note(*words):
+    with open({notes!r}, "a") as file:
+        print(*words, file=file)
+
+@tiflow.task(limit=accounts)
+def book(account, number):
+    note(VERSION, number)
+
+@tiflow.workflow
+def payment(number):
+    book("acme", number)
+
+@tiflow.workflow
+async def async_payment(number):
+    await book.submit("acme", number)
+
+@tiflow.task(retries=1)
+def poll():
+    attempt = tiflow.current()
+    if VERSION == "bad":
+        attempt.save(attempt.key)
+        raise tiflow.Snooze("1h")
+    return VERSION, attempt.attempt, attempt.checkpoint == attempt.key
+
+@tiflow.workflow
+def polling():
+    return poll()
+
+@tiflow.workflow
+def misplaced():
+    closure = tiflow.task(lambda: {version!r})
+    steps = closure, tiflow.command(["true"])
+    futures = [step.options(selectors=SELECTORS).submit() for step in steps]
+    return [future.result() for future in futures][0]
+"""
+
+
+def test_a_rollback_changes_the_code_of_waiting_steps_and_nothing_else(cluster: Cluster, tmp_path: Path):
+    client, notes = cluster.client(), tmp_path / "notes"
+    good = WAITING.format(version="good", selectors=[], notes=str(notes))
+    bad = WAITING.format(version="bad", selectors=["zone=nowhere"], notes=str(notes))
+    deploy(client, tmp_path / "app", "bank", good, bad)
+    client.limits.set("accounts", paused=True)
+
+    def waiting(name: str, *arguments: int) -> tiflow.Job[Any]:
+        job = client.function(f"bank/{name}").start(*arguments)
+        eventually(lambda: job.info(details=True).steps.total and not job.info().running, within_s=LONG_S)
+        return job
+
+    bookings = [waiting("payment", 1), client.function("bank/book").start("acme", 2), waiting("async_payment", 3)]
+    bookings += [waiting("payment", 4), client.function("bank/book").start("acme", 5)]
+    polling, misplaced = waiting("polling"), waiting("misplaced")
+
+    done = client.apps.rollback("bank", timeout=LONG_S)
+
+    assert (len(done.moved), done.not_moved) == (5, ())
+    assert misplaced.result(LONG_S) == "good"
+    client.limits.set("accounts", paused=False)
+    for job in bookings:
+        job.result(LONG_S)
+    assert notes.read_text().splitlines() == [f"good {number}" for number in range(1, 6)]
+    eventually(lambda: "snoozed for another" in str(polling.info().waiting), within_s=LONG_S)
+    polling.run_now()
+    assert polling.result(LONG_S) == ("good", 2, True)

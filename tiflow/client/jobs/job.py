@@ -627,7 +627,8 @@ class Job(HasFuture[R_co]):
         """Move a waiting workflow and its children to the current version of their app.
 
         This method first waits for an executor to check that the version is compatible with the recorded steps.
-        `JobInfo.repair` shows the old and the new version.
+        `JobInfo.repair` shows the old and the new version. Waiting steps get the new code, and keep their place under
+        ordered limits, their snooze or backoff, and their attempts.
 
         Args:
             dry_run: Only check the version.
