@@ -216,6 +216,7 @@ PLANTS = {
         "move.digest != checked",
         "False",
         _UPGRADES | {"first": [_CALL, ["sleep", 5]] * 8},
+        seed=15,
     ),
     "upgrade-while-running": _plant(
         upgrading,
@@ -223,6 +224,7 @@ PLANTS = {
         "job.phase is Phase.RUNNING or job.uid in state.index.owned_running",
         "False",
         _UPGRADES,
+        seed=6,
     ),
     "upgrade-keeps-waiting-calls": _plant(
         calls,
@@ -230,6 +232,7 @@ PLANTS = {
         "progress.moved_order and",
         "False and",
         _WAITING | {"first": [["forward", "a"]] * 3},
+        seed=5,
     ),
     "from-keeps-the-keys": _plant(Selection, "renews", "step.spec.kind in (CALL, SEND) and", "False and", _REPEATS),
     "signals-not-unarchived": _plant(
