@@ -290,3 +290,17 @@ def test_a_bad_call_fails_and_blocks_no_version(cluster: Cluster, shop: Shop):
 
     shop.on_new("once").start("good").result(60)
     assert cluster.log("new").count("version_not_loaded") == logged
+
+
+def test_a_rollback_releases_the_workflows_and_steps_of_a_version_that_cannot_load(shop: Shop):
+    shop.fault.write_text("import")
+    shop.deploy_on_old(tasks=TASKS.replace('machine.check("import")', ""))
+    shop.deploy_on_old()
+    jobs = [shop.on_new("flow").start(), shop.function("remote_flow").start()]
+    eventually(lambda: all("libmagic" in str(job.info().waiting) for job in jobs), within_s=60)
+
+    assert not shop.client.apps.rollback(shop.name, timeout=60).not_moved
+
+    for job in jobs:
+        job.result(60)
+    assert sorted(shop.notes.read_text().split()) == ["remote-step", "step"]
