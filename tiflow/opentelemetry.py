@@ -15,6 +15,7 @@ from opentelemetry import context, propagate, trace
 import tiflow
 from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.snooze import snoozes_in
+from tiflow.sdk.current import stop_reason
 
 __all__ = ["Tracing"]
 
@@ -60,7 +61,7 @@ def _noting_errors(span: trace.Span) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        reason = tiflow.current().stop_reason
+        reason = stop_reason()
         if reason is None and snoozes_in(error):
             span.set_attribute("tiflow.snoozed", value=True)
             return  # the span ends without an error; middleware cannot hide an exception from tiflow

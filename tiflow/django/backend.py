@@ -32,7 +32,7 @@ from tiflow.python.exiting import is_successful_exit
 from tiflow.python.raised import remote_traceback
 from tiflow.python.signatures import check_arguments
 from tiflow.python.snooze import snoozes_in
-from tiflow.sdk.current import current
+from tiflow.sdk.current import current, stop_reason
 from tiflow.sdk.task import Task
 from tiflow.sdk.task import task as tiflow_task
 from tiflow.spec.failures import is_retried
@@ -350,7 +350,7 @@ class _Attempt:
 
     def succeed(self, value: Any) -> Any:
         value = normalize_json(value)
-        if self._current.stop_reason is None:
+        if stop_reason() is None:
             _set(self._result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
             _send(signals.task_finished, self._result)
         return value
@@ -359,7 +359,7 @@ class _Attempt:
         """Call this while the exception is being handled, because Django's own receiver logs it."""
         if is_successful_exit(error):  # `succeed` knows whether the attempt was stopped
             self.succeed(None)
-        elif self._current.stop_reason is None and not self._will_retry(error):
+        elif stop_reason() is None and not self._will_retry(error):
             _send_failure(self._result, error, timezone.now())
 
     def _will_retry(self, error: BaseException) -> bool:

@@ -137,9 +137,13 @@ class AttemptRecord(NamedTuple):
 
         The reason is `"timeout"`, `"canceled"`, `"preempted"`, `"drained"`, `"shutdown"` or `"gang"`.
         It is set before the attempt receives SIGTERM or is canceled, and it is cheap to read in a loop and in any
-        thread. A stopped attempt never succeeds, whatever it returns.
+        thread. A stopped attempt never succeeds, whatever it returns. The only exception is a plain function with
+        `calls_per_worker` that ends during a drain or a shutdown without having read the reason here.
         """
-        return stop_reason_of((self.fence, self.task_index))
+        task = self.fence, self.task_index
+        if unseen_stops:
+            notice_stop(task)
+        return stop_reason_of(task)
 
     def report(self, done: float, total: float | None = None, message: str = "") -> None:
         """Report the progress of this attempt.
@@ -191,6 +195,8 @@ workflow_loop: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any] | None] = Co
 )
 #: set by a worker process: returns why the task with this fence and index is being stopped, or None
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
+#: By fence and index, the stops of threads that take effect only once the task notices them; see `notice_stop`.
+unseen_stops: dict[tuple[int, int], Callable[[], None]] = {}
 #: Set by a worker process, for the thread that runs the plain function of a task. Calls a function, unless
 #: a process of this version has begun to do so since the executor started. In that case, waits until that call has
 #: ended or its process has died. The time limit of the task begins afterwards.
@@ -207,6 +213,13 @@ inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: the copy, inherited by jobs that its tasks start
 _at_end = ExitStack()  #: see `at_end_of_task`
 _context = Context()  #: see `keep_context`
+
+
+def notice_stop(task: tuple[int, int]) -> None:
+    """Let an unseen stop take effect, so that the outcome of the task with this fence and index no longer counts."""
+    stop = unseen_stops.pop(task, None)
+    if stop is not None:
+        stop()
 
 
 def current() -> AttemptRecord | None:

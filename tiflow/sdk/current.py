@@ -98,11 +98,14 @@ def current() -> CurrentAttempt:
 
 
 def stop_reason() -> str | None:
-    """Return `current().stop_reason` at a fraction of its cost, for integrations that ask after every call."""
+    """Return why the outcome of the running attempt does not count, or None. Integrations ask after every call.
+
+    Unlike `current().stop_reason`, this function is no way for a thread to notice a drain or a shutdown."""
     env = task_variables()
     if running.current() is None and "TIFLOW_JOB_KEY" in env:
         return running.stop_reason_of((int(env["TIFLOW_FENCE"]), int(env["TIFLOW_INDEX"])))
-    return current().stop_reason
+    attempt = current()
+    return running.stop_reason_of((attempt.fence, attempt.task_index))
 
 
 def call_locally(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -14,6 +14,8 @@ from tiflow.spec.model import ERROR_CHARS_MAX, RETRY_FUNCTION, TIMEOUT_MS_MAX, R
 CANCELED, DRAINED = "canceled", "drained"
 #: what a stopped function or command can be told; see `CurrentAttempt.stop_reason`
 STOP_REASONS = (CANCELED, "timeout", "preempted", DRAINED, "shutdown", "gang")
+#: These stops only clear the executor, so a thread that has not noticed them keeps its outcome.
+CLEARING_STOPS = (DRAINED, "shutdown")
 TIMEOUT_NOTE = "tiflow: the task has exceeded its timeout"  #: follows the traceback in the log
 _SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.EIO)
 #: the classes with which database drivers, Redis, requests and httpx report that they cannot reach their server

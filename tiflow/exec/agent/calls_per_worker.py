@@ -6,6 +6,8 @@ the process is killed. The other calls are released, so they run again without u
 A call in a thread cannot be interrupted, so it often outlasts its grace period. Its process takes no new calls, and
 the kill waits for the other calls, as it always does for calls with `at_most_once`; see `_spared_until`.
 A stopped call is reported only when it has ended or its process has died, so its retry cannot overlap with it.
+After a drain or a shutdown, the worker decides whether a thread keeps its outcome, because only the worker knows
+whether the thread has noticed the stop.
 
 The agent cannot tell which call has crashed a process. So its calls are released too, but each of them runs alone
 from then on, where any further failure is its own. A timeout always counts, even if another call has blocked the
@@ -23,7 +25,7 @@ from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.deadlines import Deadlines
 from tiflow.exec.agent.lease_expiry import LEASE_ENDED
 from tiflow.exec.agent.report_queue import ReportQueue
-from tiflow.spec.failures import cut
+from tiflow.spec.failures import CLEARING_STOPS, cut
 from tiflow.spec.model import HUNG, RUN_ALONE, TIMED_OUT, TaskSpec
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
@@ -54,6 +56,7 @@ class SentCall(Struct):
     is_transferring: bool = False  #: see `Stage.TRANSFERRING`
     is_reported: bool = False  #: whether the leader was told that it has started
     reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its lease; "" if it is not
+    may_finish: bool = False  #: whether all its stops were CLEARING_STOPS, so that its own outcome may still count
     kill_at: float = math.inf
     #: The outcome of a function that failed before any stop, while the call waits for its threads. It is reported
     #: however the wait ends, or the call would run more often than its retries allow.
@@ -61,9 +64,9 @@ class SentCall(Struct):
 
     @property
     def due_at(self) -> float:
-        if self.reason:
+        if self.reason and not self.may_finish:
             return self.kill_at
-        if self.is_reported:
+        if self.is_reported or self.reason:
             return min(self.timeout_at, self.silent_at, self.kill_at)
         return min(self.timeout_at, self.silent_at, self.since + STARTED_AFTER_S)
 
@@ -162,10 +165,15 @@ class SharedProcess:
 
         With `at_once`, kill the process instead, because the calls must not run any longer."""
         actions: list[Action] = []
+        is_clearing = why in CLEARING_STOPS
         for call in calls:
             if not call.reason:
                 call.reason = reason
+                call.may_finish = is_clearing
                 self._begin_grace(call, now)
+                actions.append(Cancel(self.slot, call.id, why))
+            elif call.may_finish and not is_clearing:
+                call.may_finish = False
                 actions.append(Cancel(self.slot, call.id, why))
             if at_once:
                 actions += self._kill()
@@ -273,8 +281,11 @@ class SharedProcess:
     def verdict_of(self, call: SentCall, end: CallEnd) -> ForcedOutcome | None:
         """Decide how to report a call that has ended. Return None if its own result or exception applies.
 
-        As in a batch, an outcome counts only if the agent knew of it before it decided to stop the call."""
+        As in a batch, an outcome counts only if the agent knew of it before it decided to stop the call. The
+        exception is a thread that has not noticed a drain or a shutdown."""
         if call.failure is not None:
+            return None
+        if call.may_finish and self.has_threads and not end.stopped:
             return None
         if call.reason:
             return _stopped(call, TIMED_OUT)

@@ -42,7 +42,7 @@ from tiflow.python.exiting import exit_process, is_successful_exit
 from tiflow.python.pickling import script
 from tiflow.python.raised import is_failed_cleanup
 from tiflow.python.runner import is_async, resolved
-from tiflow.spec.failures import CannotRun, cut
+from tiflow.spec.failures import CLEARING_STOPS, CannotRun, cut
 from tiflow.spec.idempotency_keys import item_key
 from tiflow.spec.model import CALLS_PER_WORKER_MAX, COLLECTED_INLINE_BYTES_MAX
 from tiflow.spec.steps import StepSpec
@@ -182,6 +182,7 @@ class _WorkerCall:
         self.is_leaving = False
         self.unwinds = True
         self._shared, self._worker, self.batch, self._index = shared, shared.worker, batch, index
+        self._key = batch.fence, index  #: how `running` and `progress` identify the call
         self._variables = begin.variables | {"TIFLOW_INDEX": str(index)}
         if batch.spec.keys_by_item and batch.items:
             self._variables["TIFLOW_ITEM_KEY"] = item_key(batch.items[index - batch.start])
@@ -192,6 +193,7 @@ class _WorkerCall:
         self._unsent = [bytearray(), bytearray()]  #: incomplete lines of stdout and stderr
         self._has_ended = False
         self._needs_thread = False
+        self._is_plain = False  #: whether the user's function runs in the thread
         self._sent_ns = begin.sent_ns
 
     def load(self) -> Context:
@@ -221,7 +223,7 @@ class _WorkerCall:
         refusal = running.thread_refusal()
         if refusal:
             raise CannotRun(refusal)
-        self._needs_thread = True
+        self._needs_thread = self._is_plain = True
         self._shared.send(protocol.InThread(self.id))
 
     async def run(self) -> None:
@@ -235,8 +237,9 @@ class _WorkerCall:
         unfinished = [future for future in self.thread_work.copy() if not future.done()]
         if unfinished:
             await self._wait_for_threads(unfinished, end)
-        progress.writer.free((self.batch.fence, self._index))
-        self._shared.stop_reasons.pop((self.batch.fence, self._index), None)
+        progress.writer.free(self._key)
+        running.unseen_stops.pop(self._key, None)
+        self._shared.stop_reasons.pop(self._key, None)
         self.flush()
         self._has_ended = True
         self._variables.pop(CALL_TOKEN, None)
@@ -278,7 +281,7 @@ class _WorkerCall:
             exit_process(error)
         if self.is_leaving:
             return self._left
-        reason = self._shared.stop_reasons.get((self.batch.fence, self._index))
+        reason = self._shared.stop_reasons.get(self._key)
         task = self.batch, self._index, self._arguments
         return self._worker.outcomes.failure(*task, error, self._run_us(), is_calling=is_calling, stop_reason=reason)
 
@@ -312,6 +315,8 @@ class _WorkerCall:
 
     async def _await(self, function: Coroutine[Any, Any, Any]) -> Any:
         """Run the user's coroutine, which `stop` cancels."""
+        if self._is_plain:  # it has returned a coroutine
+            running.notice_stop(self._key)
         if self.stopped:
             function.close()
             raise TaskStopped
@@ -325,7 +330,17 @@ class _WorkerCall:
         return (boot_ns() - self._sent_ns) // 1_000
 
     def stop(self, reason: str) -> None:
-        self._shared.stop_reasons[self.batch.fence, self._index] = reason
+        """Nothing interrupts a thread, so its outcome counts unless it notices a drain or a shutdown."""
+        running.notice_stop(self._key)  # a second stop lets the first one take effect
+        if self.stopped:
+            return
+        if reason in CLEARING_STOPS and self._is_plain and self._cancelable is None:
+            running.unseen_stops[self._key] = partial(self._interrupt, reason)
+        else:
+            self._interrupt(reason)
+
+    def _interrupt(self, reason: str) -> None:
+        self._shared.stop_reasons[self._key] = reason
         self.stopped = True
         self.replies.put(None)
         if self._cancelable is not None:
@@ -360,6 +375,7 @@ class _WorkerCall:
 
     def _call_in_thread(self) -> bytes:
         entry, arguments = self._take_loaded()
+        running.notice_stop(self._key)  # a stopped call must not begin
         if self.stopped:
             raise TaskStopped
         try:
@@ -374,6 +390,7 @@ class _WorkerCall:
         """See `running.once_per_version`."""
         ask = partial(self._exchange, protocol.StartUp(self.id))
         self._worker.start_up_if_first(start_up, ask)
+        running.notice_stop(self._key)  # the task has not begun yet
 
     def _exchange(self, question: protocol.Ask | protocol.StartUp) -> bytes:
         if not self.stopped:
@@ -414,7 +431,7 @@ class _WorkerCall:
                 return None, error
 
         value, error = asyncio.run_coroutine_threadsafe(outcome(), self._shared.loop).result()
-        reason = self._shared.stop_reasons.get((self.batch.fence, self._index))
+        reason = self._shared.stop_reasons.get(self._key)
         if self.stopped and not is_failed_cleanup(error, reason):
             raise TaskStopped from error
         if error is not None:

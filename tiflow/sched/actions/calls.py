@@ -125,10 +125,14 @@ def reconsider(state: State, call: Call) -> None:
 
 
 def interrupt(state: State, call: Call, reason: Code) -> None:
-    """Ask the executor to stop the running attempt. The first reason counts, but any reason replaces GIVEN_BACK."""
+    """Ask the executor to stop the running attempt. The first reason counts, but any reason replaces GIVEN_BACK.
+
+    A cancellation also replaces a drain, because a thread may still succeed during a drain."""
     lease = call.lease
     assert lease is not None
-    if lease.stop is None or (lease.stop is Code.GIVEN_BACK and reason is not Code.GIVEN_BACK):
+    if lease.stop is reason:
+        return
+    if lease.stop in (None, Code.GIVEN_BACK) or (lease.stop is Code.DRAINED and reason is Code.CANCELED):
         state.calls.put(replace(call, lease=replace(lease, stop=reason)))
 
 

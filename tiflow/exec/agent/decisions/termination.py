@@ -69,7 +69,7 @@ class Termination:
             return []
         lease.mark_ending("canceled", why)
         self._leases.end_waiting(lease, "canceled")
-        return self._stop_lease(lease, now)
+        return self._stop_lease(lease, why, now)
 
     def cancel_tasks(self, fence: int, indexes: Iterable[int], why: str, now: float) -> list[Action]:
         """Cancel some tasks of a lease. If the next task of the batch runs by the time the signal arrives, that task
@@ -103,7 +103,7 @@ class Termination:
             if only_repeatable and lease.assignment.spec.at_most_once:
                 continue
             lease.mark_ending("released", "shutdown")
-            actions += self._stop_lease(lease, now, at_once=at_once)
+            actions += self._stop_lease(lease, "shutdown", now, at_once=at_once)
         return actions
 
     def kill_unknown(self, fence: int, now: float) -> list[Action]:
@@ -111,7 +111,7 @@ class Termination:
         lease = self._leases.forget(fence)
         if lease is None:
             return []
-        return self._stop_lease(lease, now, at_once=True)
+        return self._stop_lease(lease, "", now, at_once=True)
 
     def kill_lost(self, slot: int, now: float) -> list[Action]:
         """Kill a process whose lease has ended."""
@@ -124,12 +124,12 @@ class Termination:
             return []
         return self.stop_batch(self._prefetch.settle(batch), "lost", "", 0.0, now)
 
-    def _stop_lease(self, lease: Lease, now: float, *, at_once: bool = False) -> list[Action]:
+    def _stop_lease(self, lease: Lease, why: str, now: float, *, at_once: bool = False) -> list[Action]:
         """Stop the running tasks of a lease. With `at_once`, even a shared process gets no grace period."""
         actions: list[Action] = []
         for process in self._slots.processes_of(lease):
             calls = process.calls_of(lease.fence)
-            actions += process.stop(calls, lease.ending, lease.stop_reason, now, at_once=at_once)
+            actions += process.stop(calls, lease.ending, why, now, at_once=at_once)
             self._slots.changed.add(process.slot)
         grace_s = 0.0 if at_once else lease.assignment.spec.grace_ms / 1_000
         for batch in self._prefetch.isolate(lease):
