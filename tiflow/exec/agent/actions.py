@@ -90,6 +90,7 @@ class Assignment(Struct, frozen=True):
     priority: int = 0  #: it goes before `tentative` assignments with a lower priority
     is_medium: bool = False  #: whether the tasks of its allocation are expected to last; see `backlog`
     refusal: str = ""  #: why its preparation must fail, as far as that was known on its arrival
+    origins: tuple[int, ...] = ()  #: the fences of the attempts with `at_most_once` that have started the tasks
 
     @property
     def deployed_code(self) -> DeployedCode | None:

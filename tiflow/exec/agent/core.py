@@ -74,7 +74,7 @@ class Agent:
             self._backlog.release_outdated(expiries.take_due(now))
         if self.executor_lease.is_killing:
             return []
-        may_start = now < self.executor_lease.begins_until and not self.intake.is_closed
+        may_start = now < self.executor_lease.begins_until and not self.intake.problem
         return self._dispatch.fill(now, may_start=may_start)
 
     # ---- the executor's lease
@@ -123,8 +123,8 @@ class Agent:
             accepted.append(assignment)
             if assignment.allocation:
                 allocations.add(assignment.allocation)
-            if self.intake.is_closed:  # the leader did not know this yet when it placed the tasks
-                self.leases.end_waiting(lease, "released")
+            if self.intake.is_closed and not self.intake.still_accepts(assignment):
+                self.leases.end_waiting(lease, "released")  # the leader did not know this when it placed the tasks
         for allocation in allocations:
             self._backlog.release_stuck(allocation, now)
         actions += self._priorities.admit(accepted)
@@ -427,7 +427,7 @@ class Agent:
 
     def release(self, now: float, *, at_once: bool = False, only_repeatable: bool = False) -> list[Action]:
         """Drain, then stop and release the running tasks, too. With `at_once`, they get no grace period. With
-        `only_repeatable`, the tasks that have `at_most_once` continue."""
+        `only_repeatable`, the tasks that have `at_most_once` continue, and so does the work that they have started."""
         actions = self.drain(now)
         return actions + self._termination.release_all(now, at_once=at_once, only_repeatable=only_repeatable)
 

@@ -270,6 +270,10 @@ class Leases:
         active = (lease.assignment for lease in self.by_fence.values() if not lease.ending)
         return [assignment for assignment in active if assignment.spec.at_most_once]
 
+    def has_origin_of(self, assignment: Assignment) -> bool:
+        """Whether one of the `unrepeatable` tasks has started this work, and so may need it in order to end."""
+        return any(fence in self.by_fence and not self.by_fence[fence].ending for fence in assignment.origins)
+
 
 def _unended_ranges(assignment: Assignment) -> deque[tuple[int, int]]:
     start, stop = assignment.start, assignment.stop

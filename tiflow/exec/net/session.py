@@ -391,11 +391,13 @@ class LeaderSession:
         progress_at = now()
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the fences
         last_beat_at = float("-inf")
-        sent_draining = False
+        sent_awaited = None
         while True:
-            if self._agent.intake.is_draining and not sent_draining:
-                sent_draining = True
-                stream.send(pb.ExecutorMessage(draining=pb.Draining()))
+            if self._agent.intake.is_draining:
+                awaited = [assignment.fence for assignment in self._agent.leases.unrepeatable()]
+                if awaited != sent_awaited:
+                    sent_awaited = awaited
+                    stream.send(pb.ExecutorMessage(draining=pb.Draining(awaited=awaited)))
             if now() >= held_at:
                 held_at = now() + HELD_BEATS * self._pace.interval_s
                 stream.send(pb.ExecutorMessage(held=pb.Held(fences=self._agent.leases.held())))

@@ -82,6 +82,7 @@ def assignment(
         is_whole_job=message.is_whole_job,
         is_spare=message.is_spare,
         headers=message.headers,
+        origins=tuple(message.origins),
         expires_in_s=message.expires_in_ms / 1_000,
     )
 

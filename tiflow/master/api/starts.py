@@ -28,6 +28,7 @@ from tiflow.master.work.payloads import is_deployed
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start, StartCall, SubmitJob
 from tiflow.sched.actions.duplicates.repeated_starts import Token
+from tiflow.sched.actions.lookup import started_by
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
@@ -188,7 +189,7 @@ async def propose(
         waiter: The task whose client starts the job.
     """
     if waiter is not None:
-        admitted = replace(_with_priority_of(context, waiter, admitted), starter=waiter.job_uid)
+        admitted = replace(_as_work_of(context, waiter, admitted), starter=waiter.job_uid)
     if waiter is not None or principal.kind == TASK:
         admitted = _with_reserve(context, principal, waiter, admitted)
     archived = await archived_holder(context, admitted.request.id)
@@ -208,15 +209,19 @@ def _with_reserve(context: Context, principal: Principal, waiter: CallingTask | 
     return replace(admitted, level=leader.reserve.count_start(principal, waiter))
 
 
-def _with_priority_of(context: Context, waiter: CallingTask, admitted: Admitted) -> Admitted:
-    """Give a job at least the priority of the task that starts it. Otherwise further tasks of that task's job would
-    start first, and wait as well."""
-    starter, request = context.leader.waits.caller_of(waiter), admitted.request
+def _as_work_of(context: Context, waiter: CallingTask, admitted: Admitted) -> Admitted:
+    """Give a job the origins and at least the priority of the task that starts it. With a lower priority, further
+    tasks of that task's job would start first, and wait as well."""
+    starter = context.leader.waits.caller_of(waiter)
+    if starter is None:
+        return admitted
+    request = started_by(context.state, admitted.request, starter)
+    admitted = replace(admitted, request=request)
     template = context.state.index.current.get(request.function)
     options = CallOptions() if template is None else template.options
     if request.overrides is not None:
         options = overridden(options, request.overrides)
-    if starter is None or starter.priority <= options.priority:
+    if starter.priority <= options.priority:
         return admitted
     return admission.with_priority(admitted, starter.priority)
 

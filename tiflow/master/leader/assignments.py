@@ -76,6 +76,7 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         devices=allocation.devices,
         is_spare=allocation.is_spare,
         priority=call.priority,
+        origins=call.request.origins,
         is_whole_job=call is job and (call.kind is Kind.CALL or call.attempt == 1),
     )
     if allocation.sharing_key and task.calls_per_worker > 1:

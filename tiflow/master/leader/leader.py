@@ -93,6 +93,7 @@ class Leader:
             release_of=lambda call: releases.key_of_call(term.state, call),
             is_entry_late=self._proposer.is_entry_late,
             has_missed_heartbeat=self.leases.has_missed_heartbeat,
+            awaited=term.awaited,
         )
         self.refusals = Refusals(term, self.conditions, self.waits)
         self.trials = Trials(term, secrets)
@@ -131,6 +132,7 @@ class Leader:
             finally:
                 self._machine.listeners.remove(self._follow)
                 self.term.available.clear()
+                self.term.awaited.clear()
                 self.watchers.end_term()
                 self.clients.end_term()
                 redirect = self.term.redirect()

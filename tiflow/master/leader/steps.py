@@ -112,7 +112,8 @@ class StepRequests:
         def answer(_: object) -> None:
             try:
                 future.result()
-                reply = EXIT if session.draining else self._reply(self._machine.state, admitted)
+                must_leave = session.draining and not self._is_awaited(session, message.fence)
+                reply = EXIT if must_leave else self._reply(self._machine.state, admitted)
             except Exception:  # noqa: BLE001  the task meets the error again, and handles it
                 if not session.closed:
                     self._term.spawn_for(session, self._serve(session, message, admitted.request))
@@ -194,9 +195,14 @@ class StepRequests:
 
         if request.awaits and step_requests.is_waiting(term.state, admitted):
             await self._linger(admitted)
-        if session.draining and call.kind is Kind.WORKFLOW:
+        if session.draining and call.kind is Kind.WORKFLOW and not self._is_awaited(session, message.fence):
             return EXIT  # between two steps, nothing is interrupted
         return self._reply(term.state, admitted)
+
+    def _is_awaited(self, session: Session, fence: int) -> bool:
+        """Whether a workflow may stay on an executor that is shutting down, because a task there has started it."""
+        call = call_with_fence(self._term.state, fence)
+        return call is not None and not session.awaited.isdisjoint(call.request.origins)
 
     def _reply(self, state: State, admitted: CheckedSteps) -> StepReply:
         reply = step_requests.reply(state, admitted)

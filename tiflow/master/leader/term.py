@@ -32,6 +32,7 @@ class Term:
         self.sessions: dict[str, Session] = {}  #: by the uid of the executor
         self.available: set[str] = set()  #: the uids of the executors whose sessions take tasks
         self.load_failures: dict[str, dict[tuple[str, str], str]] = {}  #: see `Conditions.load_failures`
+        self.awaited: dict[str, frozenset[int]] = {}  #: see `Conditions.awaited`
         self.stopping_allocations: set[int] = set()  #: see `Conditions.stopping`
         #: Spreads the reads and writes of all sessions over iterations of the event loop.
         self.throttle = LoopThrottle()
@@ -56,6 +57,8 @@ class Term:
             if not failures:
                 del self.load_failures[uid]
             self.proposer.wake_planner()
+        if session.awaited or uid in self.awaited:
+            self._review_shutdown(uid, current)
         takes_tasks = current is not None and current.takes_tasks
         if takes_tasks == (uid in self.available):
             return
@@ -64,6 +67,13 @@ class Term:
         else:
             self.available.remove(uid)
         self.proposer.wake_planner()  # without this executor, a call may turn to one that it has avoided
+
+    def _review_shutdown(self, uid: str, session: Session | None) -> None:
+        if session is None or not session.takes_descendants:
+            self.awaited.pop(uid, None)
+        elif self.awaited.get(uid) != session.awaited:
+            self.awaited[uid] = session.awaited
+            self.proposer.wake_planner()
 
     def remove_session(self, session: Session) -> bool:
         """Stop using a session. Return False if it was already removed or replaced."""

@@ -39,6 +39,7 @@ class Session:
         self.incarnation = incarnation
         self.closed = False
         self.draining = False  #: whether the executor accepts no more tasks
+        self.awaited: frozenset[int] = frozenset()  #: the fences of the attempts that its shutdown waits for
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.full_projects: list[str] = []  #: see `exec.data.disk_space`
         self.load_failures: dict[tuple[str, str], str] = {}  #: the errors, by the key of each `Release`
@@ -76,6 +77,11 @@ class Session:
     @property
     def takes_tasks(self) -> bool:
         return not (self.closed or self.draining or self.unhealthy or self._unsent_bytes > UNSENT_BYTES_MAX)
+
+    @property
+    def takes_descendants(self) -> bool:
+        """Whether the executor is shutting down, but still runs the work that its `awaited` attempts have started."""
+        return bool(self.awaited) and not (self.closed or self.unhealthy or self.congested)
 
     def take_heartbeat(self, beat: pb.Heartbeat, now_s: float) -> None:
         """Record what a heartbeat says about the executor."""

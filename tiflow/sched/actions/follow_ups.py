@@ -117,7 +117,9 @@ def request_of(follow_up: FollowUp, followed: CallRequest, key: str, cause: Caus
     if follow_up.takes_event:
         cause = replace(cause, call=FollowedCall(followed.function))
     request = CallRequest.of_follow_up(follow_up, followed.project)
-    return replace(request, by=followed.by, key=key, cause=cause, scheduled=followed.scheduled)
+    return replace(
+        request, by=followed.by, key=key, cause=cause, scheduled=followed.scheduled, origins=followed.origins
+    )
 
 
 def start(state: State, request: CallRequest, id_prefix: str, level: Level = Level.DONE) -> Call | None:

@@ -250,7 +250,7 @@ def new_items(state: State, owner: Call, start: int, stop: int) -> Call:
     request, overrides = owner.request, owner.request.overrides
     if overrides is not None:
         overrides = Overrides(overrides.names, replace(overrides.values, labels=(), on_failure=None, on_success=None))
-    shared = CallRequest(request.function, project=request.project, overrides=overrides)
+    shared = CallRequest(request.function, project=request.project, overrides=overrides, origins=request.origins)
     return Call(
         state.new_uid(),
         shared,

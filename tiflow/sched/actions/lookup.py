@@ -12,6 +12,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT
 
+ORIGINS_MAX = 8  #: a request keeps only the newest of its origins, which are its nearest ancestors
 _NO_OPTIONS = CallOptions()
 _DEFAULT_PROJECT = Project(DEFAULT_PROJECT)
 
@@ -136,6 +137,30 @@ def handlers_above(state: State, starter: CallRequest) -> tuple[str, ...]:
     if starter.cause is None or starter.cause.outcome.code is Code.SUCCEEDED:
         return starter.handlers
     return (*starter.handlers, handler_key(state, starter.function))
+
+
+def with_origins(state: State, request: CallRequest, origins: tuple[int, ...]) -> CallRequest:
+    """Return a request with further `CallRequest.origins`, and without the origins whose attempts have ended."""
+    if state.cluster_row.format < 4:
+        return request
+    running = sorted({fence for fence in (*request.origins, *origins) if fence in state.index.fences})
+    return replace(request, origins=tuple(running[-ORIGINS_MAX:]))
+
+
+def started_by(state: State, request: CallRequest, task: Call) -> CallRequest:
+    """Return a request with the `CallRequest.origins` of the work that a running task starts or submits."""
+    origins = task.request.origins
+    if task.lease is not None and options_of(state, task).at_most_once:
+        origins += (task.lease.fence,)
+    if not origins:
+        return request
+    return with_origins(state, request, origins)
+
+
+def runs_beside_origin(state: State, call: Call, executor: str) -> bool:
+    """Whether one of the `CallRequest.origins` of a call still runs on the executor with this uid."""
+    leased = state.index.loads[executor].calls
+    return any(state.index.fences.get(fence) in leased for fence in call.request.origins)
 
 
 def first_in_lines(state: State, request: CallRequest, place: LinePlace | None) -> list[int]:

@@ -25,7 +25,8 @@ the `preemption_victims`, and makes the `reservations` that keep small calls fro
 `cost_claims` do so for a call that needs a large part of a rate.
 
 Finally, `prefetch_recalls` takes back prefetched calls whose slots other work should get, and `spare_processes` gives
-the spare process of each executor to a woken workflow that has found no slot.
+the spare process of each executor to a woken workflow that has found no slot. An executor that is shutting down
+receives calls only from `shutdowns`, and only the calls that its blocked tasks have started.
 
 After the plan, `prefetch_succession` notes which prefetched call has taken over the slot of a call that has ended.
 

@@ -57,6 +57,10 @@ class Conditions(Struct, frozen=True):
     is_entry_late: Callable[[], bool] = lambda: False
     #: Returns whether an executor, by uid, is connected but may have died. It receives no calls with `at_most_once`.
     has_missed_heartbeat: Callable[[str], bool] = lambda uid: False
+    #: By the uid of a healthy executor that is shutting down, the fences of the attempts that it waits for.
+    awaited: dict[str, frozenset[int]] = {}
+    #: Only `shutdowns` sets this fence. The queues then have only its descendants, and drains do not apply.
+    origin: int = 0
 
 
 class Demand(Struct, frozen=True):

@@ -83,7 +83,7 @@ def mismatch(state: State, conditions: Conditions, executor: Executor, demand: D
     """Return why an executor could not run a call even if it were idle: for example, it is drained or has no GPU."""
     if executor.uid not in conditions.connected:
         return Obstacle(Reason.OFFLINE)
-    if executor.name in state.drains:
+    if executor.name in state.drains and not conditions.origin:
         return Obstacle(Reason.DRAINED)
     if executor.uid in conditions.load_failures:
         release, errors = conditions.release_of(demand.call), conditions.load_failures[executor.uid]

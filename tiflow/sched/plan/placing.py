@@ -36,7 +36,8 @@ def serve(
 
     A head that no longer belongs in its queue is moved instead. The result is None if the queue has changed.
     """
-    queues = state.index.sched_classes[sched_class]
+    classes = state.index.descendants[conditions.origin] if conditions.origin else state.index.sched_classes
+    queues = classes[sched_class]
     call = state.calls[queues[keys].head]
     template, options = template_of(state, call), options_of(state, call)
     if template is None and state.index.is_paused:  # it must not fail before its app was deployed again
@@ -127,17 +128,18 @@ def _fill(state: State, conditions: Conditions, demand: Demand, allocation: Allo
     sched_class, first, template, options = demand.sched_class, demand.call, demand.template, demand.options
     if options.limits and not sched_class.has_limits_already:
         count = 1
+    classes = state.index.descendants[conditions.origin] if conditions.origin else state.index.sched_classes
     call, rounds = first, 0
     while True:
         items = min(count, call.count, LEASE_ITEMS_MAX)
         grants.grant(state, call, items, allocation, template, options)
         count -= items
-        if not count or first.keys not in state.index.sched_classes.get(sched_class, ()):
+        if not count or first.keys not in classes.get(sched_class, ()):
             return
         rounds += 1
         if rounds >= ROUNDS_MIN and conditions.is_entry_late():
             return
-        call = state.calls[state.index.sched_classes[sched_class][first.keys].head]
+        call = state.calls[classes[sched_class][first.keys].head]
         if (call.request.unique or call.lost_on) and executor_choice.capacity(state, replace(demand, call=call)) == 1:
             return
         if call.kind is not first.kind or grants.move_if_misplaced(state, call, template, options):

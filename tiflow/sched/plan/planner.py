@@ -5,7 +5,7 @@ from itertools import chain, islice
 from operator import attrgetter
 
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.plan import executor_choice, placing
+from tiflow.sched.plan import executor_choice, placing, shutdowns
 from tiflow.sched.plan.contenders import Contenders
 from tiflow.sched.plan.cost_claims import QueueId
 from tiflow.sched.plan.demands import ROUNDS_MIN, Conditions
@@ -124,6 +124,10 @@ class Planner:
         if state.index.woken or self._spares.is_active:
             self._spares.plan(transaction)
             self._follow_writes()
+        retry_at_ms = None
+        if self._conditions.awaited and state.index.descendants:
+            retry_at_ms = shutdowns.plan(transaction, self._conditions)
+            self._follow_writes()
 
         self._lifted = set()
         is_cut_short = bool(state.index.sched_classes) and not self._has_budget()
@@ -131,6 +135,8 @@ class Planner:
         self.next_alarm_ms = waker.alarms[0][0] if waker.alarms else None
         if state.index.woken:
             self.next_alarm_ms = self._spares.earliest_ms(self.next_alarm_ms)
+        if retry_at_ms is not None:
+            self.next_alarm_ms = min(retry_at_ms, self.next_alarm_ms or retry_at_ms)
         self.is_idle = not (state.index.sched_classes or waker.alarms or self.is_behind)
         if self._meter.keyed_queues:
             self._meter.forget_ended_leases()

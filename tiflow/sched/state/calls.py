@@ -201,6 +201,9 @@ class CallRequest(Record, frozen=True):
     #: The failure handlers that have started this work, directly or through other jobs. They do not follow its
     #: failure, because each round could multiply the jobs. See `actions.lookup.handlers_above`.
     handlers: tuple[str, ...] = ()
+    #: The fences of the attempts with `at_most_once` that have started this work, directly or through other jobs, and
+    #: were still running then. A shutdown must not leave them waiting for it. See `actions.lookup.with_origins`.
+    origins: Annotated[tuple[int, ...], Since(4)] = ()
 
     @classmethod
     def of_follow_up(cls, follow_up: FollowUp, project: str) -> "CallRequest":

@@ -50,7 +50,7 @@ from tiflow.sched.state.cluster import (
 from tiflow.sched.state.loads import SUSPECT_LOSSES, AllocationUse, Load, add_to
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Chore, Chunk, Input, KeptLog, LinePlace, Page, Published, Signal, Step, Work
-from tiflow.sched.state.queues import Queue, SchedulingClass, sched_class_of
+from tiflow.sched.state.queues import Queue, Queues, SchedulingClass, sched_class_of
 from tiflow.sched.state.schedules import Backfill, DeletedSchedule, Schedule
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.model import Millis
@@ -166,10 +166,12 @@ class Index:
         self.grown_bytes = 0  #: only increases; the leader estimates the size of a log entry from it
 
         #: No scheduling class and no queue is empty.
-        self.sched_classes: dict[SchedulingClass, dict[tuple[str, ...], Queue]] = {}
+        self.sched_classes: Queues = {}
         #: The sum of `Queue.items` of each scheduling class.
         self.class_items: defaultdict[SchedulingClass, int] = defaultdict(int)
         self.deployed_classes: dict[SchedulingClass, None] = {}  #: the scheduling classes of the functions of apps
+        #: Like `sched_classes`, but with only the calls that have a certain fence among their `CallRequest.origins`.
+        self.descendants: dict[int, Queues] = {}
         #: By class, `spare_at_ms` and uid of the queued workflows that may use a spare process. No set is empty.
         self.woken: dict[SchedulingClass, SortedSet[tuple[Millis, int]]] = {}
         self.timers: SortedSet[Alarm] = SortedSet()  #: in log time
@@ -296,7 +298,7 @@ class Index:
             if is_special or call.phase is not queued or astuple(call)[_LATER_FIELDS] != _LATER_DEFAULTS:
                 yield call
                 continue
-            key = (request.function, request.project, request.overrides, call.priority)
+            key = (request.function, request.project, request.overrides, call.priority, request.origins)
             group = groups.get(key)
             if group is None:
                 groups[key] = _AlikeJobs(call)
@@ -310,7 +312,10 @@ class Index:
         for group in groups.values():
             if group.uids:
                 self._count_alike_jobs(group)
-                uids[sched_class_of(group.first)] += group.uids
+                sched_class = sched_class_of(group.first)
+                uids[sched_class] += group.uids
+                for fence in group.first.request.origins:  # the first call of the group has created this queue
+                    self.descendants[fence][sched_class][()].add_single_calls(group.uids)
         for sched_class, class_uids in uids.items():
             self.sched_classes.setdefault(sched_class, {}).setdefault((), Queue()).add_single_calls(class_uids)
             self.class_items[sched_class] += len(class_uids)
@@ -447,6 +452,8 @@ class Index:
         self.class_items[sched_class] += sign * call.count
         if call.spare_at_ms:
             self._count_woken(sched_class, call, sign)
+        for fence in call.request.origins:
+            self._count_descendant(fence, sched_class, call, sign)
         if sign > 0:
             queue.add(call)
             return
@@ -456,6 +463,25 @@ class Index:
         if not queues:
             del self.sched_classes[sched_class], self.class_items[sched_class]
             self.deployed_classes.pop(sched_class, None)
+
+    def _count_descendant(self, fence: int, sched_class: SchedulingClass, call: Call, sign: int) -> None:
+        classes = self.descendants.setdefault(fence, {})
+        queues = classes.setdefault(sched_class, {})
+        if call.keys not in queues:
+            queues[call.keys] = Queue()
+            self.charge(sched_class.project, sizes.ROW_BYTES)
+        queue = queues[call.keys]
+        if sign > 0:
+            queue.add(call)
+            return
+        queue.remove(call)
+        if not queue.head:
+            del queues[call.keys]
+            self.charge(sched_class.project, -sizes.ROW_BYTES)
+        if not queues:
+            del classes[sched_class]
+        if not classes:
+            del self.descendants[fence]
 
     def _count_woken(self, sched_class: SchedulingClass, call: Call, sign: int) -> None:
         woken = self.woken.get(sched_class)

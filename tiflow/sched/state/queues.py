@@ -2,7 +2,7 @@
 
 from hashlib import blake2b
 from itertools import chain
-from typing import Any
+from typing import Any, TypeAlias
 
 from msgspec import Struct, msgpack
 
@@ -81,6 +81,9 @@ class Queue(Struct, gc=False):
         self.tail.update(leaving, -1)
         if not self.tail.size:
             self.tail = None
+
+
+Queues: TypeAlias = dict[SchedulingClass, dict[tuple[str, ...], Queue]]  #: by scheduling class and by keys
 
 
 def sched_class_of(call: Call) -> SchedulingClass:

@@ -1,9 +1,12 @@
 """An executor that is draining or unhealthy starts no tasks, and releases the tasks that have not started.
 
 The running tasks continue. When a shutdown cannot wait for them any longer, `Termination.release_all` stops them.
+
+A shutdown waits for the tasks that cannot run again, and those tasks may in turn wait for work that they have started.
+So a draining executor still accepts that work. The leader sends it only if no other executor has room.
 """
 
-from tiflow.exec.agent.actions import Action, Skip
+from tiflow.exec.agent.actions import Action, Assignment, Skip
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.slots import Slots
 
@@ -14,13 +17,17 @@ class Intake:
         self._slots = slots
         self.is_draining = False  #: never reset, not even for a new incarnation
         self.problem = ""  #: why the executor is unhealthy, for example a full disk; "": healthy
-        #: Whether the executor is draining or unhealthy. No task waits while the intake is closed: tasks that arrive
-        #: from the leader, or come back from a slot, are released at once.
+        #: Whether the executor is draining or unhealthy. Tasks that arrive from the leader, or come back from a slot,
+        #: are then released at once, but see `still_accepts`.
         self.is_closed = False
 
     def drain(self) -> list[Action]:
         self.is_draining = self.is_closed = True
         return self.release_unstarted()
+
+    def still_accepts(self, assignment: Assignment) -> bool:
+        """Whether the tasks of a new assignment may start although the intake is closed."""
+        return not self.problem and self._leases.has_origin_of(assignment)
 
     def set_problem(self, problem: str) -> bool:
         """Return whether the executor has just become unhealthy."""

@@ -97,10 +97,11 @@ class Termination:
     def release_all(self, now: float, *, at_once: bool, only_repeatable: bool) -> list[Action]:
         """Stop the tasks for a shutdown.
 
-        Only calls with equal options share a process, so the stop of a repeatable task cannot hit another kind."""
+        Only calls with equal options share a process, so the stop of a repeatable task hits only other such tasks."""
         actions: list[Action] = []
         for lease in list(self._leases.by_fence.values()):
-            if only_repeatable and lease.assignment.spec.at_most_once:
+            assignment = lease.assignment
+            if only_repeatable and (assignment.spec.at_most_once or self._leases.has_origin_of(assignment)):
                 continue
             lease.mark_ending("released", "shutdown")
             actions += self._stop_lease(lease, "shutdown", now, at_once=at_once)

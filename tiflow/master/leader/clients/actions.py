@@ -27,7 +27,7 @@ from tiflow.rpc.status import class_name
 from tiflow.sched.actions import calls, cancel_and_pause, limits, maps, submissions
 from tiflow.sched.actions.data import results
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import options_of, rows_of_items
+from tiflow.sched.actions.lookup import options_of, rows_of_items, started_by
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Call, Kind, Phase
@@ -184,9 +184,10 @@ def _add_part(
     admitted = named_calls.admit_call(state, name, part.arguments, part.options, principal.name)
     if admitted.secrets:
         admission.store(state, admitted, level)
-    uid = submissions.submit(
-        state, job.uid, part.position, admitted.request, found.sources or admitted.sources, level
-    )
+    request = admitted.request
+    if task is not None:
+        request = started_by(state, request, task)
+    uid = submissions.submit(state, job.uid, part.position, request, found.sources or admitted.sources, level)
     if task is not None and uid:
         _check_not_held(state, task, state.calls[uid], part.arguments)
     return name

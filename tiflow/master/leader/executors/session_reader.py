@@ -70,6 +70,7 @@ class SessionReader:
                 self._progress.take(session, message.progress.tasks)
             elif kind == "draining":
                 session.draining = True
+                session.awaited = frozenset(message.draining.awaited)
                 session.flush()  # the executor exits only after its reports are acknowledged
                 self._term.review_session(session)
             elif kind == "held":

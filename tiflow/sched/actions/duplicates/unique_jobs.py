@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from tiflow.sched.actions import calls
 from tiflow.sched.actions.cancel_and_pause import cancel_call
 from tiflow.sched.actions.duplicates import newest_arguments
-from tiflow.sched.actions.lookup import duplicates_of
+from tiflow.sched.actions.lookup import duplicates_of, with_origins
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Outcome
 from tiflow.sched.state.state import State
@@ -53,11 +53,12 @@ def join_or_make_way(
 
 
 def _join(state: State, job: Call, request: CallRequest) -> Call:
-    """Return the joined job. Its failure skips a handler only if all of the job's callers work for that handler."""
-    if not job.request.handlers or job.phase in ENDED:
+    """Return the joined job. Its failure skips a handler only if all of the job's callers work for that handler,
+    whereas it has the origins of each caller."""
+    if not (job.request.handlers or request.origins) or job.phase in ENDED:
         return job
     handlers = tuple(handler for handler in job.request.handlers if handler in request.handlers)
-    shared = replace(job.request, handlers=handlers)
+    shared = with_origins(state, replace(job.request, handlers=handlers), request.origins)
     return state.calls.put(replace(job, request=shared, request_bytes=len(_encode(shared))))
 
 

@@ -15,7 +15,7 @@ from tiflow.sched.actions.busy import held_workflows, spare_quantum
 from tiflow.sched.actions.data import published
 from tiflow.sched.actions.duplicates import unique_jobs
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import call_with_old_code, handlers_above, key_of, leased_call
+from tiflow.sched.actions.lookup import call_with_old_code, handlers_above, key_of, leased_call, with_origins
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, level_of_start
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.workflows import children, history, moved_calls, signals
@@ -457,6 +457,8 @@ def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: Call
     key = derive_key(key_of(state, workflow), spec.path)
     if request.id and (parent.cause or parent.handlers):
         request = replace(request, handlers=handlers_above(state, parent))
+    if parent.origins:
+        request = with_origins(state, request, parent.origins)
     return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled)
 
 
