@@ -427,7 +427,7 @@ class Agent:
 
     def release(self, now: float, *, at_once: bool = False, only_repeatable: bool = False) -> list[Action]:
         """Drain, then stop and release the running tasks, too. With `at_once`, they get no grace period. With
-        `only_repeatable`, the tasks that have `at_most_once` continue, and so does the work that they have started."""
+        `only_repeatable`, the tasks that have `at_most_once` continue, as does the work that they started."""
         actions = self.drain(now)
         return actions + self._termination.release_all(now, at_once=at_once, only_repeatable=only_repeatable)
 

@@ -1,7 +1,7 @@
 """Gives an executor that is shutting down the calls that its blocked tasks have started.
 
-For example, a task with `at_most_once` waits for a subtask when the only executor receives SIGTERM. The executor waits
-for the task, because that task cannot run again. So the executor must also run the subtask, and whatever the subtask
+For example, a task with `at_most_once` waits for a subtask when the only executor receives SIGTERM. The executor
+waits for the task, which cannot run again. So the executor must also run the subtask, and whatever the subtask
 starts, but no other call of the same function.
 
 `Index.descendants` has separate queues for the calls that each attempt has started. `placing.serve` serves these

@@ -5,10 +5,11 @@ the API differ only in `Call.owner`, and a job is a call that has an id.
 """
 
 from enum import IntEnum
+from typing import Annotated
 
 from tiflow.sched.state.options import DEFAULT_PRIORITY, FollowUp, Overrides, Resources
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis, ScheduledTime
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 LEASE_ITEMS_MAX = 64  #: items of a map under one lease, so that a set of them is one 64-bit integer
 

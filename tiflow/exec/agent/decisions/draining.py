@@ -2,7 +2,7 @@
 
 The running tasks continue. When a shutdown cannot wait for them any longer, `Termination.release_all` stops them.
 
-A shutdown waits for the tasks that cannot run again, and those tasks may in turn wait for work that they have started.
+A shutdown waits for the tasks that cannot run again, and those tasks may wait for work that they have started.
 So a draining executor still accepts that work. The leader sends it only if no other executor has room.
 """
 

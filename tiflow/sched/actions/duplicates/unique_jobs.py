@@ -32,7 +32,7 @@ def join_or_make_way(
         job = state.calls[state.index.jobs[request.id]]
         is_same_call = (job.request.function, job.request.digest) == (request.function, request.digest)
         if is_same_call and not calls.is_given_up(job):
-            return _join(state, job, request)
+            return join(state, job, request)
     if not request.unique:
         return None
     others = [job for job in duplicates_of(state, request) if not _is_within(state, starter, job)]
@@ -43,16 +43,16 @@ def join_or_make_way(
         elif calls.is_given_up(job):
             continue
         elif if_exists == "join":
-            return _join(state, job, request)
+            return join(state, job, request)
         else:  # only the last job in line may take the newest arguments
             updated = newest_arguments.update(state, job, request, level, has_inputs=has_inputs)
             if updated is None:
                 return None
-            return _join(state, updated, request)
+            return join(state, updated, request)
     return None
 
 
-def _join(state: State, job: Call, request: CallRequest) -> Call:
+def join(state: State, job: Call, request: CallRequest) -> Call:
     """Return the joined job. Its failure skips a handler only if all of the job's callers work for that handler,
     whereas it has the origins of each caller."""
     if not (job.request.handlers or request.origins) or job.phase in ENDED:
