@@ -24,7 +24,7 @@ from tiflow.spec.option_kinds import KINDS
 FIELDS = {
     "StartJobs": "starts",
     "StartCall": "function arguments new_id token token_at_ms options is_id_generated target waiter waited_ms"
-    " data_only",
+    " data_only inherits",
     "JsonArguments": "text",
     "EncodedArguments": "items positional keywords attachments map_count keys texts digest functions input_jobs"
     " classes",

@@ -13,6 +13,8 @@ CALL_TOKEN = "TIFLOW_CALL_TOKEN"
 #: Names a file with every value of TIFLOW_MASTER_ADDRS that the executor has given to tasks, one per line. The last
 #: line is the current value, so a process that started before the cluster moved can find the new masters.
 MASTERS_FILE = "TIFLOW_MASTERS_FILE"
+#: The format of the cluster's log, which tells a task's client which fields of requests all masters accept.
+CLUSTER_FORMAT = "TIFLOW_CLUSTER_FORMAT"
 #: Set if the sandbox cuts off the network, so that a task does not mistake that for an outage of the masters.
 NO_NETWORK = "TIFLOW_NO_NETWORK"
 #: Set under `tiflow dev`; see `tiflow.exec.dev.protocol.DevSettings`.

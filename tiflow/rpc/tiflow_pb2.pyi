@@ -359,7 +359,7 @@ class LeaderMessage(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., long_leases: _Optional[_Union[LongLeases, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., warm_up: _Optional[_Union[WarmUp, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "access", "histories", "store_dir")
+    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "format", "access", "histories", "store_dir")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -370,6 +370,7 @@ class Welcome(_message.Message):
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     RELAYED_FROM_FIELD_NUMBER: _ClassVar[int]
     STRETCH_MS_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
     HISTORIES_FIELD_NUMBER: _ClassVar[int]
     STORE_DIR_FIELD_NUMBER: _ClassVar[int]
@@ -383,10 +384,11 @@ class Welcome(_message.Message):
     replaces: str
     relayed_from: str
     stretch_ms: int
+    format: int
     access: Access
     histories: _containers.RepeatedCompositeFieldContainer[History]
     store_dir: str
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., histories: _Optional[_Iterable[_Union[History, _Mapping]]] = ..., store_dir: _Optional[str] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ..., format: _Optional[int] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., histories: _Optional[_Iterable[_Union[History, _Mapping]]] = ..., store_dir: _Optional[str] = ...) -> None: ...
 
 class History(_message.Message):
     __slots__ = ("id", "after")
@@ -532,20 +534,22 @@ class EventsAck(_message.Message):
     def __init__(self, seq: _Optional[int] = ...) -> None: ...
 
 class LeaseGrant(_message.Message):
-    __slots__ = ("seq", "term", "wall_ms", "hold", "stretch_ms", "long_ttl_ms")
+    __slots__ = ("seq", "term", "wall_ms", "hold", "stretch_ms", "long_ttl_ms", "format")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     WALL_MS_FIELD_NUMBER: _ClassVar[int]
     HOLD_FIELD_NUMBER: _ClassVar[int]
     STRETCH_MS_FIELD_NUMBER: _ClassVar[int]
     LONG_TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_FIELD_NUMBER: _ClassVar[int]
     seq: int
     term: int
     wall_ms: int
     hold: Hold
     stretch_ms: int
     long_ttl_ms: int
-    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., wall_ms: _Optional[int] = ..., hold: _Optional[_Union[Hold, _Mapping]] = ..., stretch_ms: _Optional[int] = ..., long_ttl_ms: _Optional[int] = ...) -> None: ...
+    format: int
+    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., wall_ms: _Optional[int] = ..., hold: _Optional[_Union[Hold, _Mapping]] = ..., stretch_ms: _Optional[int] = ..., long_ttl_ms: _Optional[int] = ..., format: _Optional[int] = ...) -> None: ...
 
 class LongLeases(_message.Message):
     __slots__ = ("ttls_ms",)

@@ -88,6 +88,50 @@ def test_a_shutdown_waits_for_every_kind_of_call(new_cluster: NewCluster, tmp_pa
     assert cluster.wait("e1") == 0
 
 
+def test_the_only_executor_runs_what_its_blocked_tasks_start_during_its_shutdown(
+    new_cluster: NewCluster, tmp_path: Path
+):
+    cluster: Cluster = new_cluster(masters=1, executors=1, slots=2, executor_config={"drain-timeout": "0s"})
+    release = tmp_path / "release"
+
+    @tiflow.task(retries=1, backoff=0)
+    def size(data):
+        if tiflow.current().attempt == 1:
+            raise ConnectionError
+        return len(data)
+
+    @tiflow.task
+    def relay(data):
+        return size.start(data).result() * b"x"
+
+    @tiflow.workflow
+    def flow():
+        return size("a") + size.submit("bc").result()
+
+    def report(name):
+        (tmp_path / name).touch()
+        while not release.exists():
+            time.sleep(0.05)
+        sizes = [size.submit("a").result(), *tiflow.gather(size.map(["a", "bc"])), *size.start_map(["a"]).result()]
+        return [*sizes, flow.start().result(), len(relay.start(bytes(2_000_000)).result())]
+
+    with cluster.client():
+        in_process = tiflow.task(report, at_most_once=True).start("process")
+        in_thread = tiflow.task(report, at_most_once=True, calls_per_worker=2).start("thread")
+        eventually(lambda: (tmp_path / "process").exists() and (tmp_path / "thread").exists())
+        cluster.signal("e1", signal.SIGTERM)
+        eventually(lambda: "executor_waiting_for_tasks" in cluster.log("e1"))
+        unrelated = size.start("unrelated")
+        cluster.kill("m1")
+        cluster.restart("m1")
+
+        release.touch()
+
+        assert tiflow.gather([in_process, in_thread], timeout=LONG_S) == 2 * [[1, 1, 2, 1, 3, 2_000_000]]
+        assert cluster.wait("e1") == 0
+        assert not unrelated.info().started_at_ms
+
+
 SLOW_APP = """
 import pathlib, time, tiflow
 

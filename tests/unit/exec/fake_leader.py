@@ -32,7 +32,7 @@ class FakeLeader(SessionsServicer):
         self.kept: list[list[int]] = []
         self.step_calls: list[pb.StepCall] = []  #: each gets an empty reply
         self.goodbyes = 0
-        self.drainings = 0
+        self.drainings: list[list[int]] = []  #: `Draining.awaited` of each message
         self.granting = True
         self.stretch_ms = 0
         self.beats: list[pb.Heartbeat] = []
@@ -136,7 +136,7 @@ class FakeLeader(SessionsServicer):
             case "kept":
                 self.kept.append(list(message.kept.job_uids))
             case "draining":
-                self.drainings += 1
+                self.drainings.append(list(message.draining.awaited))
             case "goodbye":
                 self.goodbyes += 1
         self._notify()

@@ -44,6 +44,21 @@ def test_a_call_that_times_out_while_the_loop_is_blocked_fails_instead_of_runnin
     assert ends(agent)[1] == ("failed", HUNG if is_killed else TIMED_OUT)
 
 
+@pytest.mark.parametrize(("ends_at", "kind"), [(0.4, "succeeded"), (0.6, "released")])
+def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at, kind):
+    agent = leased(1)
+    (run,) = agent.assign([calls(1, 1, timeout_ms=500)], now=0.0)
+    call = call_id(run.number, 0)
+    agent.mark_threads(run.slot)
+    assert agent.release(now=0.1) == [Cancel(run.slot, call, "shutdown")]
+
+    second_stops = agent.tick({}, now=ends_at)
+    agent.calls_ended(run.slot, [CallEnd(call, b"\xc0", 1)], now=ends_at)
+
+    assert second_stops == ([] if kind == "succeeded" else [Cancel(run.slot, call, "timeout")])
+    assert ends(agent)[1] == (kind, 0)
+
+
 def test_a_transfer_protects_only_its_own_call_and_only_while_it_lasts():
     agent = leased(1)
     runs = agent.assign([calls(1, 1, timeout_ms=500), calls(2, 1, timeout_ms=500)], now=0.0)

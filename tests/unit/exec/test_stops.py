@@ -76,6 +76,13 @@ def finishes(i):
     wait_for("go")
 
 def pid(i): return os.getpid()
+
+def in_thread(i):
+    (HERE / f"began-{i}").touch()
+    while i == 0 and not tiflow.current().stop_reason: time.sleep(0.01)
+    if i == 0: return note("noticed")
+    wait_for("go")
+    if i == 1: raise OSError("its own error")
 """
 TRAP = 'cd "$0"; trap \'cp "$TIFLOW_STOP_FILE" reason; exit 0\' TERM; touch up; while :; do sleep 0.05; done'
 
@@ -208,6 +215,58 @@ async def test_a_shutdown_waits_only_for_tasks_that_cannot_run_again(start, lead
 
     assert await executor.wait() == 0
     assert leader.ends()[1, 0].kind == "succeeded"
+
+
+async def test_a_shutdown_spares_and_accepts_only_the_work_of_the_tasks_that_it_waits_for(
+    start, leader, tasks, stubborn
+):
+    executor = await start(leader, slots=4, **{"drain-timeout": "0s"})
+    leader.assign(stubborn("handles", at_most_once=True, grace_ms=0), stubborn("shared", fence=2, origins=[99]))
+    leader.assign(command(3, "sh", "-c", f"cd {tasks}; until [ -e go ]; do sleep 0.05; done", origins=[1]))
+    await leader.until(lambda: {event.fence for event in leader.events} == {1, 2, 3})
+
+    executor.signal(signal.SIGTERM)
+    await leader.until(leader.ends)
+    leader.assign(stubborn("pid", fence=4, origins=[99]), stubborn("pid", fence=5, origins=[1, 99]))
+    (tasks / "go").touch()
+    await leader.until(lambda: len(leader.ends()) == 4)
+
+    kinds = {fence: event.kind for (fence, _), event in leader.ends().items()}
+    assert kinds == {2: "released", 3: "succeeded", 4: "released", 5: "succeeded"}
+    assert leader.drainings == [[1]]
+    executor.signal(signal.SIGTERM)
+    assert await executor.wait() == 0
+    assert leader.drainings == [[1], []]
+
+
+@pytest.mark.parametrize(
+    ("stops", "kinds"),
+    [
+        (["shutdown"], ["released", "failed", "succeeded"]),
+        (["drained"], ["canceled", "failed", "succeeded"]),
+        (["preempted"], 3 * ["canceled"]),
+        (["drained", "canceled"], 3 * ["canceled"]),
+    ],
+)
+async def test_a_thread_keeps_its_outcome_unless_it_has_noticed_a_drain_or_a_shutdown(
+    start, leader, tasks, stubborn, stops, kinds
+):
+    executor = await start(leader, **{"drain-timeout": "0s"})
+    leader.assign(stubborn("in_thread", 3, calls_per_worker=3, worker="w"))
+    await eventually(lambda: len(list(tasks.glob("began-*"))) == 3)
+
+    for reason in stops:
+        if reason == "shutdown":
+            executor.signal(signal.SIGTERM)
+        else:
+            leader.send(revoke=pb.Revoke(term=leader.term, fences=[1], reason=reason))
+    await leader.until(leader.ends)
+    beats = len(leader.beats)
+    await leader.until(lambda: len(leader.beats) > beats + 1)
+    (tasks / "go").touch()
+    await leader.until(lambda: len(leader.ends()) == 3)
+
+    assert [leader.ends()[1, index].kind for index in range(3)] == kinds
 
 
 @pytest.mark.parametrize("end", ["shutdown-timeout", "second signal", "limit of the service manager"])

@@ -267,11 +267,14 @@ class NamedFunction:
             options = self._with_allowed_signal(options)
         if self._texts is not None:
             arguments = replace(arguments, texts=self._texts)
-        starter = client.services.calling_task() if self._inherits else None
+        starter = client.services.calling_task(inherits=self._inherits)
+        inherits = self._inherits or starter is None
 
         def request(id: str, token: str, at_ms: int) -> StartCall:
             target, data_only = self._target, self._data_only
-            return StartCall(name, arguments, id, token, at_ms, options, not own_id, target, starter, 0, data_only)
+            return StartCall(
+                name, arguments, id, token, at_ms, options, not own_id, target, starter, 0, data_only, inherits
+            )
 
         batch.waiting.append(NewJob(own_id, names.function_name(self.name), request))
 

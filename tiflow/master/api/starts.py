@@ -105,10 +105,10 @@ class _Batch:
         while True:
             try:
                 if type(request) is SubmitJob:
-                    admitted = await admit_spec(request.spec, caller)
+                    admitted, inherits = await admit_spec(request.spec, caller), True
                 else:
-                    admitted = await admit_by_name(context.state, request, caller.name)
-                start.proposal = await propose(context, admitted, token, request.waiter, caller.principal)
+                    admitted, inherits = await admit_by_name(context.state, request, caller.name), request.inherits
+                start.proposal = await propose(context, admitted, token, request.waiter, caller.principal, inherits)
                 return
             except Rejected:
                 if self._has_read:
@@ -181,15 +181,23 @@ async def admit_spec(spec: JobSpec, caller: Caller) -> Admitted:
 
 
 async def propose(
-    context: Context, admitted: Admitted, token: Token, waiter: CallingTask | None, principal: Principal
+    context: Context,
+    admitted: Admitted,
+    token: Token,
+    waiter: CallingTask | None,
+    principal: Principal,
+    inherits: bool = True,
 ) -> asyncio.Future[Receipt]:
     """Queue the start of a job, and return the future of its receipt. See `admission.start` for the errors.
 
     Args:
         waiter: The task whose client starts the job.
+        inherits: See `StartCall.inherits`.
     """
     if waiter is not None:
-        admitted = replace(_as_work_of(context, waiter, admitted), starter=waiter.job_uid)
+        admitted = _with_origins_of(context, waiter, admitted)
+    if waiter is not None and inherits:
+        admitted = replace(_with_priority_of(context, waiter, admitted), starter=waiter.job_uid)
     if waiter is not None or principal.kind == TASK:
         admitted = _with_reserve(context, principal, waiter, admitted)
     archived = await archived_holder(context, admitted.request.id)
@@ -209,19 +217,22 @@ def _with_reserve(context: Context, principal: Principal, waiter: CallingTask | 
     return replace(admitted, level=leader.reserve.count_start(principal, waiter))
 
 
-def _as_work_of(context: Context, waiter: CallingTask, admitted: Admitted) -> Admitted:
-    """Give a job the origins and at least the priority of the task that starts it. With a lower priority, further
-    tasks of that task's job would start first, and wait as well."""
+def _with_origins_of(context: Context, waiter: CallingTask, admitted: Admitted) -> Admitted:
     starter = context.leader.waits.caller_of(waiter)
     if starter is None:
         return admitted
-    request = started_by(context.state, admitted.request, starter)
-    admitted = replace(admitted, request=request)
+    return replace(admitted, request=started_by(context.state, admitted.request, starter))
+
+
+def _with_priority_of(context: Context, waiter: CallingTask, admitted: Admitted) -> Admitted:
+    """Give a job at least the priority of the task that starts it. Otherwise further tasks of that task's job would
+    start first, and wait as well."""
+    starter, request = context.leader.waits.caller_of(waiter), admitted.request
     template = context.state.index.current.get(request.function)
     options = CallOptions() if template is None else template.options
     if request.overrides is not None:
         options = overridden(options, request.overrides)
-    if starter.priority <= options.priority:
+    if starter is None or starter.priority <= options.priority:
         return admitted
     return admission.with_priority(admitted, starter.priority)
 

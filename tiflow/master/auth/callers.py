@@ -22,7 +22,7 @@ from tiflow.security.rights import refusal_for_caller
 #: `authorization.with_allowed_waiter` removes the `waiter` of this role
 FIELDS: dict[type, str] = {
     StartCall: "function arguments new_id token token_at_ms options is_id_generated target waiter waited_ms"
-    " data_only",
+    " data_only inherits",
     SendSignal: "id uid name data token",
     WatchReply: "id uid token wait_ms waiter",
     GetArguments: "id uid",

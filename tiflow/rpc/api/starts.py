@@ -42,6 +42,9 @@ class StartCall(Request[JobInfo], frozen=True, tag="call"):
     #: whether the masters apply the rules of the role `caller`, whoever sends the request. Masters of 0.2.0 refuse
     #: this field
     data_only: bool = False
+    #: whether the job inherits the priority and the failure handlers of the `waiter`. Masters of 0.3 refuse
+    #: this field
+    inherits: bool = True
 
 
 Start: TypeAlias = StartCall | SubmitJob

@@ -135,6 +135,25 @@ def waiter(how, gate):
 
 
 @app.task
+def late_waiter(name):
+    """Wait for a gate, and then for a task that is retried, and for a chord with a successor."""
+    blocked("late")
+    with allow_join_result():
+        flaky.delay(f"late-tries-{name}").get()
+        return (group(add.s(1, 2), add.s(3, 4)) | total.s() | add.s(3)).delay().get()
+
+
+@app.task
+def total(numbers):
+    return sum(numbers)
+
+
+@app.task(acks_late=True)
+def repeatable(gate):
+    return blocked(gate)
+
+
+@app.task
 def careless(how):
     with suppress(BaseException):
         wait_for("never")

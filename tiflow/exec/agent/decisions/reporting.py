@@ -14,6 +14,7 @@ from tiflow.exec.agent.batches import Batch
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.report_queue import ReportQueue, TaskEnd, Used
+from tiflow.spec.failures import CLEARING_STOPS
 from tiflow.spec.model import EXECUTOR_FAULT, HUNG, SNOOZED, TIMED_OUT, Result
 
 
@@ -46,7 +47,8 @@ class Reporting:
         lease = batch.lease
         if end.exit_code == SNOOZED and batch.timeout is None:
             end.kind = "snoozed"
-        if is_only_here(end.exception) and lease.assignment.spec.has_durable_result and not lease.ending:
+        is_wanted = not lease.ending or (lease.ending != "forgotten" and lease.stop_reason in CLEARING_STOPS)
+        if is_only_here(end.exception) and lease.assignment.spec.has_durable_result and is_wanted:
             self._record(batch, 1, end)
             end.log_ends = self._probes.read_log_end(lease.assignment, batch.next)
             lease.replicating = end

@@ -88,6 +88,7 @@ class ExecutorLeases:
         self._absence.note_heartbeat(session.incarnation, now_s)
         self.table.confirm(session.executor_uid, beat.lease_left_ms / 1_000, now_s)
         grant = pb.LeaseGrant(seq=beat.seq, term=self._term.number, stretch_ms=self.stretch_ms)
+        grant.format = self._machine.state.cluster_row.format
         grant.long_ttl_ms = self._committed_lease_ms(session, beat)
         self.hold.extend(grant, self._machine.state, now_s)
         self._grants.append((session, grant))

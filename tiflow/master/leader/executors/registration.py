@@ -170,6 +170,7 @@ class Registration:
                     ttl_ms=int(self._leases.ttl_s * 1_000),
                     keepalive_ms=int(self._leases.keepalive_s * 1_000),
                     stretch_ms=self._leases.stretch_ms,
+                    format=state.cluster_row.format,
                     masters=self._masters,
                     access=self._dispatcher.access(),
                     unknown=sorted(held - {call.lease.fence for call in leased if call.lease}),
