@@ -34,7 +34,7 @@ def plan(transaction: Transaction, conditions: Conditions) -> Millis | None:
     """
     state = transaction.state
     writes_max = len(state.undo_log) + WRITES_MAX
-    alarms_ms = []
+    alarms_ms: list[Millis] = []
     for own in _blocked_origins(state, conditions):
         for sched_class in list(state.index.descendants.get(own.origin, ())):
             alarms_ms += _serve_class(transaction, conditions, own, sched_class, writes_max)
