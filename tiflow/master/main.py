@@ -163,6 +163,7 @@ class _Master:
         # the servers
         self._requests = RequestRouter(context, gate, self._services.handlers())
         authenticator.key_of = self._services.tickets.key_of
+        authenticator.trial_of = lambda fence: context.leader.trials.holders.get(fence)
         authenticator.ask_leader = lambda token: self._ask(Authenticate(token))
         self._servers = Servers(context, gate, self._requests, self._monitoring)
 

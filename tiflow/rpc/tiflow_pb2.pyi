@@ -472,14 +472,14 @@ class Assignment(_message.Message):
     def __init__(self, template: _Optional[int] = ..., is_whole_job: bool = ..., fence: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., spec: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ..., allocation: _Optional[int] = ..., devices: _Optional[_Iterable[int]] = ..., headers: _Optional[str] = ..., is_spare: bool = ..., expires_in_ms: _Optional[int] = ..., priority: _Optional[int] = ..., is_medium: bool = ..., deployed_code: _Optional[_Union[DeployedCode, _Mapping]] = ..., origins: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DeployedCode(_message.Message):
-    __slots__ = ("app", "version", "module")
+    __slots__ = ("app", "version", "target")
     APP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    MODULE_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
     app: str
     version: str
-    module: str
-    def __init__(self, app: _Optional[str] = ..., version: _Optional[str] = ..., module: _Optional[str] = ...) -> None: ...
+    target: str
+    def __init__(self, app: _Optional[str] = ..., version: _Optional[str] = ..., target: _Optional[str] = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")

@@ -250,12 +250,19 @@ def test_calls_wait_for_a_secret_file_and_a_new_leader_knows_why(new_cluster, tm
     job.result(120)
 
 
-@pytest.mark.tier(3)
-def test_a_setup_that_calls_the_cluster_does_not_block_its_version_for_ever(shop: Shop):
-    shop.fault.write_text("import")
-    shop.deploy_on_old(tasks=f"{TASKS}\ntiflow.current().job_id\ntiflow.connect().apps.list()")
-    job = shop.on_new("once").start("paid")
-    eventually(shop.trouble, within_s=60)
+def test_a_trial_can_call_the_cluster_and_misses_a_function_that_needs_a_library(shop: Shop):
+    optional = """
+import contextlib
+tiflow.current().job_id, tiflow.connect().apps.list()
+with contextlib.suppress(ImportError):
+    machine.check("optional")
+    @tiflow.task
+    def scan(): ...
+"""
+    shop.fault.write_text("optional")
+    shop.deploy_on_old(tasks=TASKS + optional)
+    job = shop.on_new("scan").start()
+    eventually(lambda: "has no function 'scan'" in shop.trouble(), within_s=60)
 
     shop.fault.unlink()
 

@@ -11,7 +11,7 @@ from tiflow.sched.actions import cancel_and_pause, maps
 from tiflow.sched.actions.admin import tokens
 from tiflow.sched.state.calls import Call
 from tiflow.security.principal import SUBMITTER, VIEWER, Principal
-from tiflow.security.task_tokens_and_tickets import task_token
+from tiflow.security.task_tokens_and_tickets import TRIAL_FENCE_MIN, task_token
 
 KEY = b"k" * 32
 
@@ -45,6 +45,16 @@ def test_a_token_names_its_job_and_ends_with_its_task():
     with pytest.raises(Unauthenticated, match="expires when its attempt ends"):
         master.authenticator.check(principal)
     assert master.principal(first).role == SUBMITTER
+
+
+def test_a_trial_has_a_token_only_while_the_leader_knows_it():
+    authenticator, fence = Master().authenticator, TRIAL_FENCE_MIN + 7
+    authenticator.trial_of = {fence: ("e0", "red:shop")}.get
+
+    assert authenticator.by_token(task_token(KEY, fence, 0, 1)).projects == ("red",)
+    for key, claimed in (b"x" * 32, fence), (KEY, fence + 1), (b"", fence + 1):
+        with pytest.raises(Unauthenticated):
+            authenticator.by_token(task_token(key, claimed, 0, 1))
 
 
 def test_an_executor_cannot_sign_for_other_tasks():

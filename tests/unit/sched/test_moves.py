@@ -264,6 +264,19 @@ def test_a_run_stays_until_it_has_recorded_the_attempt_that_has_ended_its_proces
         _move(run)
 
 
+def test_a_run_with_a_place_stays_if_its_replay_would_wait_for_a_new_limit() -> None:
+    cluster = _cluster()
+    _pause_line(cluster)
+    run = Run.start(cluster, "app/w")
+    run.call(1, "old")
+    run.suspend(1)
+    gate = LimitSpec("default:gate", concurrency=1)
+    cluster.deploy("v2", Template("app/w", is_workflow=True, options=CallOptions(limits=(gate,))))
+
+    with pytest.raises(FailedPrecondition, match="adds a limit to the workflow itself"):
+        list(upgrading.plan(cluster.state, run.job))
+
+
 @pytest.mark.parametrize(
     ("setup", "remedy"), [({"is_final": False}, "finalize-upgrade"), ({"version": "0.3.0"}, "upgrade executor e0")]
 )

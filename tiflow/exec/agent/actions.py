@@ -32,11 +32,7 @@ class DeployedCode(Struct, frozen=True):
 
     app: str  #: with its project
     version: str
-    module: str  #: of the call's function
-
-    @property
-    def release(self) -> tuple[str, str]:
-        return self.app, self.version
+    target: str  #: the module:qualname of the call's function
 
 
 class DecodedTemplate(Struct, eq=False):

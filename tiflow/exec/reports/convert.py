@@ -29,7 +29,7 @@ def template(message: pb.Assignment) -> DecodedTemplate:
         raise InvalidArgument(str(error)) from None
     code = None
     if message.HasField("deployed_code"):
-        code = DeployedCode(message.deployed_code.app, message.deployed_code.version, message.deployed_code.module)
+        code = DeployedCode(message.deployed_code.app, message.deployed_code.version, message.deployed_code.target)
     return DecodedTemplate(spec, message.project, not _needs_preparation(spec), code)
 
 

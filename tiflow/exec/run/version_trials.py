@@ -13,12 +13,13 @@ import itertools
 import os
 import socket
 from contextlib import suppress
+from typing import TypeAlias
 
 import structlog
 
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.exec.agent.actions import Action, Assignment, DeployedCode, Perform, Run
+from tiflow.exec.agent.actions import Action, Assignment, Perform, Run
 from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
@@ -30,11 +31,13 @@ from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.supervisor.protocol import ChildEnded, StartFailed, StartWorker
 from tiflow.exec.worker.protocol.memory import DamagedMemory
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.api.executors import GetTrial
+from tiflow.rpc.api.executors import TARGETS_MAX, GetTrial
 from tiflow.spec.failures import cut
 
 PAUSE_S_MIN, PAUSE_S_MAX = 2.0, 60.0  #: between the trials of a version; the pause doubles each time
 CHECK_S = 0.05  #: how often a trial looks at its process
+
+Release: TypeAlias = tuple[str, str]  #: an app with its project, and a version
 
 log = structlog.get_logger()
 
@@ -70,58 +73,72 @@ class _TrialProcess(WorkerProcess):
 class VersionTrials:
     def __init__(self, context: ExecutorContext, preparer: Preparer, workers: WorkerPool, perform: Perform) -> None:
         self.is_unreported = False  #: whether the leader must learn of `_errors` before it receives any report
-        self.in_use: dict[DeployedCode, Assignment] = {}  #: the trials whose files must stay
+        self.in_use: dict[Release, Assignment] = {}  #: the trials whose files must stay
         self._processes: dict[str, _TrialProcess] = {}  #: by token
         self._context = context
         self._preparer = preparer
         self._workers = workers
         self._perform = perform
-        self._errors: dict[DeployedCode, str] = {}  #: of the code whose newest trial has failed
-        self._waiting: dict[DeployedCode, list[int]] = {}  #: the fences of the leases that wait for a first trial
+        self._errors: dict[Release, str] = {}  #: of the versions whose newest trial has failed
+        #: For each version that is being tried, the leases that wait for its next trial: their targets, by fence.
+        self._waiting: dict[Release, dict[int, str]] = {}
         self._numbers = itertools.count(1)
 
     def begin(self, assignment: Assignment) -> list[Action]:
         """Decide about a lease whose code has not loaded, now or after a trial."""
         code = assignment.deployed_code
         assert code is not None
-        if any(code.release == failed.release for failed in self._errors):
+        release = code.app, code.version
+        if release in self._errors:
             return self._context.agent.version_tried(assignment.fence, now(), has_loaded=False)
-        if code not in self._waiting:
-            self._waiting[code] = []
-            self._context.tasks.spawn(self._try_until_loaded(code, assignment.fence))
-        self._waiting[code].append(assignment.fence)
+        if release not in self._waiting:
+            self._waiting[release] = {}
+            self._context.tasks.spawn(self._try_for_leases(release))
+        self._waiting[release][assignment.fence] = code.target
         return []
 
     def take_report(self) -> pb.LoadFailures:
         """Return the value of `Heartbeat.load_failures`."""
         self.is_unreported = False
         report = pb.LoadFailures()
-        for code, error in self._errors.items():
-            report.versions.add(app=code.app, version=code.version, error=error)
+        for (app, version), error in self._errors.items():
+            report.versions.add(app=app, version=version, error=error)
         return report
 
-    async def _try_until_loaded(self, code: DeployedCode, fence: int) -> None:
-        error = await self._try(code, fence)
-        self._note(code, error)
-        for waiting in self._waiting.pop(code):
-            self._settle(waiting, has_loaded=not error)
+    async def _try_for_leases(self, release: Release) -> None:
+        """A lease that arrives during a trial waits for the next trial, because it may need another function."""
+        while leases := self._waiting[release]:
+            self._waiting[release] = {}
+            targets = tuple(set(leases.values()))[:TARGETS_MAX]
+            error = await self._try(release, targets, max(leases))
+            self._note(release, error)
+            for fence in leases:
+                self._settle(fence, has_loaded=not error)
+            if error:
+                await self._try_until_loaded(release, targets)
+        del self._waiting[release]
+
+    async def _try_until_loaded(self, release: Release, targets: tuple[str, ...]) -> None:
+        while self._waiting[release]:
+            fence, _ = self._waiting[release].popitem()
+            self._settle(fence, has_loaded=False)
         pause_s = PAUSE_S_MIN
-        while error:
+        while release in self._errors:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
-            error = await self._try(code, 0)
-            self._note(code, error)
+            self._note(release, await self._try(release, targets, 0))
 
-    def _note(self, code: DeployedCode, error: str) -> None:
-        if error == self._errors.get(code, ""):
+    def _note(self, release: Release, error: str) -> None:
+        if error == self._errors.get(release, ""):
             return
+        app, version = release
         if error:
-            log.error("version_not_loaded", app=code.app, version=code.version, reason=error)
-            self._errors[code] = error
-            self._workers.end_version(code)
+            log.error("version_not_loaded", app=app, version=version, reason=error)
+            self._errors[release] = error
+            self._workers.end_version(release)
         else:
-            log.info("version_accepted_again", app=code.app, version=code.version)
-            del self._errors[code]
+            log.info("version_accepted_again", app=app, version=version)
+            del self._errors[release]
         self.is_unreported = True
         self._perform(())
 
@@ -134,23 +151,23 @@ class VersionTrials:
 
     # ---- one trial
 
-    async def _try(self, code: DeployedCode, fence: int) -> str:
-        """Return why the code cannot be loaded; "" if it can, or if the leader has no use for a trial."""
+    async def _try(self, release: Release, targets: tuple[str, ...], fence: int) -> str:
+        """Return why the functions cannot be loaded; "" if they can, or if the leader has no use for a trial."""
+        request = GetTrial(self._context.uid, *release, targets, fence)
         while True:
             try:
-                return cut(await self._prepare_and_load(code, fence))
+                return cut(await self._prepare_and_load(request))
             except (Unavailable, OutcomeUnknown):  # an outage says nothing about this machine
                 await asyncio.sleep(PAUSE_S_MIN)
             except TiflowError as error:
-                log.warning("version_not_tried", app=code.app, version=code.version, reason=str(error))
+                log.warning("version_not_tried", app=request.app, version=request.version, reason=str(error))
                 return ""
             except OSError as error:
                 return cut(str(error))
             finally:
-                self.in_use.pop(code, None)
+                self.in_use.pop(release, None)
 
-    async def _prepare_and_load(self, code: DeployedCode, fence: int) -> str:
-        request = GetTrial(self._context.uid, code.app, code.version, code.module, fence)
+    async def _prepare_and_load(self, request: GetTrial) -> str:
         encoded = await self._context.masters.call(request)
         if encoded is None:
             return ""
@@ -158,7 +175,7 @@ class VersionTrials:
             assignment = convert.assignment(pb.Assignment.FromString(encoded), self._context.config.secrets.files)
         except InvalidArgument as refusal:
             return str(refusal)
-        self.in_use[code] = assignment
+        self.in_use[request.app, request.version] = assignment
         assignment, error = await self._preparer.run_steps(assignment)
         if error is not None:
             return str(error) or type(error).__name__
@@ -190,7 +207,7 @@ class VersionTrials:
         context.supervisor.start_worker(order, process.child_fds)
         for fd in process.child_fds:
             os.close(fd)
-        run = Run(0, 1, assignment, assignment.start, assignment.stop, ())
+        run = Run(0, 1, assignment, assignment.start, assignment.stop, assignment.items)
         process.start(run, batch_variables(context, run, assignment.spec.env))
         return process
 

@@ -27,7 +27,7 @@ from typing import NamedTuple, Protocol
 import structlog
 from msgspec.structs import replace
 
-from tiflow.exec.agent.actions import Assignment, DeployedCode, Perform, Run
+from tiflow.exec.agent.actions import Assignment, Perform, Run
 from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.agent.gpu_choice import Share, Warm
 from tiflow.exec.context import ExecutorContext
@@ -330,10 +330,10 @@ class WorkerPool:
         self.servers.retire_with_secrets(names)
         self._retire(lambda process, first: not names.isdisjoint(first.spec.secrets.values()))
 
-    def end_version(self, code: DeployedCode) -> None:
+    def end_version(self, release: tuple[str, str]) -> None:
         """End the processes of a version that gets no calls for now. They may hold what a new process lacks, such as
         memory or connections to a database."""
-        self._retire(lambda process, first: (app_of(first), work_of(first).program.id) == code.release)
+        self._retire(lambda process, first: (app_of(first), work_of(first).program.id) == release)
 
     def end_group(self, group: SandboxGroup) -> None:
         """End the processes of a group, so that its files are removed. Busy processes complete their batch first."""

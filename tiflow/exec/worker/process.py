@@ -125,7 +125,7 @@ class Worker:
                 self.leftovers.keep_children()
             self._module_count = len(sys.modules)
         except BaseException as error:
-            if self.connection.is_in_child or not self.functions.lacks_deployed_code(batch, error):
+            if self.connection.is_in_child or not self.functions.lacks_deployed_code(batch):
                 raise
             self.retire()
             raise NotLoaded(error) from None

@@ -29,6 +29,7 @@ from tiflow.security.principal import (
     VIEWER,
     Principal,
 )
+from tiflow.spec import names
 from tiflow.spec.model import BY_CHARS_MAX
 
 QUESTIONS_MAX = 64  #: maximum number of concurrent requests to the leader about unknown tokens
@@ -58,6 +59,8 @@ class Authenticator:
 
     #: returns the key of an executor by its uid; b"": it has no session. Raises NotLeader
     key_of: Callable[[str], bytes]
+    #: returns the uid of the executor and the app of a trial by its number, or None. Raises NotLeader
+    trial_of: Callable[[int], tuple[str, str] | None]
     ask_leader: Callable[[str], Awaitable[Principal]]  #: looks up a token that this master does not know yet
 
     def __init__(self, identity: MasterIdentity, machine: Machine, wall_ms: Callable[[], int]) -> None:
@@ -183,6 +186,8 @@ class Authenticator:
                         scope.reschedule(0)
 
     def _by_task_token(self, text: str, fence: int, start: int, stop: int) -> Principal | None:
+        if fence >= task_tokens_and_tickets.TRIAL_FENCE_MIN:
+            return self._by_trial_token(text, fence, start, stop)
         state = self._machine.state
         call = call_with_fence(state, fence)
         lease = None if call is None else call.lease
@@ -202,6 +207,19 @@ class Authenticator:
             role = VIEWER  # a canceled task can last for its grace period, and must not start a successor
         name = f"job/{location_of(state, call).job.request.id}"[:BY_CHARS_MAX]
         return self.check(Principal(TASK, name, role, (call.request.project,), TASK, f"{fence}-{start}-{stop}"))
+
+    def _by_trial_token(self, text: str, fence: int, start: int, stop: int) -> Principal | None:
+        try:
+            executor, app = self.trial_of(fence) or ("", "")
+            key = self.key_of(executor)
+        except NotLeader:
+            return None
+        if not key:
+            raise Unauthenticated(_TASK_ENDED)
+        if not hmac.compare_digest(text, task_tokens_and_tickets.task_token(key, fence, start, stop)):
+            raise wrong_token()
+        projects = (names.project_in(app),)
+        return Principal(TASK, f"app/{app}"[:BY_CHARS_MAX], SUBMITTER, projects, TASK, f"{fence}-{start}-{stop}")
 
     def _task_runs(self, proof_id: str) -> bool:
         state = self._machine.state

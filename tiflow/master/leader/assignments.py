@@ -104,9 +104,8 @@ def name_deployed_code(state: State, assignment: pb.Assignment, task: TaskSpec) 
     if release is None:
         return
     assert isinstance(task.work, Python)
-    code = assignment.deployed_code
-    code.app, code.version = release.app, release.version
-    code.module, _, _ = task.work.function.partition(":")
+    code = pb.DeployedCode(app=release.app, version=release.version, target=task.work.function)
+    assignment.deployed_code.CopyFrom(code)
 
 
 def _completed(task: TaskSpec, state: State, call: Call, job: Call, arguments: Arguments) -> TaskSpec:

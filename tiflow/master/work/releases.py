@@ -30,11 +30,6 @@ def key_of_call(state: State, call: Call) -> tuple[str, str] | None:
     return None if release is None else (release.app, release.version)
 
 
-def modules_of(state: State, release: Release) -> list[str]:
-    """Return the modules with the functions of a version, all of which its deploy has imported."""
-    return sorted({target.partition(":")[0] for target in payloads.names_by_target(state, release)})
-
-
 def is_needed(state: State, release: Release) -> bool:
     """Whether a version is current, or workflows may still be running with it."""
     app = state.apps.get(release.app)

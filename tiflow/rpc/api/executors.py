@@ -10,6 +10,8 @@ from tiflow.security.rights import Right
 from tiflow.spec.model import Millis
 from tiflow.views.records import ExecutorInfo
 
+TARGETS_MAX = 100
+
 
 class ListExecutors(Request[tuple[ExecutorInfo, ...]], frozen=True):
     right = Right(VIEWER, is_filtered=True)
@@ -42,15 +44,15 @@ class RefuseLease(Request[bool], frozen=True):
 
 
 class GetTrial(Request[bytes | None], frozen=True):
-    """Return an encoded `Assignment` without a lease, which only loads a module of a deployed version. Return None if
-    the executor would get no calls of that version in any case."""
+    """Return an encoded `Assignment` without a lease, which only loads functions of a deployed version. Return None
+    if the executor would get no calls of that version in any case."""
 
     right = Right(also=(EXECUTOR,), is_routine=True)
     reads = True
     executor: Text  #: its uid
     app: Text  #: with its project
     version: Text
-    module: Text  #: if the deploy has not checked this module, the trial loads all that it has checked
+    targets: Annotated[tuple[Text, ...], Meta(max_length=TARGETS_MAX)]  #: module:qualname of each function
     fence: Count = 0  #: a lease of the executor that needs the version, if there is one
 
 

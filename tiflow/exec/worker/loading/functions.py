@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument, Unauthenticated
+from tiflow.errors import InvalidArgument
 from tiflow.exec.worker.loading.modules import Modules, shadowed
 from tiflow.exec.worker.loading.pages import MemoryPages
 from tiflow.exec.worker.protocol.messages import Batch
@@ -32,11 +32,7 @@ if TYPE_CHECKING:
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
 #: where the functions with a stored name are
-_BUILT_IN = {
-    DESCRIBE_APP: "tiflow.exec.worker.discovery:describe_app",
-    TRY_VERSION: "builtins:bool",  # only the loading matters
-    WEBHOOK: "tiflow.exec.worker.webhook:post",
-}
+_BUILT_IN = {DESCRIBE_APP: "tiflow.exec.worker.discovery:describe_app", WEBHOOK: "tiflow.exec.worker.webhook:post"}
 PAUSED = (
     "tiflow: the asyncio tasks that setup has started run only during async calls, and pause during this call; "
     "if this call needs them, make its function async, or do their work in a thread\n"
@@ -133,16 +129,21 @@ class Functions:
                 importlib.import_module(name)
         self.is_reusable = self._is_set_up = True
 
-    def lacks_deployed_code(self, batch: Batch, error: BaseException) -> bool:
+    def lacks_deployed_code(self, batch: Batch) -> bool:
         """After `find` has failed, return whether it did so before the deployed code of the task was loaded."""
         work = batch.spec.work
         assert type(work) is Python
-        # A trial has no token, so code that calls the cluster while it is loaded must not count as broken.
-        lacks_token = isinstance(error, Unauthenticated) or isinstance(error.__context__, Unauthenticated)
-        if lacks_token or not work.program.is_deployed:
+        if not work.program.is_deployed:
             return False
         module, _, _ = _BUILT_IN.get(work.function, work.function).partition(":")
-        return not self._is_set_up or module not in sys.modules
+        if not self._is_set_up or module not in sys.modules or work.function == TRY_VERSION:
+            return True
+        try:
+            if not work.functions:  # a module may define a function only if some library is installed
+                self._find(work.function)
+        except CannotRun:
+            return True
+        return False
 
     def preload(self, batch: Batch) -> None:
         """Load the function of a batch and the other modules of its app, in a fork server. Raises any exception."""
@@ -180,6 +181,10 @@ class Functions:
         self._blob_dir = batch.blob_dir
         if self.modules is None:
             self._set_up(batch, work)
+            if work.function == TRY_VERSION:
+                for target in _decode(batch.items[0]):
+                    self._find(target)
+                return msgpack.encode, (None,)
         if work.runs_as != "task":
             return self._durable(batch, work, _decode(batch.items[index - batch.start]), process)
         if self._calls is not None:
@@ -352,7 +357,7 @@ def warm_up(example: Batch) -> None:
 def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], batch: Batch) -> bytes:
     """Call the function and encode its return value; see `calls.encode`. Raises CallFailed, too."""
     function = undecorated(function)
-    if middleware.installed and getattr(batch.spec.work, "function", "") not in (DESCRIBE_APP, TRY_VERSION):
+    if middleware.installed and getattr(batch.spec.work, "function", "") != DESCRIBE_APP:
         function = middleware.surrounded(function)
     return encode_result(run(function, *args, **kwargs), batch)
 

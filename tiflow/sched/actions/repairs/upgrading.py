@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.sched.actions import calls
-from tiflow.sched.actions.lookup import find_job, newest_step
+from tiflow.sched.actions.lookup import find_job, newest_step, options_of
 from tiflow.sched.actions.repairs import workflow_retries
 from tiflow.sched.actions.repairs.workflow_retries import Move, NotWaiting
 from tiflow.sched.state.calls import Call, Kind, Phase
@@ -104,6 +104,7 @@ def _move_of(state: State, job: Call) -> Move | None:
             f"job {job.request.id} has reached the end of its function, so it keeps its version; wait for it to end"
         )
     _check_nothing_is_lost(state, job)
+    _check_no_new_limit(state, job, version)
     digest = ""
     if progress.steps:
         digest = workflow_retries.digest_of(state, job, version)
@@ -127,6 +128,19 @@ def _check_nothing_is_lost(state: State, job: Call) -> None:
             raise FailedPrecondition(
                 f"step {number} of job {job.request.id} would lose its attempts or its place under an ordered limit, "
                 f"which tiflow 0.3 cannot keep; to move the job, first {remedy}"
+            )
+
+
+def _check_no_new_limit(state: State, job: Call, version: str) -> None:
+    """A moved step holds its line up until its workflow has replayed. So that replay must not wait for a limit, which
+    a run further back in the line may acquire first."""
+    if job.holds or not options_of(state, replace(job, version=version)).limits:
+        return
+    for _, number, uid in state.index.owned.with_prefix((job.uid,)):
+        if uid in state.places and not state.calls[uid].request.id:
+            raise FailedPrecondition(
+                f"step {number} of job {job.request.id} waits under an ordered limit, and version {version} adds a "
+                "limit to the workflow itself, so the runs could block each other; upgrade the job after that step"
             )
 
 
