@@ -41,7 +41,7 @@ class Broker:
         self._project = given.pop("project", "")
         self.app = names.qualified(app, self._project)
         token = unquote(parts.password or "")
-        self.client = client or Client(given.pop("masters", None), token=token, _is_of_app=True, **given)
+        self.client = client or Client(given.pop("masters", None), token=token, **given)
         self._catalog: Catalog | None = None
         self._fetched_s = -math.inf
 

@@ -35,7 +35,6 @@ from tiflow.rpc.request_timeouts import Patience
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import find_saved_ca
-from tiflow.spec.deployed.apps import APP_VARIABLE
 
 if TYPE_CHECKING:  # most commands do not need them, and neither does a process that only starts jobs
     from tiflow.client.connecting.local_cluster import LocalCluster
@@ -82,7 +81,6 @@ class Connection:
         key_path: str = "",
         timeout: float | str | timedelta = TIMEOUT_S,
         _refused_s: float | None = None,
-        _is_of_app: bool = False,
     ) -> None:
         check_type("address", address, str | Sequence[str] | None)
         check_type("context", context, str | None)
@@ -109,12 +107,10 @@ class Connection:
             tls = Tls.given(**paths)
         except InvalidArgument as error:
             raise InvalidArgument(f"context {name}: {error}") if name else error from None
-        is_of_web_server = (_is_of_app or bool(os.environ.get(APP_VARIABLE))) and not is_in_task()
         self._masters = masters = MasterChannel(
             addresses,
             _seconds(timeout),
             refused_s=_refused_s,
-            fails_fast=is_of_web_server and _refused_s is None and timeout == TIMEOUT_S,
             tls=tls,
             token=chosen.token,
             token_file=chosen.token_file,

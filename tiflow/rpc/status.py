@@ -146,12 +146,6 @@ def is_hang_up(error: CallError) -> bool:
     return "Socket closed" in (error.details() or "")
 
 
-def is_refusal(error: CallError) -> bool:
-    """Whether a connection could not be made, for a reason other than a timeout."""
-    details = error.details() or ""
-    return details.startswith(UNSENT) and _CONNECT_TIMEOUT not in details
-
-
 _CONNECT_TIMEOUT = "connection attempt timed out"
 OTHER_HOST = (
     "the server's certificate is not valid for the host in its address; use a host that the certificate contains, or "

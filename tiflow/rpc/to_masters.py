@@ -50,7 +50,6 @@ from tiflow.rpc.status import (
     is_hang_up,
     is_of_same_release,
     is_ours,
-    is_refusal,
     no_answer,
 )
 from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
@@ -58,7 +57,7 @@ from tiflow.security.tokens import ClientToken
 
 Reply = TypeVar("Reply")
 
-TIMEOUT_S = 15.0
+TIMEOUT_S = 15.0  #: must outlast a restart of a single master, which may take ten seconds
 ATTEMPT_S_MAX = 5.0  #: time limit per attempt, so that a silent host leaves time for others
 FIRST_ATTEMPT_S_MAX = 2.0  #: time limit per attempt while some masters have not been tried yet
 #: A stream may be dead, so a thread reopens it after STREAM_S_MAX. An event loop may have thousands of streams. It
@@ -66,7 +65,6 @@ FIRST_ATTEMPT_S_MAX = 2.0  #: time limit per attempt while some masters have not
 STREAM_S_MAX, SILENT_S_MAX = 10.0, QUIET_S_MAX + 5.0
 SLOW_BYTES_PER_S = 64 << 10  #: an attempt also gets the time that its request needs on an uplink this slow
 SLOW_S = 2.0  #: time after which the user is told why a call is waiting
-FAST_REFUSED_S = 1.0  #: `refused_s` of a channel that `fails_fast`
 BREAKS_MAX = 2
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round of attempts
 #: minimum number of calls, and minimum time, between two searches for the leader
@@ -85,8 +83,6 @@ class MasterChannel:
         addresses: Addresses of some or all masters.
         timeout_s: Time after which a call fails if no master answers, unless `request_timeouts` allows more.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
-        fails_fast: Whether web requests wait for the calls. A call then fails after FAST_REFUSED_S if no connection
-            can be made. A master that is merely slow, or that has no leader, still gets `timeout_s`.
         tls: Certificates for TLS. Default: the CA whose fingerprint is in the token, if it has one.
         token: See `ClientToken`. A client with a certificate uses a token only if it is passed here.
         token_file: The file with the token of `context`.
@@ -103,7 +99,6 @@ class MasterChannel:
         timeout_s: float = TIMEOUT_S,
         *,
         refused_s: float | None = None,
-        fails_fast: bool = False,
         tls: Tls | None = None,
         token: str = "",
         token_file: str = "",
@@ -118,9 +113,6 @@ class MasterChannel:
         self._masters_file = masters_file
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
-        self.fails_fast = fails_fast
-        if fails_fast:
-            self.refused_s = FAST_REFUSED_S
         self.patience = Patience()
         #: Set once a call has had no answer for `timeout_s` or `refused_s`, and until a leader answers any call.
         self.outage: Outage | None = None
@@ -511,7 +503,6 @@ class _Attempts:
         self._has_seen_outage = False
         self._answer: TiflowError | None = None  #: the last error from a master, for example that there is no leader
         self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
-        self._may_be_up = False  #: whether an attempt has timed out, or has lost a connection that it had made
         master.follow_move()
         self._begin_search()
 
@@ -571,7 +562,6 @@ class _Attempts:
             finally:
                 del error
         self.may_have_succeeded |= isinstance(error, OutcomeUnknown)
-        self._may_be_up |= not is_refusal(failure)
         self._master.follow_move()
         if self._master.addresses != self._known:
             self._begin_search()
@@ -623,7 +613,7 @@ class _Attempts:
     def _usual_s(self) -> float:
         """Return the time after which the failures so far count as an outage."""
         master = self._master
-        if self._answer or self.may_have_succeeded or self._untried or (master.fails_fast and self._may_be_up):
+        if self._answer or self.may_have_succeeded or self._untried:
             return master.timeout_s
         return min(master.refused_s, master.timeout_s)
 
