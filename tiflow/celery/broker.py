@@ -48,7 +48,6 @@ class Broker:
     def catalog(self, *, refresh: bool = False) -> Catalog:
         """Return the catalog of the current version. Raises NotFound if the app is not deployed."""
         if refresh or self._catalog is None or time.monotonic() - self._fetched_s > CATALOG_AGE_S_MAX:
-            self.client.services.masters.refuse_in_outage()  # this read is part of a start, which must fail quickly
             data = self.client.services.masters.call(GetCatalog(self.app))
             if not data:
                 raise FailedPrecondition(

@@ -38,9 +38,7 @@ def all_messages(broker: Broker, stage: Stage, celery_id: str = "") -> tuple[Lis
 
 
 def _ask(broker: Broker, request: ListMessages) -> MessageList:
-    masters = broker.client.services.masters
-    masters.refuse_in_outage()  # a page that asks for many queues must not wait for each of them
-    return masters.call(request)
+    return broker.client.services.masters.call(request)
 
 
 def task_name(broker: Broker, message: ListedMessage) -> str:

@@ -16,7 +16,7 @@ The other modules are shared:
 
 - `leader_search` decides which master to try next and how long to pause. It does no I/O.
 - `request_timeouts` decides how long a client's request waits for the masters. During an outage, `to_masters`
-  refuses starts until `outage_probes` has found a leader.
+  refuses requests until `outage_probes` has found a leader.
 - `duplex` is the HTTP/2 client of threads, on a socket from `wire`. `channel` keeps its connections between calls.
 - `loop_channel` carries the calls of coroutines on shared connections, through h2. `pending` lets threads and event
   loops run the same code.

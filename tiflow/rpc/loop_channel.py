@@ -2,6 +2,9 @@
 
 Each call carries its own token, so even different clients share connections, such as those of the calls in one worker
 process (`calls_per_worker`). A connection needs no thread and no lasting asyncio task, and it ends with its loop.
+
+A connection opens a few calls at a time, and queues the others. The time limit of a queued call counts from the last
+time that the queue has moved. A burst can therefore take any time, while a silent server still fails all calls soon.
 """
 
 import asyncio
@@ -20,9 +23,18 @@ from h2.exceptions import H2Error
 from h2.settings import SettingCodes
 
 from tiflow.base.systems import after_fork
+from tiflow.errors import Throttled
 from tiflow.rpc.channel import CONNECT_S, PING_S, PONG_S, Channel, unsent
 from tiflow.rpc.duplex import Headers, Reply, ReplyTooLarge, call_error
-from tiflow.rpc.status import UNSENT, CallError, Interrupted, StatusCode, no_answer
+from tiflow.rpc.status import (
+    UNSENT,
+    CallError,
+    Interrupted,
+    StatusCode,
+    is_sign_of_outage,
+    no_answer,
+    trailing_metadata,
+)
 from tiflow.rpc.wire import PREFIX, attach
 
 #: Calls of a connection that may await their first answer. A master refuses a token's requests while 32 of them are
@@ -38,9 +50,12 @@ _Key = tuple[asyncio.AbstractEventLoop, str, str, int | None]  #: the loop, the 
 
 
 class LoopCall(Reply):
-    """A call with one request. Await `wait` before each `next`. Any thread can cancel the call."""
+    """A call with one request. Await `wait` before each `next`. Any thread can cancel the call.
 
-    def __init__(self, channel: Channel, headers: Headers, request: bytes) -> None:
+    The call fails if it is still queued after `queued_s_max`, even if the queue moves.
+    """
+
+    def __init__(self, channel: Channel, headers: Headers, request: bytes, queued_s_max: float = math.inf) -> None:
         super().__init__()
         self.request_headers = headers
         self.unsent = memoryview(PREFIX.pack(0, len(request)) + request)
@@ -49,6 +64,9 @@ class LoopCall(Reply):
         self.has_replied = False  #: whether any message has arrived
         self.channel = channel
         self._loop = asyncio.get_running_loop()
+        self.queued_s = 0.0  #: time in a moving queue, which does not count against any timeout
+        self._queued_s_max = queued_s_max
+        self._created_s = self._loop.time()
         self._error: CallError | None = None
         self._is_canceled = self._is_over = False
         self._changed: asyncio.Future[None] | None = None  #: set during `wait`
@@ -105,10 +123,20 @@ class LoopCall(Reply):
         if self._changed is not None and not self._changed.done():
             self._changed.set_result(None)
 
+    def count_queued_time(self) -> None:
+        """Postpone the deadline by the time for which the queue has kept moving."""
+        gained_s = self.connection.moved_s - self._created_s - self.queued_s
+        if self.stream_id or gained_s <= 0:
+            return
+        self.queued_s += gained_s
+        if self._deadline_s is not None:
+            self._deadline_s += gained_s
+
     def end(self, error: CallError | None) -> None:
         """Free the stream. The messages that have arrived remain readable."""
         if not self.connection.remove(self):
             return
+        self.count_queued_time()
         self._error = error
         self.has_ended = self._is_over = True
         self._end_in(math.inf)
@@ -122,12 +150,24 @@ class LoopCall(Reply):
             self._timer = self._loop.call_later(duration_s, self._time_out)
 
     def _time_out(self) -> None:
-        if self._changed is None:
+        if self._changed is None or self._deadline_s is None:
             self.end(Interrupted("nobody has waited for the call"))
+            return
+        self.count_queued_time()
+        now_s = self._loop.time()
+        left_s = self._deadline_s - now_s
+        allowed_s = self._created_s + self._queued_s_max - now_s
+        if self.stream_id and left_s > 0:
+            self._end_in(left_s)
         elif self.stream_id:
             self.end(no_answer())
-        else:
+        elif left_s <= 0:
             self.end(CallError(StatusCode.UNAVAILABLE, f"{UNSENT}: connection attempt timed out"))
+        elif allowed_s <= 0:
+            error = Throttled("the request was not sent, because earlier requests of this process were still queued")
+            self.end(CallError(StatusCode.UNAVAILABLE, str(error), trailing_metadata(error)))
+        else:
+            self._end_in(min(left_s, allowed_s))
 
 
 class _Connection(asyncio.Protocol):
@@ -141,6 +181,9 @@ class _Connection(asyncio.Protocol):
         self._queued: dict[LoopCall, None] = {}  #: oldest first
         self._streams: dict[int, LoopCall] = {}
         self._opening: set[LoopCall] = set()
+        #: When the queue last moved: the loop has found time to connect, or the server has served an opening call.
+        #: A master without a leader refuses calls quickly, but that must not count, or it would hide the outage.
+        self.moved_s = -math.inf
         self._agreed = asyncio.Event()  #: set at the end of the handshake, even if it has failed
         self._is_open = self._is_closed = False
         self._has_heard = False  #: whether anything has arrived since the last `_check`
@@ -188,6 +231,7 @@ class _Connection(asyncio.Protocol):
             os.dup2(nothing.fileno(), self._transport.get_extra_info("socket").fileno(), inheritable=False)
 
     async def _connect(self, channel: Channel) -> None:
+        self.moved_s = self._loop.time()
         self._lifetime = self._live()
         await anext(self._lifetime)
         with unsent():
@@ -238,6 +282,7 @@ class _Connection(asyncio.Protocol):
         stream_id = self._http.get_next_available_stream_id()
         self._http.send_headers(stream_id, call.request_headers)
         del self._queued[call]
+        call.count_queued_time()
         call.stream_id = stream_id
         self._streams[stream_id] = call
         self._opening.add(call)
@@ -306,7 +351,7 @@ class _Connection(asyncio.Protocol):
         if isinstance(event, events.ResponseReceived | events.TrailersReceived):
             call.take_headers(event.headers)
         elif isinstance(event, events.DataReceived):
-            self._opening.discard(call)
+            self._note_answer(call)
             call.unacknowledged_bytes += event.flow_controlled_length
             call.take_data(event.data)
             call.has_replied |= bool(call.messages)
@@ -314,7 +359,15 @@ class _Connection(asyncio.Protocol):
         elif isinstance(event, events.StreamReset):
             call.end(CallError(StatusCode.UNAVAILABLE, "Connection reset: the server has dropped the call"))
         if call.has_ended or isinstance(event, events.StreamEnded):
-            call.end(call.status())
+            error = call.status()
+            if error is None or not is_sign_of_outage(error):
+                self._note_answer(call)
+            call.end(error)
+
+    def _note_answer(self, call: LoopCall) -> None:
+        if call in self._opening:
+            self._opening.remove(call)
+            self.moved_s = self._loop.time()
 
     # ---- called by the event loop
 

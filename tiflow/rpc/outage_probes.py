@@ -1,8 +1,8 @@
-"""What a client remembers about an outage of the masters, so that its starts fail quickly.
+"""What a client remembers about an outage of the masters, so that its requests fail quickly.
 
-During an outage, a start is not sent, because its outcome could remain unknown. It probes all masters with a read
-instead, and proceeds as soon as a leader answers. All threads share the probes. A probe continues in the background
-after its starts have failed, so a slow leader ends the outage too.
+During an outage, a request is not sent, because the outcome of a write could remain unknown. It probes all masters
+with a read instead, and proceeds as soon as a leader answers. All threads share the probes. A probe continues in the
+background after its requests have failed, so a slow leader ends the outage too.
 """
 
 import os
@@ -12,8 +12,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from tiflow.base.threads import OwnThread
+from tiflow.rpc.pending import Pause, Waiting
 
-PROBE_WAIT_S = 1.0  #: starts wait for a probe until it has this age
+PROBE_WAIT_S = 1.0  #: requests wait for a probe until it has this age
 POLL_S = 0.005
 RECHECK_S = 5.0
 
@@ -39,13 +40,15 @@ class Outage:
         except IndexError:
             return False
 
-    def is_over(self, addresses: Iterable[str], reaches_leader: Callable[[str], bool]) -> bool:
+    def is_over(self, addresses: Iterable[str], reaches_leader: Callable[[str], bool]) -> Waiting[bool]:
         """Probe the masters, and return within PROBE_WAIT_S."""
         awaited = {address: self._probe_of(address, reaches_leader) for address in addresses}
         for address, probe in awaited.items():
             until_s = probe.began_s + PROBE_WAIT_S
             while not self._is_over and self._probes.get(address) is probe and time.monotonic() < until_s:
-                time.sleep(POLL_S)
+                pause = Pause(POLL_S)
+                yield pause
+                time.sleep(pause.left_s)
         return self._is_over
 
     def _probe_of(self, address: str, reaches_leader: Callable[[str], bool]) -> _Probe:
@@ -71,7 +74,7 @@ class Outage:
 def keep_probing(probe: Callable[[], bool]) -> None:
     """Repeat `probe` in a thread until it returns False.
 
-    Otherwise an idle client would miss the end of an outage, and its starts would fail in a later election.
+    Otherwise an idle client would miss the end of an outage, and its requests would fail in a later election.
     """
 
     def run() -> None:

@@ -23,6 +23,7 @@ from tiflow.base.threads import OnDemandThreads, resolve
 from tiflow.python import running
 from tiflow.python.future import Future
 from tiflow.rpc.channel import Call, Channel, only_reply
+from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.status import Interrupted, Metadata
 
 T = TypeVar("T")
@@ -158,12 +159,22 @@ class Replies(Pending):
 
     Attributes:
         timeout_s: A thread's call ends after this time. An event loop's call lasts as long as each wait is shorter.
+        queued_s: How long an event loop's call was queued behind others. Only the deadline of `wait` limits this.
     """
 
     def __init__(
-        self, channel: Channel, path: str, request: bytes, metadata: Metadata, *, is_unary: bool = False
+        self,
+        channel: Channel,
+        path: str,
+        request: bytes,
+        metadata: Metadata,
+        *,
+        wait: Wait | None = None,
+        is_unary: bool = False,
     ) -> None:
         self.timeout_s: float | None = None
+        self.queued_s = 0.0
+        self._wait = wait
         self._channel, self._path, self._request, self._metadata = channel, path, request, metadata
         self._is_unary = is_unary
         self._call: Call | None = None
@@ -176,9 +187,11 @@ class Replies(Pending):
         if self._call is None:
             deadline_s = self.timeout_s if self._is_unary else None
             headers = self._channel.headers(self._path, self._metadata, deadline_s)
-            self._call = LoopCall(self._channel, headers, self._request)
+            queued_s_max = (self._wait or UNLIMITED).left_s(time.monotonic())
+            self._call = LoopCall(self._channel, headers, self._request, queued_s_max)
         if isinstance(self._call, LoopCall):
             await self._call.wait(self.timeout_s, for_end=self._is_unary)
+            self.queued_s = self._call.queued_s
 
     def receive(self) -> bytes | None:
         """Return the next message, or None at the end. Raises CallError."""

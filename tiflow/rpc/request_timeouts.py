@@ -5,7 +5,8 @@ The first rule that applies decides:
 1. A request with a time limit of its own, such as a diagnosis, keeps that limit.
 2. A request that serves a `Wait`, such as `Job.result`, lasts until the deadline of that wait.
 3. A request of a task lasts as long as its attempt, which the executor ends when its lease runs out.
-4. Any other request lasts for the client's timeout. A start does not even wait that long during a known `Outage`.
+4. Any other request lasts for the client's timeout. Its time in the client's own queue does not count. During a
+   known `Outage`, a request that needs the leader is refused instead.
 
 Rules 2 and 3 apply only if there is reason to expect the masters back, so a wrong address still causes an error.
 """

@@ -17,8 +17,10 @@ from tiflow.errors import (
     CLASSES,
     FailedPrecondition,
     Internal,
+    NoSpace,
     NotLeader,
     OutcomeUnknown,
+    Throttled,
     TiflowError,
     Unavailable,
 )
@@ -134,6 +136,12 @@ def from_rpc_error(error: CallError, *, write: bool) -> TiflowError:
 def is_ours(error: CallError) -> bool:
     """Whether a tiflow server returned this error, so that the request had no effect."""
     return ERROR_KEY in dict(error.trailing_metadata() or ())
+
+
+def is_sign_of_outage(error: CallError) -> bool:
+    """Whether a call has failed for lack of a leader. A full disk and a throttled caller are no outage."""
+    converted = from_rpc_error(error, write=False)
+    return isinstance(converted, Unavailable | OutcomeUnknown) and not isinstance(converted, NoSpace | Throttled)
 
 
 def is_of_same_release(error: CallError) -> bool:

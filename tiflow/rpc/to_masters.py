@@ -7,6 +7,7 @@ the leader. Forwarding takes time, so a client that makes many calls looks for t
 """
 
 import logging
+import math
 import os
 import threading
 import time
@@ -50,6 +51,7 @@ from tiflow.rpc.status import (
     is_hang_up,
     is_of_same_release,
     is_ours,
+    is_sign_of_outage,
     no_answer,
 )
 from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
@@ -114,8 +116,9 @@ class MasterChannel:
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
         self.patience = Patience()
-        #: Set once a call has had no answer for `timeout_s` or `refused_s`, and until a leader answers any call.
+        #: Set once calls have had no answer for `timeout_s` or `refused_s`, and until a leader answers any call.
         self.outage: Outage | None = None
+        self.answered_s = -math.inf  #: when the last call was answered; one slow call among others is no outage
         self.given_tls = self._tls = tls  #: `given_tls` does not include the CA that a token names
         has_certificate = tls is not None and tls.cert_path
         self.context = context
@@ -217,6 +220,8 @@ class MasterChannel:
         refuse_in_workflow()
         kind, data, write = type(request), codec.encode_request(request), not request.reads
         attempts = _Attempts(self, request, wait, timeout_s=timeout_s)
+        if self.outage is not None:
+            yield from attempts.check_outage()
         while True:
             if stop is not None and stop.is_set():
                 raise outcome_unknown("the client has stopped waiting", request.advice())
@@ -224,9 +229,10 @@ class MasterChannel:
             metadata = self.metadata(address)
             try:
                 channel = yield from self._opening(address)
-                call = Replies(channel, codec.path(kind), data, metadata, is_unary=True)
+                call = Replies(channel, codec.path(kind), data, metadata, wait=wait, is_unary=True)
                 call.timeout_s = self.timeout_s if kind.is_slow else attempts.attempt_s(len(data))
                 yield call
+                attempts.queued_s += call.queued_s
                 reply = call.only_reply()
             except CallError as error:
                 if self._has_new_token(error, address, metadata):
@@ -294,11 +300,19 @@ class MasterChannel:
         return outage
 
     def refuse_in_outage(self, wait: Wait | None = None) -> None:
-        """Raise Unavailable if an outage is known and continues, except in a task or for a wait. Starts call this."""
+        """Raise Unavailable if an outage is known and continues, except in a task or for a wait.
+
+        Requests that need the leader check this themselves. A start calls it before any of its other requests.
+        """
+        if self.outage is not None:
+            finish(self.refusing_in_outage(wait))
+
+    def refusing_in_outage(self, wait: Wait | None) -> Waiting[None]:
+        """Like `refuse_in_outage`, for a thread or an event loop."""
         outage = self.outage
         if outage is None or self.patience.is_in_task or wait is not None:
             return
-        if not outage.is_over({self.preferred, *self.addresses}, self._reaches_leader):
+        if not (yield from outage.is_over({self.preferred, *self.addresses}, self._reaches_leader)):
             raise Unavailable(f"the request was not sent, because the cluster is still unavailable: {outage.cause}")
 
     def _reaches_leader(self, address: str, *, may_redirect: bool = True) -> bool:
@@ -315,7 +329,7 @@ class MasterChannel:
                 return False
         except Unavailable:  # the CA cannot be fetched
             return False
-        except TiflowError:  # the start will raise this error itself
+        except TiflowError:  # the request will raise this error itself
             pass
         self.preferred, self.outage = address, None
         return True
@@ -381,23 +395,26 @@ class MasterChannel:
         attempts, breaks = None, 0
         while True:
             received, sent = False, request()
-            attempts = attempts or _Attempts(self, sent, wait, timeout_s=timeout_s)
+            if attempts is None:
+                attempts = _Attempts(self, sent, wait, timeout_s=timeout_s)
+                if self.outage is not None:
+                    yield from attempts.check_outage()
             address = attempts.address
             kind, metadata = type(sent), self.metadata(address)
             channel = yield from self._opening(address)
-            call = Replies(channel, codec.path(kind), codec.encode_request(sent), metadata)
+            call = Replies(channel, codec.path(kind), codec.encode_request(sent), metadata, wait=wait)
             try:
                 _streams.add(call)
                 call.timeout_s = attempts.stream_s(limit_s)
-                while True:
-                    yield call
-                    message = call.receive()
-                    if message is None:
-                        return
+                yield call
+                attempts.queued_s += call.queued_s
+                while (message := call.receive()) is not None:
                     received = True
                     attempts.succeeded(address)
                     yield codec.decode_reply(kind, message)
                     call.timeout_s = attempts.stream_s(limit_s and SILENT_S_MAX)
+                    yield call
+                return
             except Interrupted:
                 attempts = None
             except CallError as error:
@@ -442,7 +459,7 @@ class MasterChannel:
             except Unavailable as error:
                 if self._tls is not None:  # the caller may have sent a request, so its attempts must decide
                     break
-                if time.monotonic() >= deadline:
+                if self.outage is not None or time.monotonic() >= deadline:
                     cause = f"{error}; is the cluster up? check these addresses"
                     self.note_outage(cause)
                     raise Unavailable(cause) from None
@@ -499,6 +516,7 @@ class _Attempts:
         self._wait = wait
         self._own_timeout_s = timeout_s
         self._began = time.monotonic() - waited_s
+        self.queued_s = 0.0  #: time in this process's own queue, which says nothing about the masters
         self._times_closed = master.times_closed
         self._has_seen_outage = False
         self._answer: TiflowError | None = None  #: the last error from a master, for example that there is no leader
@@ -521,6 +539,11 @@ class _Attempts:
         """The master to try next."""
         return self._search.address
 
+    def check_outage(self) -> Waiting[None]:
+        """Refuse a request during a known outage, unless it needs no leader or has its own time limit."""
+        if not (self._request.anywhere or self._master.stale_address or self._own_timeout_s):
+            yield from self._master.refusing_in_outage(self._wait)
+
     def attempt_s(self, size_bytes: int = 0) -> float:
         limit_s = FIRST_ATTEMPT_S_MAX if len(self._untried) > 1 else ATTEMPT_S_MAX
         limit_s += size_bytes / SLOW_BYTES_PER_S
@@ -536,6 +559,7 @@ class _Attempts:
         self._master.patience.has_answered = True
         if not self._request.anywhere:
             self._master.outage = None
+            self._master.answered_s = time.monotonic()
         if address != self._first:  # otherwise a search for the leader may have found a better address
             self._master.preferred = self._first = address
 
@@ -576,7 +600,9 @@ class _Attempts:
                 self._hung_up = address
         usual_s = self._usual_s()
         is_last = self._left_s(usual_s) <= 0 or self._is_useless()
-        if time.monotonic() >= self._began + usual_s:
+        if not is_sign_of_outage(failure):
+            self._master.answered_s = time.monotonic()
+        elif time.monotonic() >= max(self._began + self.queued_s, self._master.answered_s) + usual_s:
             self._note_outage(error, warns=not is_last)
         if is_last:
             verdict = yield from self._verdict(error)
@@ -593,7 +619,7 @@ class _Attempts:
         time.sleep(pause.left_s)
 
     def _note_outage(self, error: TiflowError, *, warns: bool) -> None:
-        if self._has_seen_outage or isinstance(self._answer, NoSpace | Throttled):
+        if self._has_seen_outage:
             return
         self._has_seen_outage = True
         master = self._master
@@ -626,7 +652,7 @@ class _Attempts:
         elif master.times_closed != self._times_closed or (self._wait is None and isinstance(self._answer, NoSpace)):
             limit_s = usual_s  # a full disk is no outage, and workflows report it as the reason for their wait
         else:
-            limit_s = master.patience.limit_s(self._began, usual_s, self._wait)
+            limit_s = master.patience.limit_s(self._began, usual_s + self.queued_s, self._wait)
         return self._began + limit_s - time.monotonic()
 
     def _is_useless(self) -> bool:

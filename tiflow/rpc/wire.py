@@ -7,9 +7,12 @@ import ssl
 import struct
 import time
 import weakref
+from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from tiflow.base.threads import OwnThread, resolve
 from tiflow.base.values import address_host, address_port
 
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
@@ -120,10 +123,14 @@ async def attach(protocol: Any, address: str, context: ssl.SSLContext | None, ho
     import asyncio  # most clients do not need it
 
     loop, target = asyncio.get_running_loop(), (address_host(address), address_port(address))
-    try:  # an IP address does not have to wait for a thread of the loop
+    try:  # an IP address does not have to wait for a thread
         found = socket.getaddrinfo(*target, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found = await loop.getaddrinfo(*target, type=socket.SOCK_STREAM)
+        # The loop's own threads may have a long queue, for example of `astart`.
+        lookup: Future[Any] = Future()
+        look_up = partial(socket.getaddrinfo, *target, type=socket.SOCK_STREAM)
+        OwnThread(target=resolve, args=([lookup], look_up), name="tiflow-lookup", daemon=True).start()
+        found = await asyncio.wrap_future(lookup)
     # in a random order, so that one silent host of a name cannot use up the time of every attempt
     *others, last = random.sample([(str(one[4][0]), int(one[4][1])) for one in found], len(found))
     name = None if context is None else host

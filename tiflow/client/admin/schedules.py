@@ -184,7 +184,6 @@ class Schedules:
             FailedPrecondition: The items of the run cannot be read.
         """
         with ids.SubmissionTokens(1) as (token,):
-            self._masters.refuse_in_outage()
             job = self._masters.call(TriggerSchedule(name, token, self._client.services.clock.now_ms()))
         return Job(self._client, job.id, job.uid, is_new=True)
 

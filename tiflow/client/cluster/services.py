@@ -102,7 +102,7 @@ class Services:
             return False
         known = self._role
         if known is None or known[0] != proof:
-            masters.refuse_in_outage(wait)
+            yield from masters.refusing_in_outage(wait)
             principal = yield from masters.calling(GetCaller(), wait=wait)
             known = self._role = proof, principal.role
         return known[1] == CALLER

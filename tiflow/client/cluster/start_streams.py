@@ -61,9 +61,13 @@ class _Permits:
     def _reset(self) -> None:
         self.free = [None] * PERMITS
         self.waiters: deque[threading.Lock] = deque()
+        self.moved_s = -math.inf  #: when a start last succeeded
 
     def wait(self, timeout_s: float) -> float:
-        """Wait for a permit, and return the seconds that this took. Raises Unavailable."""
+        """Wait for a permit for as long as earlier starts succeed. Return the seconds since the last success.
+
+        Raises Unavailable if no start has succeeded for `timeout_s`.
+        """
         if _locks_block_all_greenlets():
             return 0.0  # this adds a permit, so such a process has no limit
         began_s = time.monotonic()
@@ -74,18 +78,21 @@ class _Permits:
             with suppress(IndexError):  # a permit may have been returned in the meantime
                 self.free.pop()
                 self.pass_on()
-            if not waiter.acquire(timeout=-1 if timeout_s == math.inf else timeout_s):
-                raise Unavailable(
-                    f"the job was not started: for {timeout_s:g}s, the masters have been too slow to answer the "
-                    "earlier starts of this process; check `tiflow status`"
-                )
+            left_s = timeout_s
+            while not waiter.acquire(timeout=-1 if left_s == math.inf else left_s):
+                left_s = max(began_s, self.moved_s) + timeout_s - time.monotonic()
+                if left_s <= 0:
+                    raise Unavailable(
+                        f"the job was not started: for {timeout_s:g}s, the masters have answered none of the "
+                        "earlier starts of this process; check `tiflow status`"
+                    )
         except BaseException:
             try:
                 self.waiters.remove(waiter)
             except ValueError:  # it has just received a permit
                 self.pass_on()
             raise
-        return time.monotonic() - began_s
+        return time.monotonic() - max(began_s, self.moved_s)
 
     def pass_on(self) -> None:
         try:
@@ -142,7 +149,7 @@ class StartStreams:
         except IndexError:
             waited_s = permits.wait(masters.patience.limit_s(time.monotonic(), masters.timeout_s))
         try:
-            if waited_s:
+            if masters.outage is not None:
                 masters.refuse_in_outage()
             now_s = time.monotonic()
             address, route, until_s = self._known_route
@@ -163,8 +170,9 @@ class StartStreams:
                 )
                 route = self._find_route(address)
 
+            permits.moved_s = masters.answered_s = now_s = time.monotonic()
             key = reply.answers[0].uid if reply.reports_end else -id(stream)
-            self._keep(key, _Idle(stream, route, time.monotonic()))
+            self._keep(key, _Idle(stream, route, now_s))
         finally:
             if permits.waiters:
                 permits.pass_on()

@@ -81,7 +81,6 @@ class ClientBlobs:
             ResourceExhausted: The quota of the project is reached, or disks are full.
             TiflowError: As for other requests.
         """
-        self._masters.refuse_in_outage(wait)
         pin, size_bytes = HeldPin(), sum(blob.size_bytes for blob in blobs)
         try:
             with ExitStack() as stack:
@@ -147,7 +146,6 @@ class ClientBlobs:
             return "its client was closed, or the value was put before this process was forked"
         until_s = math.inf
         while self.pins.may_have_expired(pin):
-            self._masters.refuse_in_outage(wait)
             self._masters.call(request, wait=wait)
             if all(self._masters.call(FindBlobs(request.project, request.blobs), wait=wait).holders):
                 pin.was_interrupted = False

@@ -374,7 +374,6 @@ def _clone(client: AnyClient, from_job: str, options: Mapping[str, Any], *, dry_
     for name in refused:
         if name != "id":
             raise InvalidArgument(f"{name}: cannot be set for a copy of a job; remove it, or pass a job file")
-    client.services.masters.refuse_in_outage()
     name = ""
     if not options.get("id"):
         original = client.services.masters.call(GetJob(from_job, with_spec=True)).spec
