@@ -34,7 +34,17 @@ def test_a_snooze_takes_durations_times_and_both_forms_of_retry_after():
     with mock.patch("tiflow.python.snooze.time", time=lambda: due.timestamp() - 120):
         for after in (120, "120", " 120 ", "2m", timedelta(minutes=2), due, *dates):
             assert tiflow.Snooze(after).after_ms == 120_000, after
-        assert tiflow.Snooze(due - timedelta(days=1)).after_ms == 1
+        for after in (
+            0,
+            "0",
+            -1,
+            "1ms",
+            1e-9,
+            timedelta(0),
+            due - timedelta(days=1),
+            "Thu, 01 Jan 1970 00:00:00 GMT",
+        ):
+            assert tiflow.Snooze(after).after_ms == 1_000, after
     for after in (None, "soon", "Wed, soon", due.replace(tzinfo=None), "31d", float("nan")):
         with pytest.raises(InvalidArgument, match="after = "):
             tiflow.Snooze(after)
@@ -53,13 +63,28 @@ def test_each_kind_of_call_snoozes_without_having_retries():
 
     @tiflow.workflow
     def steps():
-        return [poll(0), poll.submit(1).result()]
+        second = poll.submit(1)
+        return [poll(0), second.result()]
 
     expected = [(0, 3), (1, 3)]
-    assert poll.start(0).result(LONG_S) == expected[0]
-    assert poll.start_map(range(2)).result(LONG_S) == expected
+    one, many, run = poll.start(0), poll.start_map(range(2)), steps.start()
     assert tiflow.gather(poll.map(range(2))) == expected
-    assert steps.start().result(LONG_S) == expected
+    assert one.result(LONG_S) == expected[0]
+    assert many.result(LONG_S) == expected
+    assert run.result(LONG_S) == expected
+
+
+def test_a_snooze_of_no_time_does_not_spin():
+    api, attempts = tiflow.Limit("impatient-api", concurrency=1), []
+
+    @tiflow.task(limit=api, deadline="15s")
+    def fetch():
+        attempts.append(tiflow.current().attempt)
+        raise tiflow.Snooze("0", pause=api)
+
+    with tiflow.testing.eager(), pytest.raises(tiflow.TaskFailed, match="deadline"):
+        fetch.start().result()
+    assert len(attempts) in (15, 16)
 
 
 @pytest.mark.usefixtures("anywhere")

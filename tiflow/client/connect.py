@@ -77,10 +77,10 @@ def connect(
         key_path: PEM file with the private key of the certificate. Default: TIFLOW_KEY_PATH.
         local: With True, always start a cluster on this machine. With False, never start one. Closing the connection
             waits for the jobs on a local cluster, and then stops that cluster.
-        timeout: Time after which a request fails if no master answers: seconds, "30s" or a timedelta. With
-            the default, a process that has TIFLOW_APP, such as a web server, waits only about a second if all masters
-            refuse the connection. After such a failure, starts fail within two seconds until the cluster answers
-            again. Waits such as `Job.result`, and the requests of tasks, only log a warning after this time.
+        timeout: Time after which a request fails if no master answers: seconds, "30s" or a timedelta. The default
+            of 15 seconds outlasts the restart of a single master. After such a failure, requests fail within two
+            seconds until a leader answers again. Waits such as `Job.result`, and the requests of tasks, only log a
+            warning after this time.
 
     Raises:
         InvalidArgument: An address or the context is invalid, or the certificates do not match.

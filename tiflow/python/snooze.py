@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from tiflow.base.values import duration_ms, show
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
+from tiflow.spec.failures import ENDLESS_RETRY_MS_MIN
 from tiflow.spec.limit_option import Limit
 from tiflow.spec.model import TIMEOUT_MS_MAX, Python
 
@@ -29,6 +30,7 @@ class Snooze(Exception):
     Args:
         after: When the call runs again, in at most 30 days. Pass seconds, a string such as ``"30s"``, a timedelta, a
             datetime with a time zone, or either form of the HTTP header ``Retry-After`` (RFC 9110, section 10.2.3).
+            A snooze lasts at least one second, even if this time is shorter or has passed.
         pause: A `Limit` of this task, its name, or a list of these. No call starts under these limits for the same
             time. If a limit has keys, only the key of this call is paused. A longer pause is never shortened.
         reason: A text that `tiflow job get` and the dashboard show while the call waits.
@@ -46,7 +48,7 @@ class Snooze(Exception):
         reason: str = "",
     ) -> None:
         super().__init__(after)
-        self.after_ms = max(1, _delay_ms(after))
+        self.after_ms = max(_delay_ms(after), ENDLESS_RETRY_MS_MIN)
         self.limits = _names_of(pause)
         self.reason = str(reason) or "the task has asked to wait"
         _check_allowed(self.limits)

@@ -164,7 +164,7 @@ class LoopCall(Reply):
         elif left_s <= 0:
             self.end(CallError(StatusCode.UNAVAILABLE, f"{UNSENT}: connection attempt timed out"))
         elif allowed_s <= 0:
-            error = Throttled("the request was not sent, because earlier requests of this process were still queued")
+            error = Throttled("earlier requests of this process are still queued; send fewer at once, or wait longer")
             self.end(CallError(StatusCode.UNAVAILABLE, str(error), trailing_metadata(error)))
         else:
             self._end_in(min(left_s, allowed_s))

@@ -67,6 +67,7 @@ FIRST_ATTEMPT_S_MAX = 2.0  #: time limit per attempt while some masters have not
 STREAM_S_MAX, SILENT_S_MAX = 10.0, QUIET_S_MAX + 5.0
 SLOW_BYTES_PER_S = 64 << 10  #: an attempt also gets the time that its request needs on an uplink this slow
 SLOW_S = 2.0  #: time after which the user is told why a call is waiting
+LATE_S = 2.0  #: calls that were under way when an outage began may still be answered for this long
 BREAKS_MAX = 2
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round of attempts
 #: minimum number of calls, and minimum time, between two searches for the leader
@@ -602,7 +603,7 @@ class _Attempts:
         is_last = self._left_s(usual_s) <= 0 or self._is_useless()
         if not is_sign_of_outage(failure):
             self._master.answered_s = time.monotonic()
-        elif time.monotonic() >= max(self._began + self.queued_s, self._master.answered_s) + usual_s:
+        elif time.monotonic() >= max(self._began + self.queued_s, self._master.answered_s - LATE_S) + usual_s:
             self._note_outage(error, warns=not is_last)
         if is_last:
             verdict = yield from self._verdict(error)

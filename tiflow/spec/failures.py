@@ -20,6 +20,9 @@ TIMEOUT_NOTE = "tiflow: the task has exceeded its timeout"  #: follows the trace
 _SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.EIO)
 #: the classes with which database drivers, Redis, requests and httpx report that they cannot reach their server
 _OUTAGES = ("OperationalError", "ConnectionError", "Timeout", "TransportError")
+#: The shortest wait before an attempt that uses up nothing. Servers send `Retry-After: 0` and dates that have
+#: passed, and without a pause the call would flood both that server and the masters.
+ENDLESS_RETRY_MS_MIN = 1_000
 
 
 class CannotRun(Exception):
@@ -40,7 +43,7 @@ class Retry(Exception):
     Args:
         reason: A text for the history of the job.
         after: The delay before the next attempt, up to 30 days: seconds, a string such as ``"30s"``, or a timedelta.
-            By default, the task's `backoff` applies.
+            By default, the task's `backoff` applies. With unlimited `retries`, the delay is at least one second.
 
     Raises:
         InvalidArgument: `after` is not a duration.

@@ -51,7 +51,7 @@ def outage(shop):
     """Make the sender believe that no master has answered for a while."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("tiflow.celery.broker.CATALOG_AGE_S_MAX", -1)
-        patch.setattr(Outage, "is_over", lambda *_: False)
+        patch.setattr(shop.broker.client.services.masters, "_reaches_leader", lambda _: False)
         patch.setattr(shop.broker.client.services.masters, "outage", Outage("no leader"))
         yield
 

@@ -83,7 +83,8 @@ def test_whatever_waits_outlasts_an_outage(new_cluster: Any, tmp_path: Path, mon
             client.services.masters.timeout_s = LONG_S
             for name in victims:
                 (cluster.resume if kind == "silent" else cluster.restart)(name)
-            run.signal("go")  # even after a failure, because the threads would wait forever
+            # even after a failure, because the threads would wait forever
+            eventually(lambda: [run.signal("go")], LONG_S, retry=(Unavailable,))
 
         for one in (*futures, *jobs):
             one.result(LONG_S)

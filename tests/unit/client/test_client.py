@@ -338,21 +338,25 @@ def test_an_error_without_any_master_contains_the_addresses_and_the_remedy(virtu
     assert 0.2 <= round(virtual_time.slept_s, 6) < 1, "it does not wait as long as for masters that may be up"
 
 
-def test_a_web_server_learns_at_once_that_all_masters_refuse_but_waits_for_an_election(
-    master: Any, virtual_time: VirtualTime, monkeypatch: pytest.MonkeyPatch
+def test_a_web_server_waits_for_a_restart_once_and_then_fails_fast(
+    virtual_time: VirtualTime, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setenv("TIFLOW_APP", "shop")
-    with Client("127.0.0.1:1,127.0.0.1:2") as client:
+    with Client("127.0.0.1:1") as client:
         for _ in range(10):
             with pytest.raises(Unavailable, match="connection refused"):
                 client.function("shop/send").start()
-    assert 1 <= round(virtual_time.slept_s, 6) < 2
+    assert round(virtual_time.slept_s, 6) == 15
 
-    for error in (NotLeader(None), lose_connection):
-        master.errors, before_s = [error] * 15, virtual_time.slept_s
-        with Client(f"127.0.0.1:1,{master.address}") as client:
-            assert client.jobs() == ()
-        assert virtual_time.slept_s - before_s > 2
+
+def test_a_client_that_lacks_the_authority_of_its_token_waits_only_once_too(virtual_time: VirtualTime):
+    with Client("127.0.0.1:1") as client:
+        client.services.masters._fingerprint = "0" * 64
+        client.services.masters._token = Mock(authority=lambda: "0" * 64)
+        for _ in range(3):
+            with pytest.raises(Unavailable, match="no master answers with TLS"):
+                client.services.masters.channel("127.0.0.1:1")
+    assert 15 <= round(virtual_time.slept_s, 6) < 16
 
 
 @pytest.mark.usefixtures("virtual_time")

@@ -28,7 +28,7 @@ from tiflow.rpc.api.blobs import FindBlobs
 from tiflow.rpc.api.cluster import HOLD_MS_MAX
 from tiflow.rpc.channel import Channel, ReplyStream
 from tiflow.rpc.loop_channel import LoopCall
-from tiflow.rpc.pending import Pause, Pending
+from tiflow.rpc.pending import Pause, Pending, finish
 from tiflow.rpc.request_timeouts import UNREACHED_S_MAX
 from tiflow.rpc.status import UNSENT, CallError, StatusCode, no_answer, trailing_metadata
 from tiflow.sched.state.cluster import Bounds
@@ -194,7 +194,7 @@ def test_the_masters_remember_a_start_for_longer_than_a_task_outlasts_them():
     assert HOLD_MS_MAX < 1_000 * UNREACHED_S_MAX < Bounds().repeat_window_ms
 
 
-def test_no_start_is_sent_during_a_known_outage(client: Client, master: Any, network: Network):
+def test_no_request_is_sent_during_a_known_outage(client: Client, master: Any, network: Network):
     start = partial(start_command, client, ["true"])
     network.down_s = math.inf
     with pytest.raises((Unavailable, OutcomeUnknown)):
@@ -203,7 +203,10 @@ def test_no_start_is_sent_during_a_known_outage(client: Client, master: Any, net
 
     by_name = client.function("shop/send")
     starts = [start, by_name.start, partial(by_name.start_many, range(99)), partial(tiflow.task(abs).start, 1)]
-    for later in (*starts, partial(client.put, bytes(1 << 20)), partial(client.start, from_job="a")):
+    starts += [partial(client.put, bytes(1 << 20)), partial(client.start, from_job="a")]
+    job = tiflow.Job(client, "a", 7)
+    others = [job.info, job.cancel, partial(job.signal, "go"), client.jobs]
+    for later in (*starts, *others):
         with pytest.raises(Unavailable, match="was not sent"):
             later()
     assert network.starts == 0
@@ -261,27 +264,27 @@ def test_threads_share_a_probe_whose_late_answer_ends_the_outage(silence: thread
         return silence.wait()
 
     with ThreadPoolExecutor(16) as threads:
-        assert not any(threads.map(lambda _: known.is_over(["m1"], probe), range(100)))
+        assert not any(threads.map(lambda _: finish(known.is_over(["m1"], probe)), range(100)))
     silence.set()
 
-    eventually(lambda: known.is_over([], probe))
+    eventually(lambda: finish(known.is_over([], probe)))
     assert probed == ["m1"]
 
 
 def test_a_silent_master_does_not_hide_the_recovery(silence: threading.Event):
     known = outage_probes.Outage("")
 
-    eventually(lambda: known.is_over(["m1", "m2"], lambda address: address == "m2" or silence.wait()))
+    eventually(lambda: finish(known.is_over(["m1", "m2"], lambda address: address == "m2" or silence.wait())))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_does_not_rely_on_the_probe_of_its_parent(silence: threading.Event):
     known = outage_probes.Outage("")
-    assert not known.is_over(["m1"], lambda _: silence.wait())
+    assert not finish(known.is_over(["m1"], lambda _: silence.wait()))
 
     pid = os.fork()
     if not pid:
         outage_probes.PROBE_WAIT_S = 30
-        os._exit(not known.is_over(["m1"], lambda _: True))
+        os._exit(not finish(known.is_over(["m1"], lambda _: True)))
 
     assert os.waitpid(pid, 0)[1] == 0

@@ -89,6 +89,24 @@ def test_a_start_whose_permit_does_not_come_is_known_not_to_have_happened(crowd:
     assert "late" not in crowd.sent
 
 
+def test_a_start_waits_for_its_permit_for_as_long_as_earlier_starts_succeed(crowd: Crowd, monkeypatch):
+    clock = mock.Mock(monotonic=lambda: 0)
+    monkeypatch.setattr("tiflow.client.cluster.start_streams.time", clock)
+    crowd.masters.timeout_s = 0.01
+    crowd.join("first")
+    last = crowd.join("last")
+
+    clock.monotonic = lambda: 0.008
+    crowd.answers.release()
+    eventually(lambda: "first" in crowd.sent)
+    clock.monotonic = mock.Mock(return_value=0.016)
+    eventually(lambda: clock.monotonic.call_count > 3)
+    assert not last.done()
+
+    clock.monotonic = lambda: 0.02
+    assert isinstance(last.exception(60), Unavailable)
+
+
 def test_a_start_in_a_task_waits_for_its_permit_beyond_the_timeout(crowd: Crowd):
     crowd.masters.timeout_s, crowd.masters.patience = 0, Patience(is_in_task=True, has_answered=True)
 

@@ -58,6 +58,7 @@ def test_each_write_has_its_own_advice(client: Client):
         if kind.reads:
             continue
         request = own_request(kind, Scene())
+        client.services.masters.outage = None  # otherwise the later requests would not be sent
         with pytest.raises(OutcomeUnknown) as caught:
             client.services.masters.call(request)
 

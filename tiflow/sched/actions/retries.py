@@ -18,6 +18,7 @@ from tiflow.sched.state.calls import (
 from tiflow.sched.state.cluster import Ending
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
+from tiflow.spec.failures import ENDLESS_RETRY_MS_MIN
 from tiflow.spec.model import UNLIMITED_RETRIES, Millis
 
 AVOID_MS = 10_000  #: how long a lost call waits for an executor other than those that it was lost on
@@ -63,7 +64,10 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         if outcome.is_final or (is_limited and call.failures > options.retries):
             calls.close(state, call, outcome)
         elif outcome.retry_after_ms:
-            _wait_again(state, replace(call, excused_failures=call.excused_failures + 1), outcome.retry_after_ms)
+            wait_ms = outcome.retry_after_ms
+            if not is_limited:
+                wait_ms = max(wait_ms, ENDLESS_RETRY_MS_MIN)
+            _wait_again(state, replace(call, excused_failures=call.excused_failures + 1), wait_ms)
         else:
             _wait_again(state, call, backoff_ms(call, options, call.failures - call.excused_failures))
     else:
