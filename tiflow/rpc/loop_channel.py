@@ -10,7 +10,7 @@ time that the queue has moved. A burst can therefore take any time, while a sile
 import asyncio
 import math
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
 from contextvars import Context
 from typing import Any
@@ -40,6 +40,7 @@ from tiflow.rpc.wire import PREFIX, attach
 #: Calls of a connection that may await their first answer. A master refuses a token's requests while 32 of them are
 #: still arriving (`server.UPLOADS_MAX`), and a crowd that reconnects must not starve its other work.
 OPENING_MAX = 16
+CONNECT_TICKS = 20  #: a step of the handshake gets at least so many turns of a busy event loop
 STREAM_WINDOW_BYTES = 256 << 10  #: what a server may send ahead of a slow reader
 CONNECTION_WINDOW_BYTES = 2_000 << 20  #: so large that slow readers never hold up the others
 #: A call outlives a canceled wait by this time. Otherwise `wait_for(anext(values), 0.001)` would never get an answer.
@@ -235,10 +236,33 @@ class _Connection(asyncio.Protocol):
         self._lifetime = self._live()
         await anext(self._lifetime)
         with unsent():
-            async with asyncio.timeout(CONNECT_S) as limit:
-                await attach(self, channel.address, channel.tls_context(), channel.host)
-                limit.reschedule(self._loop.time() + CONNECT_S)
-                await self._agreed.wait()
+            await self._within_time(attach(self, channel.address, channel.tls_context(), channel.host))
+            await self._within_time(self._agreed.wait())
+
+    async def _within_time(self, step: Awaitable[object]) -> None:
+        """Take a step of the handshake. Raises TimeoutError after CONNECT_S, not counting the lag of the event loop.
+
+        When thousands of calls fail together, their retries keep the loop busy for seconds. If that made the next
+        handshake time out, all of them would fail again.
+        """
+        loop = self._loop
+        timers: list[asyncio.TimerHandle] = []
+
+        def tick(due_s: float, ticks_left: int) -> None:
+            now_s = loop.time()
+            self.moved_s += max(0.0, now_s - due_s)
+            if not ticks_left:
+                limit.reschedule(now_s)
+                return
+            due_s = now_s + CONNECT_S / CONNECT_TICKS
+            timers.append(loop.call_at(due_s, tick, due_s, ticks_left - 1))
+
+        async with asyncio.timeout(None) as limit:
+            tick(loop.time(), CONNECT_TICKS)
+            try:
+                await step
+            finally:
+                timers[-1].cancel()
 
     def _after_connecting(self, task: asyncio.Task[None]) -> None:
         error = ConnectionError("Socket closed") if task.cancelled() else task.exception()
@@ -383,7 +407,8 @@ class _Connection(asyncio.Protocol):
         try:
             arrived = self._http.receive_data(data)
         except H2Error as error:  # h2 also refuses all frames that follow a GOAWAY
-            self._close(f"Failed parsing HTTP/2: {error}", may_continue=True)
+            problem = "Connection reset" if self._is_open else "Failed parsing HTTP/2"
+            self._close(f"{problem}: {error}", may_continue=True)
             return
         for event in arrived:
             self._take(event)

@@ -332,6 +332,7 @@ class MasterChannel:
             return False
         except TiflowError:  # the request will raise this error itself
             pass
+        self.answered_s = time.monotonic()
         self.preferred, self.outage = address, None
         return True
 

@@ -95,6 +95,17 @@ async def test_a_wait_ends_in_the_queue_and_does_not_blame_the_cluster(client: C
     await burst
 
 
+async def test_a_busy_loop_does_not_make_the_handshake_time_out(client: Client, clock: Clock, monkeypatch):
+    monkeypatch.delattr("tiflow.rpc.to_masters._Attempts.failed")
+    request = asyncio.create_task(ask(client))
+
+    for _ in range(4):  # as if thousands of other coroutines ran in each turn of the loop
+        await asyncio.sleep(0)
+        clock.passed_s += 3
+
+    assert await request == "a"
+
+
 async def test_a_burst_does_not_hide_the_loss_of_the_leader(client: Client, master: Any, clock: Clock):
     masters, noticed_s = client.services.masters, []
     masters.warn = lambda _: noticed_s.append(clock.passed_s)
