@@ -25,7 +25,8 @@ def test_systemd_accepts_each_unit(unit: Path, tmp_path: Path):
 
 
 def test_units_are_always_restarted_and_survive_tasks_that_run_out_of_memory():
-    for unit in UNITS:
+    for name in ("master", "executor"):
+        unit = ENGINE / f"systemd/tiflow-{name}.service"
         assert "StartLimitIntervalSec=0" in unit.read_text().partition("[Service]")[0], unit.name
     executor = next(unit for unit in UNITS if "executor" in unit.name).read_text()
     assert "OOMPolicy=continue" in executor, "by default, systemd stops the executor together with the task"

@@ -1,6 +1,7 @@
 """The plan of install.sh, on a machine that is only a directory. with_systemd.py runs the steps."""
 
 import io
+import re
 import shutil
 import tarfile
 import tomllib
@@ -10,7 +11,7 @@ import pytest
 
 from tiflow.cli.install import growth, services, settings
 from tiflow.cli.install.__main__ import install, parse_masters
-from tiflow.cli.install.host import EXECUTOR, MASTER, PROGRAM, Host
+from tiflow.cli.install.host import EXECUTOR, MASTER, PROGRAM, SHUTDOWN, Host
 from tiflow.cli.install.plan import Plan, Request
 from tiflow.cli.install.services import save_context
 from tiflow.cli.install.units import Unit
@@ -73,7 +74,7 @@ def server(bare: FakeHost) -> FakeHost:
         directory.mkdir(parents=True)
     save_identity(host.master_data / "raft", Identity(cluster_id="c", name=PEERS[0], members=PEERS[:1]))
     host.link.symlink_to(PROGRAM)
-    for service in host.running:
+    for service in (*host.running, SHUTDOWN):
         Unit(host, UNITS, service).install()
     save_context(host)
     return host
@@ -129,7 +130,8 @@ def test_an_executor_that_the_operator_has_disabled_stays_disabled(server: FakeH
 def test_a_copy_of_a_released_unit_is_replaced_and_an_edited_copy_is_kept(server: FakeHost):
     master, executor = (Unit(server, UNITS, service) for service in (MASTER, EXECUTOR))
     write(master.copy, (UNITS / master.copy.name).read_text().replace("RestartSec=1", "RestartSec=9"))
-    write(executor.copy, (UNITS / executor.copy.name).read_text().replace("StopSec=600", "StopSec=90"))  # as in 0.2
+    of_0_2 = (UNITS / executor.copy.name).read_text().replace("StopSec=600", "StopSec=90")
+    write(executor.copy, re.sub(r"(?m)^(ExecStartPre=| ).*\n", "", of_0_2))
 
     plan = Plan(Request("--upgrade", UNITS), server)
     assert [step.text for step in plan.steps] == ["install tiflow-executor.service"]

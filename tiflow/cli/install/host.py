@@ -12,6 +12,7 @@ from pathlib import Path
 from tiflow.errors import FailedPrecondition
 
 MASTER, EXECUTOR = "tiflow-master", "tiflow-executor"  #: each is the name of a service, and of its user and group
+SHUTDOWN = "tiflow-shutdown"  #: the unit that makes a machine stop its executor before its other services
 TASK_USER = "tiflow-task"
 MASTER_PORT, EXECUTOR_PORT, RAFT_PORT, HTTP_PORT = 10240, 10241, 10242, 10250
 PROGRAM = "/opt/tiflow/current/bin/tiflow"

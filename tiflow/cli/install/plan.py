@@ -19,6 +19,7 @@ from tiflow.cli.install.host import (
     MASTER_PORT,
     PROGRAM,
     RAFT_PORT,
+    SHUTDOWN,
     TASK_USER,
     Host,
 )
@@ -269,9 +270,11 @@ class Plan:
 
     def _add_units(self) -> None:
         units = [Unit(self._host, self._request.units, service) for service in self.services]
+        if EXECUTOR in self.services:
+            units.append(Unit(self._host, self._request.units, SHUTDOWN))
         outdated = [unit for unit in units if not unit.is_current()]
         if outdated:
-            names = " and ".join(f"{unit.service}.service" for unit in outdated)
+            names = ", ".join(f"{unit.service}.service" for unit in outdated)
             self._add(f"install {names}", _install_units, outdated, self._present)
         for unit in filter(Unit.has_edited_copy, units):
             self.warnings.append(
