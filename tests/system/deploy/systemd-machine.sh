@@ -8,7 +8,8 @@ dir=$1 cgroup=$2 shared=$3
 echo 0 >"$cgroup/cgroup.procs"
 
 mkdir -p "$dir"/layers/{upper,work,root}
-mount -t overlay -o "lowerdir=/,upperdir=$dir/layers/upper,workdir=$dir/layers/work" overlay "$dir/layers/root"
+# Without xino, the inode number of a directory can change at any time, and then tar fails.
+mount -t overlay -o "xino=on,lowerdir=/,upperdir=$dir/layers/upper,workdir=$dir/layers/work" overlay "$dir/layers/root"
 cd "$dir/layers/root"
 mount -t proc proc proc
 mount --bind -o ro proc/sys proc/sys
@@ -30,7 +31,8 @@ if [ ! -e etc/has-booted ]; then
     rm -rf etc/systemd/system {etc,opt,var/lib,var/backups,usr/local/bin,root/.config}/tiflow
     mkdir etc/systemd/system
     cp lib/systemd/system/systemd-journald.{service,socket} etc/systemd/system
-    printf '[Unit]\nWants=systemd-journald.service\n' | tee etc/systemd/system/{sysinit,multi-user}.target >/dev/null
+    printf '[Unit]\nWants=systemd-journald.service\n' | tee etc/systemd/system/{sysinit,basic}.target >/dev/null
+    printf '[Unit]\nRequires=basic.target\n' >etc/systemd/system/multi-user.target
     printf '[Unit]\nDefaultDependencies=no\n' >etc/systemd/system/shutdown.target
     printf '[Journal]\nReadKMsg=no\nAudit=\n' >etc/systemd/journald.conf
     touch etc/has-booted

@@ -17,6 +17,7 @@ from tests.support.cluster import eventually
 from tests.system.deploy.bundles import build_bundle, call, copy_checkout, download_wheels, lock_of
 from tests.system.deploy.django_app import DATA_DIR, Deployment, check_django_app
 from tests.system.deploy.machines import WITHIN_S, Machine, Network
+from tests.system.deploy.shop import Shop, gather_software
 from tests.system.deploy.tools import REPOSITORY
 from tests.system.docs.reader import blocks
 from tests.system.upgrade.releases import PREVIOUS, RELEASES
@@ -87,11 +88,19 @@ BARE_DEBIAN = """
     echo '#!/bin/sh' >/usr/bin/apt-get
     echo 'case "$*" in *"install -y python3-venv") mv /root/ensurepip' $module '; esac' >>/usr/bin/apt-get
 """
+#: other services of a machine, by their names
+NEIGHBOURS = {
+    "database": "[Service]\nExecStartPre=sleep 5\nExecStart=sleep infinity",
+    "web": "[Unit]\nAfter=tiflow-executor.service\n[Service]\nExecStart=sleep infinity",
+    "stuck": "[Service]\nType=oneshot\nExecStart=sleep infinity",
+    "cloud-final": "[Service]\nType=oneshot\nUser=root\nExecStart=/shared/this/install.sh --single\n"
+    "ExecStart=touch /marks/installed",
+}
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The bundles `previous`, `this` and `next`, a `checkout`, and the pages of the previous release."""
+    """The bundles `previous`, `this` and `next`, and a `checkout`."""
     top = tmp_path_factory.mktemp("shared")
     top.chmod(0o755)
     wheels = download_wheels(top / "wheels", "-r", REPOSITORY / "requirements.lock")
@@ -175,6 +184,13 @@ def wait_for_cluster(machine: Machine, *, masters: int, executors: int, release:
         ] * executors
 
     eventually(is_complete, WITHIN_S)
+
+
+def check_order(machine: Machine, first: str, second: str) -> None:
+    """Check the order of two events, such as "Stopped database". Only the latest occurrence of each event counts."""
+    entries = map(json.loads, machine.shell("journalctl --boot --reverse --output=json _PID=1").splitlines())
+    events = [f"{entry['MESSAGE'].split()[0]} {entry.get('UNIT', '').removesuffix('.service')}" for entry in entries]
+    assert events.index(first) > events.index(second), events[::-1]
 
 
 def blobs_on(*machines: Machine) -> set[str]:
@@ -306,6 +322,74 @@ def test_one_server_is_installed_rebooted_and_upgraded(network: Network):
     )
 
 
+def test_a_celery_app_loses_no_task_on_an_ordinary_day(network: Network, shared: Path):
+    gather_software(shared)
+    server, newcomer = network.add(), network.add()
+    for machine in (server, newcomer):
+        copy_software(machine, "this")
+    install(server, "--single")
+    shop = Shop(server)
+    shop.install()
+    shop.deploy("first")
+    shop.open()
+
+    with shop.during("a restart of the master"):
+        server.shell("systemctl stop tiflow-master")
+        shop.wait_for("requested", more=2)
+        server.shell("systemctl start tiflow-master")
+    with shop.during("a restart of the executor"):
+        server.shell("systemctl restart tiflow-executor")
+    with shop.during("a deploy"):
+        shop.deploy("second")
+    assert shop.newest_release() == "second"
+    with shop.during("a rollback"):
+        server.shell("tiflow app rollback shop")
+    assert shop.newest_release() == "first"
+    with shop.during("a new executor without the app's environment"):
+        token = server.shell("tiflow token create newcomer --role executor")
+        install(newcomer, "--executor 10.0.0.10", stdin=token)
+        shop.wait_for("returned", more=5)
+    wait_for_cluster(server, masters=1, executors=2)
+    refused_before_reboot = shop.orders("raised")
+    with shop.during("a reboot"):
+        server.reboot()
+    shop.close()
+
+    problems = shop.find_problems() + [shop.describe(order, "delay raised") for order in refused_before_reboot]
+    assert not problems, "\n".join(problems)
+
+
+def test_the_executor_starts_last_and_stops_first_even_if_the_boot_hangs(network: Network):
+    machine = network.add()
+    copy_software(machine, "this")
+    for name, text in NEIGHBOURS.items():
+        machine.write(f"/etc/systemd/system/{name}.service", f"{text}\n[Install]\nWantedBy=multi-user.target\n")
+    machine.shell("systemctl enable database web cloud-final")
+    machine.reboot()
+    eventually((machine.marks / "installed").exists, WITHIN_S)
+
+    def check_order_of_stops() -> None:
+        machine.shell("tiflow job run --detach -- sh -c 'touch /marks/began; sleep 3; rm /marks/began'")
+        eventually((machine.marks / "began").exists, WITHIN_S)
+        machine.shell("systemctl start shutdown.target")
+        assert not (machine.marks / "began").exists()
+        for service in ("database", "tiflow-master"):
+            check_order(machine, "Stopped tiflow-executor", f"Stopping {service}")
+        machine.cut_power()
+
+    before = machine.shell(FINGERPRINT)
+    machine.shell("systemctl try-restart tiflow-shutdown; systemctl disable cloud-final; systemctl enable stuck")
+    assert machine.shell(FINGERPRINT) == before, "only a shutdown of the machine stops the executor"
+    check_order_of_stops()
+
+    machine.boot()
+    wait_for_cluster(machine, masters=1, executors=1)
+    machine.shell("systemctl start web database; ! systemctl is-active multi-user.target")
+    assert "ordering cycle" not in machine.shell("journalctl")
+    check_order(machine, "Started database", "Started tiflow-executor")
+    check_order_of_stops()
+
+
 def test_three_masters_and_an_executor_are_installed_and_rebooted(network: Network):
     first, second, third, fourth = (network.add() for _ in range(4))
     join, add_executor = "--join tiflow-join.tar", f"--executor {MASTERS}"
@@ -365,41 +449,21 @@ def test_three_masters_and_an_executor_are_installed_and_rebooted(network: Netwo
     finish_work(second)
 
 
-def follow_old_page(machine: Machine, shared: Path, page: str, *numbers: int) -> None:
-    """Run some blocks of a page of the previous release in its unpacked bundle."""
-    texts = [block.text for block in blocks(shared / "old-source/docs" / page)]
-    script = "\n".join(texts[number] for number in numbers)
-    machine.shell(f"ln -sfn /shared/previous/* .\n{script}")
-
-
-def install_by_hand(machine: Machine, shared: Path) -> None:
-    copy_software(machine, "previous")
-    machine.shell("/shared/previous/install.sh")
-    follow_old_page(machine, shared, "operate/systemd.md", 1)
-
-
-def use_admin_token(machine: Machine, address: str) -> None:
-    token_file = "/var/lib/tiflow/master/admin-token"
-    machine.shell(f"tiflow config set-context old --master-addrs {address} --token-file {token_file} --use")
-
-
-def test_a_server_of_the_previous_release_is_upgraded_and_grows(network: Network, shared: Path):
+def test_a_server_of_the_previous_release_is_upgraded_and_grows(network: Network):
     first, second, third = (network.add() for _ in range(3))
-    install_by_hand(first, shared)
-    start_master, start_executor, *_ = blocks(shared / "old-source/docs/start/one-server.md")
-    wait = "until journalctl -u tiflow-master | grep master_started; do sleep 0.2; done"
-    first.shell(f"{start_master.text}{wait}\n{start_executor.text}")
-    use_admin_token(first, "10.0.0.10:10240")
+    copy_software(first, "previous")
+    install(first, "--single", "previous")
     wait_for_cluster(first, masters=1, executors=1, release=PREVIOUS)
     start_work(first)
+    first.shell("cat >>/etc/tiflow/master.toml", '[security]\nexecutor-cert-ttl = "48h"\n')
     settings = first.shell("cat /etc/tiflow/*.toml")
     admin_token = first.shell("cat /var/lib/tiflow/master/admin-token")
 
     copy_software(first, "this")
-    install(first, "--single")
+    install(first, "--upgrade")
     wait_for_cluster(first, masters=1, executors=1)
     assert first.shell("cat /etc/tiflow/*.toml") == settings
-    assert first.shell("systemctl show --value --property TimeoutStopUSec tiflow-executor") == "10min\n"
+    first.shell("systemctl is-active tiflow-shutdown")
     repeat(first, "--single")
     first.reboot()
     wait_for_cluster(first, masters=1, executors=1)
@@ -416,30 +480,22 @@ def test_a_server_of_the_previous_release_is_upgraded_and_grows(network: Network
     finish_work(third)
 
 
-def test_three_masters_of_the_previous_release_are_upgraded_one_by_one(network: Network, shared: Path):
+def test_three_masters_of_the_previous_release_are_upgraded_one_by_one(network: Network):
     machines = first, second, third = [network.add() for _ in range(3)]
-    peers = [f"{host}:10240" for host in MASTERS.split(",")]
-    for machine, address in zip(machines, peers, strict=True):
-        install_by_hand(machine, shared)
-        if machine is first:
-            follow_old_page(first, shared, "operate/systemd.md", 2)
-        else:
-            shutil.copytree(first.marks / "certs", machine.marks / "certs")
-        follow_old_page(machine, shared, "operate/systemd.md", 3)
-        fragment = blocks(shared / "old-source/docs/operate/systemd.md")[4].text
-        fragment = fragment.replace('= "ip0:10240"', f'= "{address}"')
-        machine.shell("cat >/etc/tiflow/master.toml", re.sub(r"ip(\d)", r"10.0.0.1\1", fragment))
-        machine.shell("systemctl enable --now tiflow-master")
-    use_admin_token(first, ",".join(peers))
-    wait_for_cluster(first, masters=3, executors=0, release=PREVIOUS)
-    token = first.shell("tiflow token create e0 --role executor")
-    first.shell("install -o tiflow-executor -m 0600 /dev/stdin /etc/tiflow/join-token", token)
-    fragment = blocks(shared / "old-source/docs/operate/systemd.md")[9].text.replace("ip3", "ip0")
-    first.shell("cat >/etc/tiflow/executor.toml", re.sub(r"ip(\d)", r"10.0.0.1\1", fragment))
-    first.shell("systemctl enable --now tiflow-executor")
+    for machine in machines:
+        copy_software(machine, "previous")
+    install(first, f"--masters {MASTERS}", "previous")
+    for machine in (second, third):
+        copy_join_file(first, machine)
+        install(machine, "--join tiflow-join.tar", "previous")
+        machine.shell("systemctl disable --now tiflow-executor")
     wait_for_cluster(first, masters=3, executors=1, release=PREVIOUS)
     start_work(first)
-    second.shell("sed -i s/LimitNOFILE=65536/LimitNOFILE=9999/ /etc/systemd/system/tiflow-master.service")
+    second.shell("""
+        unit=systemd/system/tiflow-master.service
+        sed s/LimitNOFILE=65536/LimitNOFILE=9999/ /usr/local/lib/$unit >/etc/$unit
+        systemctl daemon-reload
+    """)
 
     for machine in machines:
         copy_software(machine, "this")
@@ -455,7 +511,7 @@ def test_three_masters_of_the_previous_release_are_upgraded_one_by_one(network: 
     install(first, "--upgrade")
     first.shell("tiflow job run -- true")
     assert "has your changes" in install(second, f"--masters {MASTERS}")
-    assert "executor" not in install(third, "--upgrade"), "this machine has the executor's files, but never ran it"
+    assert "executor" not in install(third, "--upgrade"), "the operator has disabled this machine's executor"
     wait_for_cluster(third, masters=3, executors=1)
     assert "9999" in second.shell("systemctl cat tiflow-master")
     first.shell("tiflow cluster finalize-upgrade")
