@@ -65,16 +65,21 @@ def refusals(app: Any, settings: CelerySettings) -> Iterator[str]:
             f"beat = true would miss the entries of beat_scheduler = {conf.beat_scheduler}; remove beat = true, and "
             "keep running `celery beat`"
         )
+    elif settings.beat and "django_celery_beat" in sys.modules:  # its scheduler is often chosen on the command line
+        yield (
+            "beat = true would miss the periodic tasks in the database of django-celery-beat; remove beat = true, "
+            "and keep running `celery beat`, or remove django_celery_beat from INSTALLED_APPS"
+        )
+    if conf.task_acks_late and "airflow" in sys.modules:
+        yield (
+            "task_acks_late = True: a restart of an executor stops these tasks after its drain-timeout, and Airflow "
+            "does not run them again; set task_acks_late = False in the section [celery] of Airflow's settings"
+        )
 
 
 def warnings(app: Any, settings: CelerySettings, catalog: Catalog) -> Iterator[str]:
     if settings.beat:
         yield "beat = true: stop `celery beat`, or each periodic task is sent twice"
-        if "django_celery_beat" in sys.modules:  # its scheduler is often chosen on the command line
-            yield (
-                "beat = true does not send the periodic tasks in the database of django-celery-beat; if you have "
-                "any, remove beat = true, and keep running `celery beat`"
-            )
         if signals.beat_init.receivers:
             yield "beat = true does not send the signal beat_init; if you need it, keep running `celery beat`"
     elif app.conf.beat_schedule:
@@ -86,11 +91,6 @@ def warnings(app: Any, settings: CelerySettings, catalog: Catalog) -> Iterator[s
         yield (
             f'priorities follow {_ORDERS[catalog.priorities]}; to choose, set priorities = "redis" or "rabbitmq" in '
             "[tool.tiflow]"
-        )
-    if app.conf.task_acks_late and "airflow" in sys.modules:
-        yield (
-            "task_acks_late = True: a restart of an executor stops these tasks after its drain-timeout, and Airflow "
-            "does not run them again; set task_acks_late = False in the section [celery] of Airflow's settings"
         )
     yield from _queue_warnings(app, catalog)
     yield from _pool_warnings(app, settings)

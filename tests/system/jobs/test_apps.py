@@ -358,9 +358,14 @@ def test_rollback_and_delete(cluster: Cluster, tmp_path: Path):
     assert client.function("back/word").start().result() == "a"
     waiting = client.function("back/word").options(delay="1h").start()
     renamed = write_app(tmp_path, WORD.format("c").replace("word", "term"), app="back")
-    for flags in (["--dry-run"], []):
-        warning = cluster.cli("deploy", str(renamed), *flags, check=True).stderr
-        assert "warning: back/word: the app back has no such function; 1 of its waiting calls will fail" in warning
+    for dry_run in (True, False):
+        with pytest.raises(FailedPrecondition, match=r"fail 1 of the app's waiting calls: back/word: .* --force"):
+            client.apps.deploy(renamed, dry_run=dry_run)
+    assert client.apps.get("back").version == old
+    warning = cluster.cli("deploy", str(renamed), "--force", check=True).stderr
+    assert "warning: back/word: the app back has no such function; 1 of its waiting calls will fail" in warning
+    edited = write_app(tmp_path, WORD.format("d").replace("word", "term"), app="back")
+    assert client.apps.deploy(edited, dry_run=True).warnings, "a call that fails anyway blocks no later deploy"
     assert client.apps.rollback("back").warnings == ()
     with pytest.raises(FailedPrecondition, match="unfinished calls"):
         client.apps.delete("back")

@@ -64,12 +64,12 @@ class Shop:
     directory: Path
     name: str
 
-    def deploy(self, word: str = "one", order: str = "Order", echo: str = "echo") -> Deployment:
+    def deploy(self, word: str = "one", order: str = "Order", echo: str = "echo", force: bool = False) -> Deployment:
         (self.directory / f"{self.name}.py").write_text(TASKS.format(word=word, order=order, echo=echo))
         (self.directory / "pyproject.toml").write_text(
             f'[tool.tiflow]\napp = "{self.name}"\nmodules = ["{self.name}"]\n'
         )
-        return self.client.apps.deploy(self.directory)
+        return self.client.apps.deploy(self.directory, force=force)
 
     @property
     def tasks(self):
@@ -137,7 +137,7 @@ def test_a_call_whose_function_or_class_is_gone_fails_and_can_be_retried(shop: S
     shop.client.limits.set(shop.name, paused=True)
     jobs = [task.options(limit=gate).start(order) for task in (shop.tasks.echo, shop.tasks.where)]
     assert shop.deploy("same classes").warnings == ()
-    deployment = shop.deploy(order="Purchase", echo="repeat")
+    deployment = shop.deploy(order="Purchase", echo="repeat", force=True)
     assert f"where: the class {shop.name}:Order was removed, renamed or moved; 1 of" in str(deployment.warnings)
     file = shop.directory / f"{shop.name}.py"
     file.write_text(file.read_text().replace("Purchase", "Order").replace("price:", "cost:"))

@@ -92,11 +92,16 @@ def test_warnings(conf, named):
     assert named in warning
 
 
-def test_beat_warns_about_the_entries_of_django_celery_beat(monkeypatch):
-    monkeypatch.setitem(sys.modules, "django_celery_beat", ModuleType("django_celery_beat"))
-    app, settings = new_app(), CelerySettings("shop", beat=True)
-    warnings = deploy_checks.warnings(app, settings, build_catalog("shop", app, settings))
-    assert "database of django-celery-beat" in " ".join(warnings)
+@pytest.mark.parametrize(
+    ("module", "named"), [("django_celery_beat", "database of django-celery-beat"), ("airflow", "task_acks_late")]
+)
+def test_settings_that_lose_the_work_of_a_library_are_refused(module, named, monkeypatch):
+    app, settings = new_app(task_acks_late=True), CelerySettings("shop", beat=True)
+    assert not list(deploy_checks.refusals(app, settings))
+    monkeypatch.setitem(sys.modules, module, ModuleType(module))
+    (refusal,) = deploy_checks.refusals(app, settings)
+    assert named in refusal
+    assert not list(deploy_checks.refusals(new_app(), CelerySettings("shop")))
 
 
 @pytest.mark.parametrize("project", ["pyproject.toml", "packaging/client/pyproject.toml"])

@@ -47,6 +47,7 @@ from tiflow.views.records import ScheduleInfo
 @click.option("--function", metavar="APP/FUNCTION", help="Add a schedule for this deployed function.")
 @click.option("--kwargs", metavar="JSON", help="Arguments for --function, as a JSON object.")
 @click.option("--paused", is_flag=True, help="Pause the schedule.")
+@click.option("--force", is_flag=True, help="Deploy an app even if its waiting calls would fail in the new version.")
 @job_file.project_option
 @job_file.set_options
 @dry_run_option
@@ -55,6 +56,7 @@ def deploy(
     environment: str | None,
     project: str,
     dry_run: bool,
+    force: bool,
     function: str | None,
     kwargs: str | None,
     **of_job_file: Any,
@@ -93,6 +95,8 @@ def deploy(
         raise click.UsageError("--environment is empty; name an environment, or omit the option")
     if environment and not is_app:
         raise click.UsageError("--environment applies only to an app; use --project for a schedule")
+    if force and not is_app:
+        raise click.UsageError("--force applies only to an app")
     if function:
         if path != "." or of_job_file.pop("sets") or not (of_job_file["name"] and of_job_file["cron"]):
             raise click.UsageError("--function needs --id and --cron, and accepts neither PATH nor job options")
@@ -102,9 +106,9 @@ def deploy(
     elif is_app:
         if any(of_job_file.values()):
             raise click.UsageError(
-                "an app takes only --environment, --project and --dry-run; set other options in its decorators"
+                "an app takes only --environment, --project, --force and --dry-run; set other options in decorators"
             )
-        _deploy_app(path, environment or "", project, dry_run)
+        _deploy_app(path, environment or "", project, dry_run=dry_run, force=force)
         return
     else:
         schedule = _deploy_job_file(path, project, dry_run, **of_job_file)
@@ -117,7 +121,7 @@ def deploy(
         echo(f"{schedule.name}: {next_run(schedule)}")
 
 
-def _deploy_app(path: str, environment: str, project: str, dry_run: bool) -> None:
+def _deploy_app(path: str, environment: str, project: str, *, dry_run: bool, force: bool) -> None:
     from tiflow.client.apps.manager import project_for
     from tiflow.client.apps.settings import read_settings
 
@@ -130,7 +134,7 @@ def _deploy_app(path: str, environment: str, project: str, dry_run: bool) -> Non
             cluster = f"{client.context} ({cluster})"
         echo(f"target: project {project} of the cluster {cluster}")
     try:
-        deployment = client.apps.deploy(path, environment=environment, project=project, dry_run=dry_run)
+        deployment = client.apps.deploy(path, environment=environment, project=project, dry_run=dry_run, force=force)
     except InvalidArgument as error:
         print_notes(error)
         raise

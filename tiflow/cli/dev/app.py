@@ -66,7 +66,7 @@ def _keep_deployed(master_addrs: str, workspace: Workspace, stop: Event) -> None
 def _deploy(client: Client, workspace: Workspace, stop: Event) -> bool:
     """Deploy the app, and print the outcome. Return False if the same files should be tried again."""
     try:
-        deployment = client.apps.deploy(workspace.root)
+        deployment = client.apps.deploy(workspace.root, force=True)  # a leftover call must not block each edit
     except TiflowError as error:
         with workspace.screen:
             if not stop.is_set():

@@ -84,6 +84,7 @@ class Apps:
         environment: str = "",
         project: str = "",
         dry_run: bool = False,
+        force: bool = False,
         timeout: float | str | timedelta = "10m",
     ) -> Deployment:
         """Deploy an app from its files, and return what changed. The app is not imported in this process.
@@ -99,12 +100,14 @@ class Apps:
             environment: Name of a table in ``[tool.tiflow.environments]``, whose keys override the app's settings.
             project: Project of the app. Default: the project in ``[tool.tiflow]``, or the current project.
             dry_run: Upload and import the version, and return what would change, without making it current.
+            force: Deploy even if waiting calls would fail, because their function is gone or refuses their arguments.
             timeout: How long to wait for the import, which includes the installation of packages.
 
         Raises:
             InvalidArgument: The settings or options are invalid, or the code cannot be imported. For an import
                 error, the traceback is attached as a note.
-            FailedPrecondition: No executor imported the version in time, or a concurrent deploy finished first.
+            FailedPrecondition: Waiting calls would fail in this version, no executor imported the version in time,
+                or a concurrent deploy finished first.
         """
         from tiflow.client.apps import code, files, functions, import_check, origin, settings, workspace_members
 
@@ -137,7 +140,8 @@ class Apps:
             upload.flush()
             replaces = known.revision if known else 0
             token = ids.new_uid(client.services.rng)
-            done = client.services.masters.call(DeployApp(name, version, token, replaces, dry_run, commit, checksums))
+            request = DeployApp(name, version, token, replaces, dry_run, commit, checksums, force)
+            done = client.services.masters.call(request)
         if not dry_run:
             import_check.forget_refused(client, done.name)
         return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)

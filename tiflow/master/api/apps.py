@@ -12,7 +12,7 @@ from tiflow.master.monitoring.function_stats import SCALES, FunctionStats, Perio
 from tiflow.master.monitoring.trends import trend_of
 from tiflow.master.views.apps import functions as views
 from tiflow.master.views.apps import versions as app_views
-from tiflow.master.views.apps.deploy_warnings import deploy_warnings
+from tiflow.master.views.apps.deploy_warnings import check_waiting_calls, deploy_warnings
 from tiflow.master.views.apps.versions import app_info, changes, function_info, running_calls
 from tiflow.master.views.celery_queues import has_id, listed_message, stage_of
 from tiflow.master.work import apps, payloads
@@ -73,6 +73,8 @@ class AppService:
         state = await self._context.read()
         admitted = apps.stored_version(state, request.name, request.version.id) or admitted
         admitted = apps.with_origin(admitted, request.commit, request.files)
+        if not request.force:
+            await check_waiting_calls(self._context.state, self._context.job_index, admitted)
         return await self._make_current(state, request, admitted, caller)
 
     async def rollback_app(self, request: RollbackApp, caller: Caller) -> Deployment:

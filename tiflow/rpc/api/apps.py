@@ -31,6 +31,7 @@ class DeployApp(Request[Deployment], frozen=True):
     dry_run: bool = False  #: only return what would change
     commit: Commit | None = None
     files: dict[str, str] = {}  #: a checksum of each file, by its name; empty if there are too many files
+    force: bool = False  #: deploy even if waiting calls would fail in this version
 
 
 class RollbackApp(Request[Deployment], frozen=True):

@@ -1,11 +1,15 @@
 """Finds the waiting calls, schedules and workflows whose arguments a new version of an app does not accept, and the
-functions that older workflows could no longer start. It also announces a change of the tasks' directories."""
+functions that older workflows could no longer start. It also announces a change of the tasks' directories.
+
+A deploy is refused if it would certainly fail waiting calls. A rollback only warns, because it ends an emergency.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import chain
 
 from tiflow.daemon.pacing import in_slices
+from tiflow.errors import FailedPrecondition
 from tiflow.master.views.job_index import JobIndex, Shape, shape_of
 from tiflow.master.work import payloads
 from tiflow.master.work.apps import AdmittedVersion
@@ -17,7 +21,25 @@ from tiflow.spec.names import bare
 from tiflow.views.apps import OLDER_RUNS
 
 WARNINGS_MAX = 20  #: of each kind
-_NAMED_MAX = 3  #: schedules per warning
+_NAMED_MAX = 3  #: schedules per warning, and problems per error
+
+
+async def check_waiting_calls(state: State, job_index: JobIndex, new: AdmittedVersion) -> None:
+    """Raise FailedPrecondition if a new version cannot run waiting calls that the current version can run."""
+    await job_index.catch_up()
+    check = _Check(state, new, None)
+    broken = Counter[str]()
+    for shape, calls in job_index.waiting_calls(new.release.app).items():
+        mismatch = check.mismatch(shape)
+        if mismatch and check.fits_current_version(shape):
+            broken[mismatch] += calls
+    if broken:
+        reasons = "; ".join(mismatch for mismatch, _ in broken.most_common(_NAMED_MAX))
+        raise FailedPrecondition(
+            f"this version would fail {broken.total():,} of the app's waiting calls: {reasons}. Keep the function "
+            "and give new parameters a default until these calls have run, or cancel them. To let them fail, deploy "
+            "with --force (in Python, force=True)"
+        )
 
 
 async def deploy_warnings(
@@ -56,6 +78,10 @@ class _Check:
         if old is not None and old.is_workflow != new.is_workflow:
             return f"{name}: was changed from a task to a workflow, or the reverse"
         return payloads.mismatch_of(new, shape.positional, shape.keywords)
+
+    def fits_current_version(self, shape: Shape) -> bool:
+        current = self._current.get(shape.function)
+        return current is not None and not payloads.mismatch_of(current, shape.positional, shape.keywords)
 
     def changed_classes(self, shape: Shape) -> list[str]:
         return [f"{bare(shape.function)}: {change}" for change in class_changes(shape.classes, self._old, self._new)]
