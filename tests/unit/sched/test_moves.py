@@ -43,7 +43,7 @@ FIELDS: dict[type[Struct], tuple[str, str]] = {
         "spare_at_ms hold excused_failures",
     ),
     CallRequest: (
-        "function arguments preview limit_keys overrides blobs digest",
+        "function arguments preview limit_keys overrides blobs digest origins",  # the origins come from the workflow
         "id project by items unique delay_ms start_at_ms key client client_ttl_ms cause schedule scheduled "
         "is_replayed handlers",
     ),

@@ -244,7 +244,7 @@ class PythonDriver(Driver[WorkerProcess]):
                 error = f"{error}: {last_line}"
         if is_shared:
             error = cut(f"{error} (threads of earlier calls were still running)")
-        was_loading = running is not None and not (worker.memory.has_loaded or worker.is_damaged)
+        was_loading = running == worker.next_index and not (worker.memory.has_loaded or worker.is_damaged)
         is_taken_back = was_loading and self._agent.not_loaded(run.slot, run.number)
         if running is not None and not is_taken_back:
             await self._collect_files(worker, run, running)
