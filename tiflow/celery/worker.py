@@ -25,10 +25,11 @@ from celery.utils.log import LoggingProxy, get_logger
 from tiflow.celery import threads
 from tiflow.celery.bootsteps import Bootsteps
 from tiflow.celery.broker import Broker, broker_for
-from tiflow.client.apps.celery_settings import BROKER_VARIABLE, CelerySettings
+from tiflow.client.apps.celery_settings import CelerySettings
 from tiflow.errors import TaskStopped
 from tiflow.python import middleware, running
 from tiflow.sdk.current import stop_reason
+from tiflow.spec.deployed.apps import BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE
 
 
 class CeleryWorker:
@@ -41,7 +42,7 @@ class CeleryWorker:
         self.app_name = app_name
         self.url = f"tiflow://{app_name}"
         self.hostname = f"celery@{socket.gethostname()}"
-        if settings.has_default_broker:
+        if USES_DEFAULT_BROKER_VARIABLE in os.environ:
             _keep_own_brokers(self.url)
         self.app = app = find_app(settings.target)
         self._initialized_pid = 0
@@ -131,7 +132,7 @@ class CeleryWorker:
 
 
 def _keep_own_brokers(default_url: str) -> None:
-    """Let the `broker_url` of each Celery instance take precedence over the variable that the deploy has set.
+    """Let the `broker_url` of each Celery instance take precedence over the variable that the executor has set.
 
     Celery prefers the variable, so a second instance would send the messages for another system to this app.
     """

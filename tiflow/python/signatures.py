@@ -207,9 +207,15 @@ class _Hints:
         return hint
 
     def _literal(self, values: tuple[Any, ...]) -> Hint:
-        if any(isinstance(one, bytes | Enum) for one in values):
+        if any(isinstance(one, bytes) for one in values):
             return Hint("unsupported", f"Literal{list(values)}"[:200])
-        return Hint("choice", choices=tuple(map(json.dumps, values)))
+        parts = []
+        for kind in dict.fromkeys(type(one) for one in values if isinstance(one, Enum)):
+            members = (text for text, member in _members_of(kind).items() if member in values)
+            parts.append(replace(self._class(kind), choices=tuple(members)))
+        if others := [one for one in values if not isinstance(one, Enum)]:
+            parts.append(Hint("choice", choices=tuple(map(json.dumps, others))))
+        return parts[0] if len(parts) == 1 else Hint("union", parts=tuple(parts))
 
     def _class(self, kind: type) -> Hint:
         if kind in _SCALAR_KINDS:

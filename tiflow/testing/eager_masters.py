@@ -68,7 +68,8 @@ class EagerMasters:
 
     def is_asked_by_caller(self) -> bool:
         """Return whether the running code has the role `caller`. Only the test can, because tasks are submitters."""
-        return self._role == CALLER and running.shared_call.get() is None
+        is_in_task = running.shared_call.get() is not None or bool(self._state.index.fences)  # or in a task's thread
+        return self._role == CALLER and not is_in_task
 
     # ---- running jobs
 

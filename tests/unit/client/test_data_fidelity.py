@@ -1,17 +1,20 @@
 """A value that is sent as data arrives indistinguishable from the original, or its sender gets an error."""
 
 import json
+import logging
 from collections import deque
 from dataclasses import dataclass, field, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, IntEnum
-from typing import Any, NamedTuple, Self
-from unittest.mock import patch
+from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar
+from unittest.mock import Mock, patch
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
+from dateutil.tz import tzlocal
+from django.utils.functional import cached_property
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, field_validator, model_validator
@@ -19,15 +22,16 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, field
 import tiflow
 from tiflow.client.shipping import data
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.master.work import signal_types
+from tiflow.master.work import data_calls, signal_types
 from tiflow.python import calls, running
 from tiflow.python.signatures import describe_signal, from_json, parameters_of
-from tiflow.spec.deployed.json_arguments import convert_arguments, parse_arguments
+from tiflow.spec.deployed.json_arguments import convert_arguments, json_digest, parse_arguments
 from tiflow.spec.model import RULES_0_2, Python, TaskSpec
 
 Color = Enum("Color", {"RED": "red", "PAIR": (1, 2), "PRICE": Decimal("1.10"), "NOTHING": None})
 Level = IntEnum("Level", "LOW HIGH")
 BERLIN = ZoneInfo("Europe/Berlin")
+T = TypeVar("T")
 machine = {"name": "sender"}
 
 
@@ -123,6 +127,39 @@ class Lines(RootModel[list[Line]]):
     pass
 
 
+class Cat(BaseModel):
+    kind: Literal["cat"] = "cat"
+
+
+class Dog(BaseModel):
+    kind: Literal["dog"] = "dog"
+    name: str = None  # type: ignore[assignment]
+
+
+class Owner(BaseModel):
+    pet: Cat | Dog = Field(discriminator="kind")
+    _visits: int = PrivateAttr(default_factory=lambda: 0)
+    _log: logging.Logger = PrivateAttr(default_factory=lambda: logging.getLogger("owner"))
+
+
+class Numbers(RootModel[list[int]]):
+    root: list[int] = Field(default_factory=list)
+
+
+class Groups(BaseModel):
+    by_name: dict[str, list[frozenset[frozenset[int]]]] = Field(alias="byName")
+    ratio: float = 1e22
+
+
+@dataclass
+class Crate(Generic[T]):
+    content: T
+
+    @cached_property
+    def label(self) -> str:
+        return str(self.content)
+
+
 class Summer(tzinfo):
     def utcoffset(self, at: datetime | None) -> timedelta:
         return timedelta(hours=2 if at is not None and 3 < at.month < 11 else 1)
@@ -131,7 +168,7 @@ class Summer(tzinfo):
 
 
 Classes = Color | Level | Point | Box | Stamped | Line | Special | Change | Secretive | Excluding | NotEmpty | Lines
-Named = Classes | tuple | set | frozenset
+Named = Classes | Owner | Numbers | Groups | Crate | tuple | set | frozenset
 
 
 def function(value: Named, last: object = None) -> None: ...
@@ -152,7 +189,7 @@ def received(text: bytes) -> Any:
 
 
 def observed(value: Any) -> object:
-    """Return all that a task can find out about a value, except for the class of a fixed offset."""
+    """Return all that a task can find out about a value, except for the class and the name of a fixed offset."""
     parts: Any = repr(value)
     if isinstance(value, BaseModel):
         parts = [vars(value), value.model_fields_set, value.model_extra, value.__pydantic_private__]
@@ -167,9 +204,9 @@ def observed(value: Any) -> object:
         parts = [getattr(value, "maxlen", None), *map(observed, value)]
     elif isinstance(value, datetime):
         offsets = [value.replace(2030, month, 1).utcoffset() for month in (1, 7)]
-        parts = [value.isoformat(), value.fold, offsets, value.tzname() == "CET"]
+        parts = [value.isoformat(), value.fold, offsets]
     elif isinstance(value, time):
-        parts = [value.isoformat(), value.fold, value.tzinfo is None, value.tzname() == "CET"]
+        parts = [value.isoformat(), value.fold, value.tzinfo is None]
     elif isinstance(value, str):
         parts = list(map(ord, value))
     return type(value), parts
@@ -264,6 +301,8 @@ def test_a_value_arrives_indistinguishable_or_raises_in_the_caller(value: object
 @given(exact_models)
 @example(NotEmpty(role="admin"))
 @example(Lines([Line()]))
+@example(Owner(pet=Dog()))
+@example(Numbers())
 def test_an_ordinary_partial_update_is_never_refused(value: object):
     assert observed(received(text_of(value))) == observed(value)
 
@@ -279,6 +318,56 @@ def test_an_ordinary_partial_update_is_never_refused(value: object):
 )
 def test_enums_tuples_sets_and_local_times_are_accepted(value: object):
     assert observed(received(text_of(value))) == observed(value)
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+@pytest.mark.parametrize("day", [date(2030, 3, 31), date(2030, 7, 1), date(2030, 10, 27)])
+def test_no_time_is_refused_because_of_its_date_or_the_name_of_its_offset(day: date, fold: int):
+    naive = datetime.combine(day, time(2, 30, fold=fold))
+    named = naive.replace(tzinfo=OFFSETS[1])
+    value = [naive, naive.time(), named, naive.replace(tzinfo=BERLIN), Change(at=naive), Change(at=named)]
+
+    assert observed(received(text_of(value))) == observed(value)
+
+
+def test_the_zone_of_the_senders_machine_arrives_as_an_offset():
+    zone = tzlocal()
+    with patch.object(tzlocal, "utcoffset", Summer.utcoffset):
+        assert received(text_of(datetime(2030, 7, 1, tzinfo=zone))).isoformat() == "2030-07-01T00:00:00+02:00"
+
+
+def test_a_type_argument_and_a_cached_property_are_no_part_of_a_value():
+    crate = Crate[int](1)
+
+    assert crate.label == "1"
+    assert received(text_of(crate)) == crate
+
+
+def test_a_worker_calls_no_factory_whose_value_was_sent():
+    sent = Line()
+    text = text_of(sent)
+    with patch.dict(machine, clear=True):  # `machine_name` now raises
+        assert from_json(function, text)[0][0] == sent
+
+
+def test_literals_name_the_members_of_an_enum():
+    def paint(color: Literal[Color.RED, "none"] | list[Literal[Color.PAIR]], last: object) -> None: ...
+
+    for value in Color.RED, [Color.PAIR]:
+        assert from_json(paint, text_of(value))[0][0] == value
+    with pytest.raises(InvalidArgument, match="must be one of"):
+        convert_arguments(parameters_of(paint), *parse_arguments(text_of(Color.PRICE)))
+
+
+def test_the_order_of_enum_keys_and_of_the_sets_in_a_model_does_not_prevent_a_repeat():
+    def value(numbers: list[int], levels: list[Level]) -> object:
+        sets = frozenset([frozenset(numbers), frozenset([1])])
+        return [Groups(byName={"a": [sets]}, ratio=1e22), dict.fromkeys(levels)]
+
+    one, other = value([0, 8, 16], [*Level]), value([16, 8, 0], [*reversed(Level)])
+
+    assert json_digest(text_of(one)) == json_digest(text_of(other)) != json_digest(text_of(value([0], [*Level])))
+    assert observed(received(text_of(other))) == observed(other)
 
 
 def test_equal_sets_have_the_same_text_so_that_a_start_can_be_repeated():
@@ -299,7 +388,7 @@ def test_a_model_in_a_signal_keeps_its_unset_fields():
     ("form", "error"),
     [
         ({"$partial": ["NotEmpty", '{"role": "admin", "host": "h"}', {"": ["role"]}]}, "has no default_factory"),
-        ({"$partial": ["NotEmpty", '{"host": "h"}', {"": ["host"]}]}, "set a field"),
+        ({"$partial": ["NotEmpty", '{"role": "a"}', {"$fold": ["role"]}]}, "not a valid NotEmpty"),
         ({"$partial": ["NotEmpty", '{"role": "a", "host": "far too long"}', {"": ["host"]}]}, "at most 10"),
         ({"$partial": ["NotEmpty", '{"role": "a"}', {"__class__": {"": ["host"]}}]}, "not a valid NotEmpty"),
         ({"$partial": ["Box", '{"content": 1}', {}]}, "not a valid Box"),
@@ -308,7 +397,7 @@ def test_a_model_in_a_signal_keeps_its_unset_fields():
         ({"$enum": ["Box", {"content": 1}]}, "only if a type hint names it"),
         ({"$dataclass": ["Level", {}]}, "only if a type hint names it"),
         ({"$set": [[]]}, "cannot be a set"),
-        ({"$pairs": [[[], 1]]}, "must be a string or an enum"),
+        ({"$set": [number * (2**61 - 1) for number in range(1_001)]}, "with the same hash"),
     ],
 )
 def test_a_forged_form_skips_no_validation(form: dict[str, list[Any]], error: str):
@@ -318,6 +407,22 @@ def test_a_forged_form_skips_no_validation(form: dict[str, list[Any]], error: st
 
     with pytest.raises(InvalidArgument, match=error):
         received(json.dumps([[{tag: [first, *rest]}], {}, "data"]).encode())
+
+
+def test_a_forged_key_is_refused():
+    with pytest.raises(InvalidArgument, match="must be a string or an enum"):
+        received(json.dumps([[{"$pairs": {"[]": 1}}], {}, "data"]).encode())
+
+
+def test_a_large_signal_of_a_start_needs_a_final_upgrade_too():
+    signal = data.signal_as_data(calls.encode([*range(signal_types.ACTION_STEPS_MAX), Level.LOW]))
+    state, template = Mock(**{"cluster_row.format": 3}), Mock()
+    template.name = "shop/order"
+    with (
+        patch.object(data_calls.payloads, "function_of", return_value=Mock(target="shop:order")),
+        pytest.raises(FailedPrecondition, match="finalize-upgrade"),
+    ):
+        data_calls.checked_call(state, template, Mock(options={"signal": ["large", signal]}), 100)
 
 
 @pytest.mark.parametrize("value", [Line(), Level.LOW, (1,), {1}, {Level.LOW: 1}, datetime(2030, 1, 2, fold=1)])

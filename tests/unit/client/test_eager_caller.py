@@ -1,6 +1,7 @@
 """Eager mode with the role `caller`."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
@@ -46,6 +47,17 @@ def pass_on():
 def collect():
     (change,) = tiflow.signal(changes).result()
     return echo.start((change.model_fields_set,)).result()
+
+
+def test_a_thread_of_a_task_is_no_caller():
+    @tiflow.task
+    def fan_out():
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(echo.start, Path("a")).result().result()
+
+    assert fan_out.start().result() == Path("a")
+    with ThreadPoolExecutor() as pool, pytest.raises(InvalidArgument):
+        pool.submit(echo.start, Path("a")).result()
 
 
 def test_data_arrives():

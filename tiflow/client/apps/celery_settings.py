@@ -14,7 +14,6 @@ from tiflow.spec.options import START, check_options
 
 CELERY_KEYS = ("celery", "queues", "priorities", "beat")
 CELERY_VARIABLE = "TIFLOW_APP_CELERY"  #: takes `CelerySettings` to that module, as JSON
-BROKER_VARIABLE = "CELERY_BROKER_URL"
 _QUEUE_OPTIONS = tuple(name for name, kind in KINDS.items() if Table.QUEUES in kind.tables)
 
 
@@ -23,7 +22,6 @@ class CelerySettings(Struct, frozen=True):
     queues: dict[str, dict[str, Any]] = {}  #: the options for the messages of each queue, or only its `app`
     priorities: Literal["redis", "rabbitmq"] | None = None  #: None: Celery's settings decide
     beat: bool = False
-    has_default_broker: bool = False  #: whether the deploy, and not the user, has set BROKER_VARIABLE
 
 
 def parse_celery(table: dict[str, Any]) -> CelerySettings | None:

@@ -10,7 +10,7 @@ from itertools import chain
 from msgspec import json
 from msgspec.structs import replace
 
-from tiflow.client.apps.celery_settings import BROKER_VARIABLE, CELERY_VARIABLE
+from tiflow.client.apps.celery_settings import CELERY_VARIABLE
 from tiflow.client.apps.files import explaining_errors
 from tiflow.client.apps.settings import MODULES_MAX, AppSettings
 from tiflow.client.apps.workspace_members import copied_members
@@ -21,6 +21,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import (
     ALWAYS_FORK_VARIABLE,
     APP_VARIABLE,
+    DEFAULT_BROKER_VARIABLE,
     DEFAULTS_VARIABLE,
     MIDDLEWARE_VARIABLE,
     MODULES_VARIABLE,
@@ -31,7 +32,7 @@ from tiflow.spec.deployed.apps import (
     AppVersion,
 )
 from tiflow.spec.deployed.description import Description
-from tiflow.spec.model import CURRENT_RULES, Attachment, Files, ForkMode, Python, TaskSpec
+from tiflow.spec.model import Attachment, Files, ForkMode, Python, TaskSpec, rules_for
 from tiflow.spec.options import with_call_options
 
 #: replaces the app's directory, so that the version does not depend on where the app is deployed from
@@ -74,10 +75,8 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     if settings.defaults:
         env[DEFAULTS_VARIABLE] = _as_variable(settings.defaults)
     if settings.celery is not None:
-        has_default_broker = not _sets_variable(settings, BROKER_VARIABLE)
-        if has_default_broker:  # without a broker, the settings of many applications run tasks eagerly
-            env[BROKER_VARIABLE] = f"tiflow://{settings.name}"
-        env[CELERY_VARIABLE] = _as_variable(replace(settings.celery, has_default_broker=has_default_broker))
+        env[CELERY_VARIABLE] = _as_variable(settings.celery)
+        env[DEFAULT_BROKER_VARIABLE] = f"tiflow://{settings.name}"
     if settings.always_forks:
         env[ALWAYS_FORK_VARIABLE] = "1"
     if settings.fork is not False:
@@ -89,9 +88,8 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     with explaining_errors():
         packer.add_shared(sources, f"app {settings.name}")
     has_src = _has_src(sources)
-    work = Python(
-        "", (".", "src") if has_src else (".",), rules=CURRENT_RULES, fork=_FORK_MODES.get(settings.fork, "auto")
-    )
+    rules = rules_for(upload.blobs.cluster_format(refresh=True))
+    work = Python("", (".", "src") if has_src else (".",), rules=rules, fork=_FORK_MODES.get(settings.fork, "auto"))
     task = with_call_options(TaskSpec(work), options, str(settings.root))
     task = replace(
         with_packages(task, settings, upload, copied_members(settings)),
@@ -100,11 +98,6 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     task = replace(task, attachments=(*task.attachments, *packer.attachments))
     content = json.encode([settings.modules, task], order="deterministic")
     return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task)
-
-
-def _sets_variable(settings: AppSettings, name: str) -> bool:
-    tables = settings.options, settings.defaults
-    return any(name in (table.get(key) or {}) for table in tables for key in ("env", "secrets"))
 
 
 def _as_variable(value: object) -> str:

@@ -55,6 +55,7 @@ class ClientBlobs:
         self.code_lock = threading.Lock()
         self._masters = masters
         self._default_project = ""
+        self._format = 0
         self._executors = executors
 
     def close(self) -> None:
@@ -66,6 +67,15 @@ class ClientBlobs:
             self._masters.refuse_in_outage(wait)
             self._default_project = self._masters.call(GetCaller(), wait=wait).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
+
+    def cluster_format(self, *, refresh: bool = False) -> int:
+        """Return a format that the cluster has reached. The masters are asked once, unless `refresh` is set."""
+        from tiflow.rpc.api.overview import GetOverview  # few clients need the format
+
+        if refresh or not self._format:
+            self._masters.refuse_in_outage(None)
+            self._format = self._masters.call(GetOverview()).format or 0
+        return self._format
 
     def store(self, project: str, blobs: Mapping[Blob, Read], name: str, wait: Wait | None = None) -> HeldPin:
         """Store blobs, and return once they are on two machines.

@@ -9,14 +9,16 @@ import json
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from copy import deepcopy
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property
+from logging import Logger
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import msgspec
 from msgspec import msgpack, to_builtins
 
 from tiflow.base.counting import DEPTH_MAX, TOO_DEEP, VALUES_MAX, has_more_values, has_too_many_values, is_too_deep
@@ -27,7 +29,7 @@ from tiflow.python.json_copy import with_named_floats
 from tiflow.python.signatures import constructor_of
 from tiflow.rpc.api.arguments import JSON_ARGUMENTS_BYTES_MAX
 from tiflow.spec.deployed.json_arguments import load_data, parse_json
-from tiflow.spec.deployed.model_fields import can_vary, is_model, json_of, parts_of
+from tiflow.spec.deployed.model_fields import FOLDED, UNSET, can_vary, fields_in, is_model, is_tag, parts_of
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX
 
@@ -38,6 +40,7 @@ _REMEDY = (
 )
 #: the factories whose value is the same at any time and in any process
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+_decode_exactly = msgspec.json.Decoder(float_hook=msgspec.Raw).decode  #: numbers keep their digits
 
 
 def arguments_item(args: Sequence[Any], kwargs: Mapping[str, Any], prefix: str = "") -> msgpack.Ext:
@@ -101,7 +104,13 @@ def _too_many_values(key: str) -> InvalidArgument:
 
 def _checked(value: Any, path: str) -> object:
     """Return the form of a value in JSON. Raises InvalidArgument unless that form decodes to the same value."""
-    tagger = _Tagger()
+    try:
+        return _compared(_Tagger(sends_defaults=False), value, path)
+    except InvalidArgument:  # a union may need the defaults of a model to recognize its class
+        return _compared(_Tagger(sends_defaults=True), value, path)
+
+
+def _compared(tagger: "_Tagger", value: Any, path: str) -> object:
     tagged = tagger.tagged(value, path, 0)
     if tagger.is_exact:
         return tagged
@@ -126,7 +135,8 @@ def _changed(value: object, path: str, reason: str) -> InvalidArgument:
 class _Tagger:
     """Converts a value to the forms of `json_arguments.Data`, and collects the constructors of its classes."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, sends_defaults: bool) -> None:
+        self._sends_defaults = sends_defaults  #: whether models include all unset fields that a worker can unset
         self.constructors: dict[str, Callable[[Any], Any]] = {}
         self.is_exact = True  #: whether all values so far are of a kind that cannot change, and so need no comparison
 
@@ -144,7 +154,7 @@ class _Tagger:
         if kind in _TAGS:
             return {_TAGS[kind]: to_builtins(value)}
         if kind in (datetime, time):
-            if value.fold or (value.tzinfo is not None and value.tzinfo is not UTC):
+            if value.tzinfo is not None and value.tzinfo is not UTC:
                 self.is_exact = False
             return _tagged_time(value)
         if kind in (list, tuple, set, frozenset):
@@ -183,22 +193,50 @@ class _Tagger:
                 )
             pairs.append((self.tagged(key, path, depth), self.tagged(part, f"{path}.{key!s:.80}", depth + 1)))
         if any(type(key) is not str for key in value):
-            return {"$pairs": pairs}
+            return {"$pairs": {json.dumps(key): part for key, part in pairs}}  # `json_digest` sorts an object's keys
         looks_tagged = len(pairs) == 1 and pairs[0][0].startswith("$")
         return {"$dict": dict(pairs)} if looks_tagged else dict(pairs)
 
     def _model(self, value: Any, path: str) -> object:
         name = self._name_of(type(value))
         try:
-            unset = _unset_fields(value, path)
-            text = json_of(value, unset)
+            tree = self._tree_of(value, path)
+            text = _json_of(value, tree)
         except InvalidArgument:
             raise
         except Exception as error:  # whatever the user's serializers raise
             raise _changed(value, path, describe(error)) from error
-        if unset:
-            return {"$partial": [name, text, unset]}
+        if tree:
+            return {"$partial": [name, text, tree]}
         return {"$model": [name, text]}
+
+    def _tree_of(self, value: Any, path: str) -> dict[str, Any]:
+        """Return the tree of the folds, and of the unset fields whose values must be sent. See `model_fields`."""
+        _check_factories(value, path)
+        if isinstance(value, set | frozenset) and any(self._tree_of(part, path) for part in value):
+            raise _changed(value, path, "its models have unset default_factory fields, which a set cannot keep")
+        tree: dict[str, Any] = {}
+        for key, part in parts_of(value).items():
+            if is_model(value) and key not in value.model_fields_set:
+                if self._omits(type(value).model_fields[key], part):
+                    continue
+                tree.setdefault(UNSET, []).append(key)
+            if isinstance(part, datetime | time) and part.fold and hasattr(value, "__dict__"):
+                tree.setdefault(FOLDED, []).append(key)
+            inner = self._tree_of(part, f"{path}.{key}")
+            if inner:
+                tree[key] = inner
+        return tree
+
+    def _omits(self, field: Any, value: object) -> bool:
+        """Return whether the JSON omits an unset field, because validation gives it this value again."""
+        if not can_vary(field):
+            return not (self._sends_defaults and is_tag(field))
+        if self._sends_defaults:
+            return False
+        if field.default_factory in _CONSTANT_FACTORIES:
+            return not _difference(value, field.default_factory(), "")
+        return field.default_factory is None and not _difference(value, field.default, "")
 
     def _name_of(self, kind: type) -> str:
         name = f"{kind.__module__}:{kind.__qualname__}"
@@ -210,45 +248,45 @@ class _Tagger:
 
 def _tagged_time(value: datetime | time) -> object:
     text = value.isoformat()
-    if isinstance(value, time):
-        return {"$time": text}
-    if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
+    if isinstance(value, datetime) and isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
+        before, after = (value.replace(fold=fold).utcoffset() or timedelta() for fold in (0, 1))
+        if before < after or (value.fold and before == after):  # a conversion would change the hour or the fold
+            return {"$clock": [text, value.fold, value.tzinfo.key]}
         return {"$zoned": [value.tzinfo.key, text]}
-    name = _name_of_offset(value)
-    if value.fold or name is not None:
-        return {"$clock": [text, value.fold, name]}
-    return {"$datetime": text}
+    if value.fold:
+        return {"$clock": [text, 1, ""]}
+    return {f"${type(value).__name__}": text}
 
 
-def _unset_fields(value: Any, path: str) -> dict[str, Any]:
-    """Return the tree of the unset fields whose values must be sent. See `model_fields`."""
-    _check_factories(value, path)
-    if isinstance(value, set | frozenset) and any(_unset_fields(part, path) for part in value):
-        raise _changed(value, path, "its models have unset default_factory fields, which only a list or a dict keeps")
-    tree: dict[str, Any] = {}
-    for key, part in parts_of(value).items():
-        if is_model(value) and key not in value.model_fields_set:
-            if _is_made_again(type(value).model_fields[key], part):
-                continue
-            tree.setdefault("", []).append(key)
-        inner = _unset_fields(part, f"{path}.{key}")
-        if inner:
-            tree[key] = inner
-    return tree
+def _json_of(model: Any, tree: dict[str, Any]) -> str:
+    """Return the JSON of the fields that are set, and of the unset fields in the tree."""
+    if tree:
+        model = deepcopy(model)
+        for owner, name in fields_in(model, tree, UNSET):
+            owner.model_fields_set.add(name)
+    text = model.model_dump_json(by_alias=True, round_trip=True, exclude_unset=True, warnings=False)
+    return msgspec.json.encode(_with_sorted_sets(model, _decode_exactly(text))).decode()
 
 
-def _is_made_again(field: Any, value: object) -> bool:
-    """Return whether validation gives this value to an unset field."""
-    if field.default_factory in _CONSTANT_FACTORIES:
-        return not _difference(value, field.default_factory(), "")
-    if field.default_factory is not None:
-        return False
-    return not can_vary(field) or not _difference(value, field.default, "")
+def _with_sorted_sets(value: Any, dumped: Any) -> Any:
+    """Return the parsed JSON of a value with its sets sorted, so that another process can repeat a start."""
+    if getattr(value, "__pydantic_root_model__", False):
+        return _with_sorted_sets(value.root, dumped)
+    if type(dumped) is list and isinstance(value, list | tuple | deque | set | frozenset):
+        elements = [*map(_with_sorted_sets, value, dumped), *dumped[len(value) :]]
+        return sorted(elements, key=msgspec.json.encode) if isinstance(value, set | frozenset) else elements
+    if type(dumped) is not dict:
+        return dumped
+    parts = dict(zip(dumped, value.values(), strict=False)) if isinstance(value, dict) else parts_of(value)
+    for name, field in getattr(type(value), "__pydantic_fields__", {}).items():
+        if field.serialization_alias:
+            parts[field.serialization_alias] = getattr(value, name, None)
+    return {key: _with_sorted_sets(parts.get(key), part) for key, part in dumped.items()}
 
 
 def _check_factories(value: Any, path: str) -> None:
     """Refuse an attribute that is not sent, and that a factory makes again. The copy in this process may have the
-    same value, as with `date.today`, but the worker's copy need not."""
+    same value, as with `date.today`, but the worker's copy need not. Loggers, zeros and empty values are exempt."""
     unsent: dict[str, Any] = {}
     if is_model(value):
         unsent = {name: field for name, field in type(value).model_fields.items() if field.exclude}
@@ -259,7 +297,8 @@ def _check_factories(value: Any, path: str) -> None:
         if field.default_factory in (None, dataclasses.MISSING, *_CONSTANT_FACTORIES):
             continue
         part = getattr(value, name, None)
-        if not isinstance(part, list | dict | set | deque) or part:
+        is_empty = part is None or (isinstance(part, (*_CONSTANT_FACTORIES, deque)) and not part)
+        if not is_empty and not isinstance(part, Logger):
             raise _changed(value, path, f"{name} is not sent, and its default_factory may make another value")
 
 
@@ -273,8 +312,9 @@ def _difference(one: Any, other: Any, path: str) -> str:
         return ""
     if type(one) is not type(other):
         return f"{path} would have the type {type(other).__qualname__}"
-    if isinstance(one, datetime | time) and _clock_of(one) != _clock_of(other):
-        return f"{path} would lose its time zone or its fold; convert it to UTC"
+    if isinstance(one, datetime | time):
+        is_same = _clock_of(one) == _clock_of(other)
+        return "" if is_same else f"{path} would lose its time zone or its value; convert it to UTC"
     if is_model(one) and one.model_fields_set != other.model_fields_set:
         names = ", ".join(sorted(one.model_fields_set ^ other.model_fields_set))
         return f"{path} would not keep which of these fields are set: {names}"
@@ -310,7 +350,8 @@ def _state_of(value: Any) -> dict[Any, Any] | None:
     if isinstance(value, defaultdict):
         return {"items": state, "default_factory": value.default_factory}
     for name, part in getattr(value, "__dict__", {}).items():
-        if not isinstance(getattr(type(value), name, None), cached_property):
+        is_cached = type(getattr(type(value), name, None)).__name__ == "cached_property"  # Django has its own class
+        if not is_cached and name != "__orig_class__":
             state[name] = part
     if is_model(value):
         state |= {"model_extra": value.model_extra, **(value.__pydantic_private__ or {})}
@@ -322,22 +363,16 @@ def _order_in_set(value: object) -> tuple[int, str]:
 
 
 def _clock_of(value: datetime | time) -> tuple[object, ...]:
-    """Return what `==` ignores. Equal times give different sums in zones whose offsets change."""
+    """Include what `==` ignores. Equal times give different sums in zones whose offsets change."""
     zone = value.tzinfo
     if zone is None or _is_fixed(zone):
-        return value.fold, value.utcoffset(), _name_of_offset(value)
-    return value.fold, value.utcoffset(), getattr(zone, "key", None) or id(zone)
+        return value.isoformat(), value.fold
+    return value.isoformat(), value.fold, getattr(zone, "key", None) or id(zone)
 
 
 def _is_fixed(zone: tzinfo) -> bool:
     """Most zones with rules have no offset without a date, but some then return their offset in winter."""
+    if type(zone).__name__ == "tzlocal":  # dateutil's zone of this machine, whose rules differ between machines
+        return True
     offset = zone.utcoffset(None)
     return offset is not None and all(zone.utcoffset(datetime(2030, month, 1)) == offset for month in (1, 7))
-
-
-def _name_of_offset(value: datetime | time) -> str | None:
-    """Return a name such as CET, which `astimezone` gives to an offset."""
-    zone = value.tzinfo
-    if isinstance(zone, timezone) and zone.tzname(None) != timezone(zone.utcoffset(None)).tzname(None):
-        return zone.tzname(None)
-    return None

@@ -20,6 +20,7 @@ from tiflow.exec.supervisor.protocol import (
     StartFailed,
 )
 from tiflow.spec import names
+from tiflow.spec.deployed.apps import BROKER_VARIABLE, DEFAULT_BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE
 from tiflow.spec.failures import cut
 from tiflow.spec.follow_ups import event_variables
 from tiflow.spec.idempotency_keys import item_key
@@ -195,6 +196,11 @@ def batch_variables(context: ExecutorContext, run: Run, env: dict[str, str] | No
         variables["RANK"] = str(run.start)
     if assignment.spec.cause:
         variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
+    if DEFAULT_BROKER_VARIABLE in assignment.spec.env:
+        others = assignment.base_env(context.settings.env), assignment.spec.env, assignment.spec.secrets
+        if not any(BROKER_VARIABLE in table for table in others):
+            variables[BROKER_VARIABLE] = assignment.spec.env[DEFAULT_BROKER_VARIABLE]
+            variables[USES_DEFAULT_BROKER_VARIABLE] = "1"
     if env:
         variables |= env
     return variables | context.gpus.variables(run.devices) | identity_variables(run)

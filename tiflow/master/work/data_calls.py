@@ -5,6 +5,7 @@ on trust. The keys of limits and the previews are derived again, so that a sende
 an approver other arguments than the call has.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -51,29 +52,29 @@ def checked_call(state: State, template: Template, request: StartCall, steps_max
     if module != celery_messages.CELERY_MODULE and module.partition(".")[0] == "tiflow":
         raise PermissionDenied(f"function = {name}: only tiflow starts this function; start one of your own")
 
-    _check_options(request.options)
+    _check_options(request.options, state.cluster_row.format)
     if isinstance(request.arguments, JsonArguments):  # the leader builds the item itself
         return request
     arguments, _ = _checked_arguments(state, template, request.arguments, steps_max)
     return replace(request, arguments=arguments)
 
 
-def check_signal(data: object) -> None:
-    """Raise PermissionDenied or InvalidArgument unless the encoded value of a signal is data."""
+def check_signal(data: object, format: float = math.inf) -> None:
+    """Raise TiflowError unless the encoded value of a signal is data that a cluster with this format can store."""
     if not isinstance(data, bytes):
         raise InvalidArgument("signal: must be a name and an encoded value")
     value = _decode(data, "value")
     if not is_plain(value):
-        load_data(parse_json(_json_in(value, "value")), "value")
+        load_data(parse_json(_json_in(value, "value")), "value", format=format)
 
 
-def _check_options(options: Mapping[str, Any]) -> None:
+def _check_options(options: Mapping[str, Any], format: int) -> None:
     check_data_options(options)
     match options.get("signal"):
         case None:
             pass
         case [_, data]:
-            check_signal(data)
+            check_signal(data, format)
         case other:
             check_signal(other)
 
@@ -213,7 +214,7 @@ def _checked_message(state: State, template: Template, request: StartCall, steps
 
     # The sender has copied the options of the queue, perhaps from an earlier version.
     own = {name: value for name, value in request.options.items() if name not in _COPIED_FROM_QUEUE}
-    _check_options(own)
+    _check_options(own, state.cluster_row.format)
     # Celery's `argsrepr` hides sensitive arguments, so the preview stays the sender's.
     return replace(request, arguments=replace(arguments, texts=given.texts), options=deployed | own)
 

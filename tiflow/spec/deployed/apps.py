@@ -45,6 +45,10 @@ ALWAYS_FORK_VARIABLE = "TIFLOW_APP_ALWAYS_FORK"  #: set for `fork = "always"`
 #: The functions that the code of a version with workflows may start, separated by spaces. If the variable is missing,
 #: the code may start any function.
 STARTABLE_VARIABLE = "TIFLOW_APP_STARTABLE"
+BROKER_VARIABLE = "CELERY_BROKER_URL"  #: without it, the settings of many Celery applications run tasks eagerly
+#: The value that an executor gives to BROKER_VARIABLE if nothing else sets it. The executor then also sets
+#: USES_DEFAULT_BROKER_VARIABLE. Executors of 0.3 do neither, because their workers would override every broker.
+DEFAULT_BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE = "TIFLOW_APP_DEFAULT_BROKER", "TIFLOW_APP_USES_DEFAULT_BROKER"
 ID_LABEL, QUEUE_LABEL = "celery-id", "celery-queue"  #: the labels of the job that runs a Celery message
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60

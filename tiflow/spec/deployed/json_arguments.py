@@ -11,8 +11,9 @@ conversion and stops at a budget, no step takes long, and only the error that th
 import json
 import math
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from hashlib import sha256
@@ -26,7 +27,7 @@ import msgspec
 from tiflow.base.counting import TOO_DEEP, is_too_deep
 from tiflow.base.values import elided, parse_duration_ms, suggest
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.spec.deployed.model_fields import with_unset_fields
+from tiflow.spec.deployed.model_fields import restored
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField, match_arguments
 from tiflow.spec.failures import is_passing_fault
 
@@ -67,6 +68,7 @@ _REASONS_MAX = 3  #: members of a union whose errors are reported
 _MISFIT_STEPS = 2  #: what a member of a union costs in addition if it does not fit
 _SMALL_BYTES = 128  #: the memory of an ordinary string or number, which costs no further steps
 _STEP_BYTES = 32  #: a long string or number costs one step for this many bytes
+_SAME_HASH_MAX = 1_000  #: elements of a set with one hash, which take quadratic time to insert
 _NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: spelled as in results
 #: the containers of `Data` that need a type hint, and the kinds of hints that name each of them
 _HINTED = {"$tuple": ("tuple", "variadic"), **dict.fromkeys(("$set", "$frozenset"), ("set", "frozenset"))}
@@ -75,7 +77,7 @@ _HINTED = {"$tuple": ("tuple", "variadic"), **dict.fromkeys(("$set", "$frozenset
 _FORMS_OF_FORMAT_4 = {
     **{tag: f"a {tag[1:]}" for tag in _HINTED},
     **dict.fromkeys(("$enum", "$pairs"), "an enum"),
-    "$clock": "a time with a fold or a named offset",
+    "$clock": "a time that a change of the clocks skips or repeats",
     "$partial": "a model with an unset field whose value is not a constant",
 }
 
@@ -129,14 +131,14 @@ class Data(msgspec.Struct, frozen=True):
 
         {"$date": "2026-03-01"}               any key of SCALARS
         {"$zoned": [ZONE, TIME]}              a datetime in a zone such as Europe/Berlin
-        {"$clock": [TIME, FOLD, NAME]}        any other datetime, with its `fold` and the name of its offset, or null
+        {"$clock": [TIME, FOLD, ZONE]}        a time whose `fold` or hour the other forms would change; ZONE may be ""
         {"$dict": {"$ref": 1}}                a dict that would otherwise look like one of these forms
-        {"$pairs": [[KEY, VALUE]]}            a dict with enums among its keys
+        {"$pairs": {KEY: VALUE}}              a dict with enums among its keys; KEY is the JSON text of the data
         {"$tuple": [1, 2]}                    likewise "$set" and "$frozenset"
         {"$enum": [CLASS, VALUE]}             the member with this value in JSON
         {"$dataclass": [CLASS, {FIELDS}]}     a dataclass or a named tuple; the fields are data too
         {"$model": [CLASS, TEXT]}             a pydantic model, and its own JSON
-        {"$partial": [CLASS, TEXT, UNSET]}    the same, if TEXT has fields that are not set; see `model_fields`
+        {"$partial": [CLASS, TEXT, TREE]}     the same, with what TEXT cannot say; see `model_fields`
 
     CLASS only selects one of the classes in the parameter's type hint, so a sender can make a worker import nothing.
     A form never changes, because each release refuses the forms that it does not know.
@@ -145,10 +147,10 @@ class Data(msgspec.Struct, frozen=True):
     json: Any  #: as `parse_json` returns it
 
 
-def load_data(value: Any, name: str, constructors: Constructors | None = None) -> Any:
+def load_data(value: Any, name: str, constructors: Constructors | None = None, format: float = math.inf) -> Any:
     """Convert the parsed JSON of `Data` that has no parameter. See `convert_arguments`. Raises InvalidArgument."""
     try:
-        return _Converter(constructors, math.inf).convert_data(value, name)
+        return _Converter(constructors, math.inf, format).convert_data(value, name)
     except _Misfit as misfit:
         raise InvalidArgument(misfit.message()) from None
 
@@ -314,7 +316,7 @@ class _Converter:
         match tag, content:
             case "$dict", dict() as entries:
                 return self._data_entries(entries, path)
-            case "$pairs", list() as pairs:
+            case "$pairs", dict() as pairs:
                 return self._data_pairs(pairs, path)
             case tag, list() as parts if tag in _HINTED:
                 return self._data_container(tag, parts, path)
@@ -331,8 +333,9 @@ class _Converter:
                 return self._data_model(self._annotated_class(name, path), text, unset, path)
             case "$zoned", [str() as zone, text]:
                 return self._in_zone(self._scalar(text, "datetime", path), zone, path)
-            case "$clock", [text, int(0 | 1) as fold, str() | None as name]:
-                return _with_clock(self._scalar(text, "datetime", path), fold, name)
+            case "$clock", [str() as text, int(0 | 1) as fold, str() as zone]:
+                clock = self._scalar(text, "datetime" if "T" in text else "time", path).replace(fold=fold)
+                return self._in_zone(clock, zone, path, keeps_hour=True)
             case tag, str() as text if tag[1:] in SCALARS:
                 return self._scalar(text, tag[1:], path)
         raise _must_be(path, value, lambda: "data that this release of tiflow knows")
@@ -340,14 +343,14 @@ class _Converter:
     def _data_entries(self, entries: dict[str, Any], path: _Path) -> dict[str, Any]:
         return {key: self.convert_data(part, (path, key)) for key, part in entries.items()}
 
-    def _data_pairs(self, pairs: list[Any], path: _Path) -> dict[Any, Any]:
+    def _data_pairs(self, pairs: dict[str, Any], path: _Path) -> dict[Any, Any]:
         converted = {}
-        for pair in pairs:
-            match pair:
-                case [str() | {"$enum": _} as tagged_key, part]:
+        for text, part in pairs.items():
+            match self._parse(text):
+                case str() | {"$enum": _} as tagged_key:
                     key = self.convert_data(tagged_key, (path, None))
-                case _:
-                    raise _must_be(path, pair, lambda: "a string or an enum, and a value")
+                case other:
+                    raise _must_be((path, None), other, lambda: "a string or an enum")
             if self._constructors is None:
                 key = str(key)
             converted[key] = self.convert_data(part, (path, str(key)))
@@ -359,6 +362,8 @@ class _Converter:
         elements = self.convert_data(parts, path)
         if tag == "$tuple":
             return tuple(elements)
+        if self._constructors is not None and _has_colliding_hashes(elements):
+            raise _invalid(path, lambda: f"has more than {_SAME_HASH_MAX} elements with the same hash; pass a list")
         return self._collect(tag[1:], elements, path)
 
     def _data_enum(self, name: str, member: Any, path: _Path) -> Any:
@@ -367,10 +372,10 @@ class _Converter:
             if self._constructors is None:
                 return member
             return self._construct(Hint("choice", name[:500]), json.dumps(member), path)
-        hint = self._named_hints().get(("choice", name))
-        if hint is None or not name:
+        hints = self._named_hints().get(("choice", name))
+        if hints is None or not name:
             raise _not_annotated(name[:500], path)
-        return self._choice(member, hint, path)
+        return self._choice(member, self._index(hints, _joined_choices), path)
 
     def _data_model(self, hint: Hint, text: str, unset: dict[str, Any] | None, path: _Path) -> Any:
         try:
@@ -381,10 +386,12 @@ class _Converter:
             return self._untyped(value, path)
         return self._construct(hint, value, path, unset)
 
-    def _in_zone(self, value: datetime, zone: str, path: _Path) -> datetime:
-        if self._constructors is None:  # the leader reads no files for a call
+    def _in_zone(self, value: Any, zone: str, path: _Path, *, keeps_hour: bool = False) -> Any:
+        if self._constructors is None or not zone:  # the leader reads no files for a call
             return value
         try:
+            if keeps_hour:
+                return value.replace(tzinfo=ZoneInfo(zone))
             return value.astimezone(ZoneInfo(zone))
         except (KeyError, ValueError, OSError, OverflowError):
             raise _invalid(path, lambda: f"the time zone {zone[:80]} is not known here; install tzdata") from None
@@ -394,18 +401,19 @@ class _Converter:
             raise _not_annotated(name[:500], path)
         return Hint("record", name[:500])
 
-    def _named_hints(self) -> dict[tuple[str, str], Hint]:
+    def _named_hints(self) -> dict[tuple[str, str], list[Hint]]:
         """Return all parts of the current parameter's hint, by their kind and their name."""
         key = id(self._hint), id(self._records)
         if key not in self._indexes:
             hints: list[Any] = [self._hint, *(field.hint for fields in self._records.values() for field in fields)]
-            found = self._indexes[key] = {}
+            found: dict[tuple[str, str], list[Hint]] = {}
+            self._indexes[key] = found
             while hints:
                 self._spend(1)
                 hint = hints.pop()
                 hints += hint.parts
-                found[hint.kind, hint.name] = hint
-        named: dict[tuple[str, str], Hint] = self._indexes[key]
+                found.setdefault((hint.kind, hint.name), []).append(hint)
+        named: dict[tuple[str, str], list[Hint]] = self._indexes[key]
         return named
 
     def _spend(self, steps: int) -> None:
@@ -575,12 +583,8 @@ class _Converter:
         if self._constructors is None:
             return value
         try:
-            constructor = self._constructors[hint.name]
-            if unset is None:
-                return constructor(value)
-            partial_model, text = with_unset_fields(constructor(value), unset)
-            constructor(parse_json(text.encode()))  # validators may have rules about which fields are set
-            return partial_model
+            made = self._constructors[hint.name](value)
+            return made if unset is None else restored(made, unset)
         except Exception as error:  # whatever the validation of the user's class raises
             if is_passing_fault(error):
                 raise
@@ -609,11 +613,16 @@ class _Converter:
             raise _must_be(path, value, lambda: description) from None
 
 
-def _with_clock(value: datetime, fold: int, name: str | None) -> datetime:
-    offset = value.utcoffset()
-    if offset is not None and name is not None:
-        value = value.replace(tzinfo=timezone(offset, name))
-    return value.replace(fold=fold)
+def _has_colliding_hashes(elements: list[Any]) -> bool:
+    try:
+        return max(Counter(map(hash, elements)).values(), default=0) > _SAME_HASH_MAX
+    except TypeError:  # `_collect` reports this
+        return False
+
+
+def _joined_choices(hints: Sequence[Hint]) -> Hint:
+    """Return one hint for an enum, of which each `Literal` names only some members."""
+    return Hint("choice", hints[0].name, choices=tuple(choice for hint in hints for choice in hint.choices))
 
 
 def _members_for(members: Sequence[Hint], kind: type) -> Sequence[Hint]:
