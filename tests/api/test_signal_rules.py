@@ -30,9 +30,11 @@ class Line(BaseModel):
 
 
 @pytest.mark.tier(2)
-@pytest.mark.parametrize(("format", "fields"), [(3, ["count"]), (4, [])])
-def test_the_rules_of_new_code_follow_the_format(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, format: int, fields: list[str]
+@pytest.mark.parametrize(
+    ("overview", "fields"), [({"format": 3}, ["count"]), ({"versions": {"0.3.0": 1}}, ["count"]), ({}, [])]
+)
+def test_the_rules_of_new_code_follow_the_cluster(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overview: dict[str, object], fields: list[str]
 ):
     lines = tiflow.Signal("lines", list[Line])
 
@@ -45,7 +47,7 @@ def test_the_rules_of_new_code_follow_the_format(
 
         def with_format(*args, **kwargs):
             reply = call(*args, **kwargs)
-            return replace(reply, format=format) if isinstance(reply, Overview) else reply
+            return replace(reply, **overview) if isinstance(reply, Overview) else reply
 
         monkeypatch.setattr(client.services.masters, "call", with_format)
         run = start_workflow(client, order, (), {})

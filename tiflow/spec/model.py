@@ -186,12 +186,6 @@ CURRENT_RULES = RULES_0_4
 ForkMode: TypeAlias = Literal["never", "auto", "shared"]
 
 
-def rules_for(format: int) -> int:
-    """Return the newest `Python.rules` that all executors of a cluster with this format follow. An executor of 0.3
-    ignores RULES_0_4, so a run that moved between the releases would differ in its replay."""
-    return CURRENT_RULES if format >= 4 else RULES_0_2
-
-
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """Calls of Python functions, which run in reused worker processes.
 

@@ -32,7 +32,7 @@ from tiflow.spec.deployed.apps import (
     AppVersion,
 )
 from tiflow.spec.deployed.description import Description
-from tiflow.spec.model import Attachment, Files, ForkMode, Python, TaskSpec, rules_for
+from tiflow.spec.model import Attachment, Files, ForkMode, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 
 #: replaces the app's directory, so that the version does not depend on where the app is deployed from
@@ -88,7 +88,7 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     with explaining_errors():
         packer.add_shared(sources, f"app {settings.name}")
     has_src = _has_src(sources)
-    rules = rules_for(upload.blobs.cluster_format(refresh=True))
+    rules = upload.blobs.rules_for_code(refresh=True)
     work = Python("", (".", "src") if has_src else (".",), rules=rules, fork=_FORK_MODES.get(settings.fork, "auto"))
     task = with_call_options(TaskSpec(work), options, str(settings.root))
     task = replace(

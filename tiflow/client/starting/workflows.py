@@ -28,7 +28,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.limit_option import with_keys
-from tiflow.spec.model import INLINE_BYTES_MAX, RULES_0_2, Attachment, InputJob, JobSpec, Python, rules_for
+from tiflow.spec.model import INLINE_BYTES_MAX, RULES_0_2, Attachment, InputJob, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS
 from tiflow.spec.steps import Data
 
@@ -113,7 +113,7 @@ def _rules_for(upload: Upload) -> int:
     """The newer rules concern only typed signals, so other scripts need not ask the masters."""
     if not signals.declared:
         return RULES_0_2
-    return rules_for(upload.blobs.cluster_format())
+    return upload.blobs.rules_for_code()
 
 
 def arguments_of(
