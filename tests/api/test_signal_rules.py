@@ -31,7 +31,8 @@ class Line(BaseModel):
 
 @pytest.mark.tier(2)
 @pytest.mark.parametrize(
-    ("overview", "fields"), [({"format": 3}, ["count"]), ({"versions": {"0.3.0": 1}}, ["count"]), ({}, [])]
+    ("overview", "fields"),
+    [({"format": 3}, ["count"]), ({"versions": {"0.3.0": 1}}, ["count"]), ({}, [])],
 )
 def test_the_rules_of_new_code_follow_the_cluster(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overview: dict[str, object], fields: list[str]
