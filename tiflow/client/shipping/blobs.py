@@ -76,7 +76,6 @@ class ClientBlobs:
         from tiflow.rpc.api.overview import GetOverview  # few clients need it
 
         if refresh or not self._rules:
-            self._masters.refuse_in_outage(None)
             cluster = self._masters.call(GetOverview())
             is_final = (cluster.format or 0) >= 4
             has_old_executors = any(version.startswith("0.3.") for version in cluster.versions)
