@@ -250,19 +250,11 @@ def test_calls_wait_for_a_secret_file_and_a_new_leader_knows_why(new_cluster, tm
     job.result(120)
 
 
-def test_a_trial_can_call_the_cluster_and_misses_a_function_that_needs_a_library(shop: Shop):
-    optional = """
-import contextlib
-tiflow.current().job_id, tiflow.connect().apps.list()
-with contextlib.suppress(ImportError):
-    machine.check("optional")
-    @tiflow.task
-    def scan(): ...
-"""
-    shop.fault.write_text("optional")
-    shop.deploy_on_old(tasks=TASKS + optional)
-    job = shop.on_new("scan").start()
-    eventually(lambda: "has no function 'scan'" in shop.trouble(), within_s=60)
+def test_a_trial_can_call_the_cluster(shop: Shop):
+    shop.fault.write_text("import")
+    shop.deploy_on_old(tasks="tiflow.current().job_id, tiflow.connect().apps.list()\n" + TASKS)
+    job = shop.on_new("once").start("paid")
+    eventually(lambda: "libmagic is missing" in shop.trouble(), within_s=60)
 
     shop.fault.unlink()
 
@@ -283,13 +275,14 @@ def test_a_deploy_finds_the_executor_that_has_its_environment(cluster: Cluster, 
 
 
 def test_a_bad_call_fails_and_blocks_no_version(cluster: Cluster, shop: Shop):
-    shop.deploy()
+    shop.deploy_on_old(tasks=TASKS + 'if "IS_NEW" in machine.os.environ: del with_options')
     logged = cluster.log("new").count("version_not_loaded")
     bad_calls = {
         "the call is bad": shop.on_new("once", env={"BAD_CALL": "1"}).start("bad"),
         "No module named 'no_such_module'": shop.on_new("imports_late").start(),
         "'no_such_module' cannot be imported": shop.on_new("own_setup").start(),
         "cannot run its bin/python": shop.on_new("own_packages").start(),
+        "has no function 'with_options'": shop.on_new("with_options").start("bad"),
     }
 
     for error, job in bad_calls.items():

@@ -47,12 +47,14 @@ def test_a_token_names_its_job_and_ends_with_its_task():
     assert master.principal(first).role == SUBMITTER
 
 
-def test_a_trial_has_a_token_only_while_the_leader_knows_it():
-    authenticator, fence = Master().authenticator, TRIAL_FENCE_MIN + 7
-    authenticator.trial_of = {fence: ("e0", "red:shop")}.get
+def test_a_trial_has_a_token_only_while_the_leader_knows_it_and_its_app():
+    master, fence = Master(), TRIAL_FENCE_MIN + 7
+    master.deploy("v1", app="shop")
+    authenticator = master.authenticator
+    authenticator.trial_of = {fence: ("e0", "shop"), fence + 2: ("e0", "red:deleted")}.get
 
-    assert authenticator.by_token(task_token(KEY, fence, 0, 1)).projects == ("red",)
-    for key, claimed in (b"x" * 32, fence), (KEY, fence + 1), (b"", fence + 1):
+    assert authenticator.by_token(task_token(KEY, fence, 0, 1)).projects == ("default",)
+    for key, claimed in (b"x" * 32, fence), (KEY, fence + 1), (b"", fence + 1), (KEY, fence + 2):
         with pytest.raises(Unauthenticated):
             authenticator.by_token(task_token(key, claimed, 0, 1))
 

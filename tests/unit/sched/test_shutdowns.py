@@ -123,6 +123,18 @@ def test_a_workflow_and_its_steps_run(is_drained):
     assert cluster.executor_of(run.call(1)) == "e0"
 
 
+def test_a_drain_ends_although_a_task_waits_for_a_child_that_has_no_other_executor():
+    cluster = Shutdown(slots=4)
+    cluster.connected.add("e0")
+    cluster.conditions.awaited.clear()
+    cluster.run(executors.drain, "e0")
+    unrelated, child = cluster.start(), cluster.start_in(cluster.parent)
+
+    cluster.block(cluster.parent)
+
+    assert [cluster.executor_of(uid) for uid in (unrelated, child)] == [None, "e0"]
+
+
 def test_a_job_that_the_task_has_joined_runs():
     cluster = Shutdown()
     job = cluster.start(unique="report")

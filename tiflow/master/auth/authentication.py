@@ -219,11 +219,13 @@ class Authenticator:
         if not hmac.compare_digest(text, task_tokens_and_tickets.task_token(key, fence, start, stop)):
             raise wrong_token()
         projects = (names.project_in(app),)
-        return Principal(TASK, f"app/{app}"[:BY_CHARS_MAX], SUBMITTER, projects, TASK, f"{fence}-{start}-{stop}")
+        return self.check(Principal(TASK, f"app/{app}", SUBMITTER, projects, TASK, f"{fence}-{start}-{stop}"))
 
-    def _task_runs(self, proof_id: str) -> bool:
+    def _task_runs(self, principal: Principal) -> bool:
         state = self._machine.state
-        fence, start, stop = map(int, proof_id.split("-"))
+        fence, start, stop = map(int, principal.proof_id.split("-"))
+        if fence >= task_tokens_and_tickets.TRIAL_FENCE_MIN:
+            return principal.name.removeprefix("app/") in state.apps
         call = call_with_fence(state, fence)
         if call is None:
             return fence >= state.next_uid  # the leader has granted the lease, but this master has not seen it yet
@@ -236,7 +238,7 @@ class Authenticator:
         if principal.kind == MASTER:  # a wrong clock must not cut off its peers
             return ""
         if principal.kind == TASK:
-            return "" if self._task_runs(principal.proof_id) else _TASK_ENDED
+            return "" if self._task_runs(principal) else _TASK_ENDED
         if principal.expires_at_ms and proof != RENEWAL:
             now_ms = self._wall_ms()
             if proof == "token":

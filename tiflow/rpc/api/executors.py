@@ -44,7 +44,7 @@ class RefuseLease(Request[bool], frozen=True):
 
 
 class GetTrial(Request[bytes | None], frozen=True):
-    """Return an encoded `Assignment` without a lease, which only loads functions of a deployed version. Return None
+    """Return an encoded `Assignment` without a lease, which only imports modules of a deployed version. Return None
     if the executor would get no calls of that version in any case."""
 
     right = Right(also=(EXECUTOR,), is_routine=True)

@@ -125,7 +125,7 @@ class Planner:
             self._spares.plan(transaction)
             self._follow_writes()
         retry_at_ms = None
-        if self._conditions.awaited and state.index.descendants:
+        if state.index.descendants and (self._conditions.awaited or state.drains):
             retry_at_ms = shutdowns.plan(transaction, self._conditions)
             self._follow_writes()
 

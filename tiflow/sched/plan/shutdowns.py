@@ -1,4 +1,4 @@
-"""Gives an executor that is shutting down the calls that its blocked tasks have started.
+"""Gives an executor that is shutting down, or is drained, the calls that its blocked tasks have started.
 
 For example, a task with `at_most_once` waits for a subtask when the only executor receives SIGTERM. The executor
 waits for the task, which cannot run again. So the executor must also run the subtask, and whatever the subtask
@@ -46,7 +46,7 @@ def _blocked_origins(state: State, conditions: Conditions) -> Iterator[Condition
 
     Reservations and claims do not apply, because their owners cannot run on this executor.
     """
-    for executor, fences in conditions.awaited.items():
+    for executor, fences in (_fences_on_drained(state, conditions) | conditions.awaited).items():
         for fence in sorted(fences):
             call = call_with_fence(state, fence)
             if call is None or call.lease is None or call.lease.seat.executor != executor:
@@ -61,6 +61,17 @@ def _blocked_origins(state: State, conditions: Conditions) -> Iterator[Condition
                     cost_claims=CostClaims(),
                     warmth={},
                 )
+
+
+def _fences_on_drained(state: State, conditions: Conditions) -> dict[str, frozenset[int]]:
+    """Return the attempts that the drains wait for, by the uid of their executor."""
+    fences = {}
+    for uid, load in state.index.loads.items():
+        drain = state.drains.get(load.executor.name) if load.executor else None
+        if drain is not None and not drain.is_overdue and uid in conditions.connected:
+            leases = (state.calls[call].lease for call in load.calls)
+            fences[uid] = frozenset(lease.fence for lease in leases if lease is not None)
+    return fences
 
 
 def _serve_class(

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from operator import is_
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, msgpack
@@ -136,14 +137,7 @@ class Functions:
         if not work.program.is_deployed:
             return False
         module, _, _ = _BUILT_IN.get(work.function, work.function).partition(":")
-        if not self._is_set_up or module not in sys.modules or work.function == TRY_VERSION:
-            return True
-        try:
-            if not work.functions:  # a module may define a function only if some library is installed
-                self._find(work.function)
-        except CannotRun:
-            return True
-        return False
+        return not self._is_set_up or module not in sys.modules or work.function == TRY_VERSION
 
     def preload(self, batch: Batch) -> None:
         """Load the function of a batch and the other modules of its app, in a fork server. Raises any exception."""
@@ -183,7 +177,7 @@ class Functions:
             self._set_up(batch, work)
             if work.function == TRY_VERSION:
                 for target in _decode(batch.items[0]):
-                    self._find(target)
+                    _import(target.partition(":")[0])  # a missing function must not stop the calls of the others
                 return msgpack.encode, (None,)
         if work.runs_as != "task":
             return self._durable(batch, work, _decode(batch.items[index - batch.start]), process)
@@ -312,13 +306,7 @@ class Functions:
         module_name, colon, qualified = _BUILT_IN.get(name, name).partition(":")
         if not (module_name and colon and qualified):
             raise CannotRun(f"function {name!r}: must be MODULE:FUNCTION")
-        try:
-            with importing():
-                found: Any = importlib.import_module(module_name)
-        except BaseException as error:  # noqa: BLE001  a module may raise anything
-            sys.stderr.write(traceback_of(error))
-            reason = describe_with(error, error_hints.add_note(error))
-            raise CannotRun(f"module {module_name!r} cannot be imported: {reason}") from None
+        found: Any = _import(module_name)
         for part in qualified.split("."):
             try:
                 found = getattr(found, part)
@@ -328,6 +316,17 @@ class Functions:
             raise CannotRun(f"{name!r} is not a function but of type {type(found).__name__}")
         function: Callable[[Any], Any] = found if module_name == "__main__" else self._found.setdefault(name, found)
         return function
+
+
+def _import(name: str) -> ModuleType:
+    """Import a module of the user. Raises CannotRun."""
+    try:
+        with importing():
+            return importlib.import_module(name)
+    except BaseException as error:  # noqa: BLE001  a module may raise anything
+        sys.stderr.write(traceback_of(error))
+        reason = describe_with(error, error_hints.add_note(error))
+        raise CannotRun(f"module {name!r} cannot be imported: {reason}") from None
 
 
 def _code_of(batch: Batch) -> tuple[code.WorkflowCode, code.Sources]:
