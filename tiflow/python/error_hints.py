@@ -165,7 +165,7 @@ def _for_module(name: str, task: TaskSpec) -> str:
     if task.image:
         package = f"install its package in the image {task.image}"
     elif task.packages is None:
-        package = "add its package to `packages`"
+        package = "install its package on this machine, or add it to `packages`"
     elif task.packages.prebuilt:
         package = f"install its package in the environment {task.packages.prebuilt}"
     else:

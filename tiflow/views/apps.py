@@ -166,6 +166,7 @@ class AppInfo(Struct, frozen=True):
     running: int = 0
     deploys: tuple[DeployInfo, ...] = ()  #: the last 500 deploys and rollbacks, newest first; empty in a list of apps
     comparison: Comparison | None = None  #: the changes of the requested deploy; None in a list of apps
+    warnings: tuple[str, ...] = ()  #: the executors that cannot load the current version, and why; empty in a list
 
 
 class Deployment(Struct, frozen=True):

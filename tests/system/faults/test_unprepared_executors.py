@@ -207,6 +207,8 @@ def test_other_executors_take_the_calls_and_other_work_goes_on(cluster: Cluster,
     (problem,) = (one for one in leader_overview(shop.client).problems if one.kind == "executor")
     assert (problem.name, problem.reason) == ("new", shop.trouble())
     assert shop.trouble() in cluster.cli("executor", "get", "new").stdout
+    (warning,) = shop.client.apps.deploy(shop.directory / "app").warnings
+    assert warning.startswith("executor new cannot load this version")
     shop.client.projects.set("other")
     stranger = cluster.client(token=shop.client.tokens.create("ada", "viewer", projects=["other"]))
     assert not any(one.trouble for one in stranger.admin.executors())

@@ -123,16 +123,22 @@ def test_a_workflow_and_its_steps_run(is_drained):
     assert cluster.executor_of(run.call(1)) == "e0"
 
 
-def test_a_drain_ends_although_a_task_waits_for_a_child_that_has_no_other_executor():
+@pytest.mark.parametrize(
+    ("deadline_ms", "has_busy_executor", "expected"), [(None, False, "e0"), (None, True, None), (60_000, False, None)]
+)
+def test_a_drain_without_a_deadline_runs_a_child_that_has_no_other_executor(deadline_ms, has_busy_executor, expected):
     cluster = Shutdown(slots=4)
     cluster.connected.add("e0")
     cluster.conditions.awaited.clear()
-    cluster.run(executors.drain, "e0")
+    cluster.run(executors.drain, "e0", deadline_ms)
+    if has_busy_executor:
+        cluster.join("e1")
+        cluster.start()
     unrelated, child = cluster.start(), cluster.start_in(cluster.parent)
 
     cluster.block(cluster.parent)
 
-    assert [cluster.executor_of(uid) for uid in (unrelated, child)] == [None, "e0"]
+    assert [cluster.executor_of(uid) for uid in (unrelated, child)] == [None, expected]
 
 
 def test_a_job_that_the_task_has_joined_runs():

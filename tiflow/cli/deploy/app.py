@@ -146,7 +146,8 @@ def rollback(name: str, version: str, move_runs: bool, timeout_s: float, dry_run
     """Roll an app back to an earlier version.
 
     That version's schedules and limits are restored too. The unfinished workflows of the withdrawn versions move to
-    it, as with `tiflow job upgrade`, and those that cannot move are listed with a remedy.
+    it, as with `tiflow job upgrade`, and those that cannot move are listed with a remedy. Waiting calls of a
+    function that the version lacks will fail; --dry-run warns about them.
 
     VERSION defaults to the previously current version. With VERSION, the command is safe to repeat, and continues
     with the workflows that are left.
@@ -318,6 +319,7 @@ def _print_app(info: AppInfo, last: Last) -> None:
             ("state", _state(info)),
             ("project", info.project),
             ("version", info.version),
+            ("warning", "\n".join(info.warnings)),
             ("active jobs", info.jobs),
             ("running calls", info.running),
             ("statistics", f"last {last}"),

@@ -130,7 +130,7 @@ class Apps:
             if known is not None and known.version == version.id:
                 if not dry_run:
                     import_check.forget_refused(client, known.name)
-                return Deployment(known.name, version.id, version.id, project=project)
+                return Deployment(known.name, version.id, version.id, warnings=known.warnings, project=project)
             commit = origin.read_commit(app.root, sources, workspace_members.copied_members(app))
             checksums = origin.checksums(sources)
             old_names = {one.target: one.name for one in known.functions} if known else {}

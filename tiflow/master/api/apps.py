@@ -12,7 +12,7 @@ from tiflow.master.monitoring.function_stats import SCALES, FunctionStats, Perio
 from tiflow.master.monitoring.trends import trend_of
 from tiflow.master.views.apps import functions as views
 from tiflow.master.views.apps import versions as app_views
-from tiflow.master.views.apps.deploy_warnings import check_waiting_calls, deploy_warnings
+from tiflow.master.views.apps.deploy_warnings import check_waiting_calls, deploy_warnings, load_warnings
 from tiflow.master.views.apps.versions import app_info, changes, function_info, running_calls
 from tiflow.master.views.celery_queues import has_id, listed_message, stage_of
 from tiflow.master.work import apps, payloads
@@ -151,6 +151,8 @@ class AppService:
         deploy = app_views.find_deploy(app.name, deploys, request.version, request.deploy)
         comparison = shown_changes(await _compare(state, deploy, request.against), caller.principal)
         info = replace(info, deploys=tuple(map(app_views.deploy_info, deploys)), comparison=comparison)
+        if leader := self._context.reading_leader:
+            info = replace(info, warnings=load_warnings(leader.sessions.values(), app.name, info.version))
         now_ms = self._proposer.wall_ms()
         functions, queued = [], views.queued_calls(state)
         async for function in in_slices(info.functions):

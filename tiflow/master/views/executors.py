@@ -118,7 +118,7 @@ def _load_failures(state: State, session: Session, viewer: Principal) -> str:
         return ""
     if len(texts) > LOAD_FAILURES_SHOWN:
         texts[LOAD_FAILURES_SHOWN:] = [f"{len(texts) - LOAD_FAILURES_SHOWN} more"]
-    return f"cannot load {' and '.join(texts)}; it keeps trying, and runs only other work until then"
+    return f"cannot load {' and '.join(texts)}; it tries again at least once a minute, and runs other work"
 
 
 def _repeated_losses(state: State, executor: Executor, now_ms: Millis) -> str:

@@ -515,9 +515,10 @@ def _conditions(
     yield "drain", "not drained", Reason.DRAINED, None
     if Reason.NOT_LOADED in obstacles:
         app, version, executor, error = obstacles[Reason.NOT_LOADED].subject
+        cause = error.partition("; ")[0]  # the executor's own problem has the advice that follows
         yield (
             "version",
-            f"to load version {version} of app {bare(app)} ({executor}: {error})",
+            f"to load version {version} of app {bare(app)} ({executor}: {cause})",
             Reason.NOT_LOADED,
             None,
         )

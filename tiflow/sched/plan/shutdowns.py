@@ -64,11 +64,14 @@ def _blocked_origins(state: State, conditions: Conditions) -> Iterator[Condition
 
 
 def _fences_on_drained(state: State, conditions: Conditions) -> dict[str, frozenset[int]]:
-    """Return the attempts that the drains wait for, by the uid of their executor."""
+    """Return the attempts that the drains wait for, by the uid of their executor.
+
+    A drain with a deadline receives nothing, because it would stop the calls that have only just begun.
+    """
     fences = {}
     for uid, load in state.index.loads.items():
         drain = state.drains.get(load.executor.name) if load.executor else None
-        if drain is not None and not drain.is_overdue and uid in conditions.connected:
+        if drain is not None and not drain.deadline_at_ms and not drain.is_overdue and uid in conditions.connected:
             leases = (state.calls[call].lease for call in load.calls)
             fences[uid] = frozenset(lease.fence for lease in leases if lease is not None)
     return fences
@@ -84,7 +87,7 @@ def _serve_class(
             if len(state.undo_log) >= writes_max:
                 yield state.clock.now_ms
                 return
-            if _has_room_elsewhere(state, conditions, own.origin, sched_class, keys):
+            if _can_run_elsewhere(state, conditions, own, sched_class, keys):
                 return
             reply = transaction.run(placing.serve, own, sched_class, keys, lambda *_: False)
             if reply.error is not None:
@@ -104,15 +107,21 @@ def _keys_of(state: State, origin: int, sched_class: SchedulingClass) -> Collect
     return state.index.descendants.get(origin, {}).get(sched_class, ())
 
 
-def _has_room_elsewhere(
-    state: State, conditions: Conditions, origin: int, sched_class: SchedulingClass, keys: tuple[str, ...]
+def _can_run_elsewhere(
+    state: State, conditions: Conditions, own: Conditions, sched_class: SchedulingClass, keys: tuple[str, ...]
 ) -> bool:
-    """Whether other executors have room for the head of a queue, which the planner may not have reached yet."""
-    call = state.calls[state.index.descendants[origin][sched_class][keys].head]
+    """Whether other executors have room for the head of a queue, which the planner may not have reached yet.
+
+    A drain has no time limit, so it also waits for executors that are busy.
+    """
+    call = state.calls[state.index.descendants[own.origin][sched_class][keys].head]
     template = template_of(state, call)
     if template is None:
         return False
     demand = Demand(sched_class, call, template, options_of(state, call))
+    if conditions.awaited.keys().isdisjoint(own.connected):
+        others = (load.executor for load in state.index.loads.values())
+        return any(one and fit.mismatch(state, conditions, one, demand) is None for one in others)
     shunned = fit.shunned_executors(state, conditions, demand)
     rooms = [fit.room_on(state, conditions, load, demand, shunned) for load in state.index.free.values()]
     return sum(room for room in rooms if isinstance(room, int)) >= demand.slots

@@ -5,11 +5,12 @@ A deploy is refused if it would certainly fail waiting calls. A rollback only wa
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition
+from tiflow.master.sessions.session import Session
 from tiflow.master.views.job_index import JobIndex, Shape, shape_of
 from tiflow.master.work import payloads
 from tiflow.master.work.apps import AdmittedVersion
@@ -37,8 +38,8 @@ async def check_waiting_calls(state: State, job_index: JobIndex, new: AdmittedVe
         reasons = "; ".join(mismatch for mismatch, _ in broken.most_common(_NAMED_MAX))
         raise FailedPrecondition(
             f"this version would fail {broken.total():,} of the app's waiting calls: {reasons}. Keep the function "
-            "and give new parameters a default until these calls have run, or cancel them. To let them fail, deploy "
-            "with --force (in Python, force=True)"
+            "and give new parameters a default until these calls have run, or cancel them (see `tiflow job list "
+            "--function APP/FUNCTION`). To let them fail, deploy with --force (in Python, force=True)"
         )
 
 
@@ -59,6 +60,15 @@ async def deploy_warnings(
         *of_starts,
         *_of_directories(new.version, old),
     )
+
+
+def load_warnings(sessions: Iterable[Session], app: str, version: str) -> tuple[str, ...]:
+    """Return `AppInfo.warnings`, which a deploy of the unchanged version repeats."""
+    return tuple(
+        f"executor {session.name} cannot load this version: {session.load_failures[app, version]}"
+        for session in sessions
+        if (app, version) in session.load_failures
+    )[:WARNINGS_MAX]
 
 
 class _Check:

@@ -6,7 +6,7 @@ import { Action, confirm, inform } from "../confirm.js";
 import { Housekeeping, Select, isHousekeeping, paged, unseen } from "../controls.js";
 import { absolute, capital, number, plural, withOptions } from "../format.js";
 import { here, href, route, withQuery } from "../route.js";
-import { Heading, Name, Project, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
+import { Heading, Icon, Name, Project, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
 
 const CHANGES_MAX = 12;
 const RUNS_MAX = 20;
@@ -209,6 +209,7 @@ function Details({ app }) {
       <span>${plural(app.jobs, "active job")}</span>
       <span>${plural(app.running, "running call")}</span>
     </p>
+    ${app.warnings?.map((text) => html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(text)}</p></div>`)}
     ${isChosen && comparison}
     <${Functions} app=${app} />
     ${!isChosen && comparison}
