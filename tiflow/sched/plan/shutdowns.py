@@ -119,7 +119,7 @@ def _can_run_elsewhere(
     if template is None:
         return False
     demand = Demand(sched_class, call, template, options_of(state, call))
-    if conditions.awaited.keys().isdisjoint(own.connected):
+    if not any(executor in own.connected for executor in conditions.awaited):
         others = (load.executor for load in state.index.loads.values())
         return any(one and fit.mismatch(state, conditions, one, demand) is None for one in others)
     shunned = fit.shunned_executors(state, conditions, demand)
