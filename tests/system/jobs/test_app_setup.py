@@ -73,7 +73,7 @@ async def set_up():
 
 @tiflow.task(calls_per_worker=10)
 async def work():
-    pass
+    mark("worked")
 """
 
 
@@ -86,8 +86,10 @@ def test_calls_that_wait_for_a_failing_setup_do_not_run_without_it(deploy: Deplo
     wait_until_placed(*jobs)
     (tmp_path / "refused").touch()
 
-    errors = tiflow.gather(jobs, timeout=100, return_exceptions=True)
-    assert [type(error) for error in errors] == [ConnectionError] * 3
+    eventually(lambda: all("the database is down" in "".join(job.info().waiting) for job in jobs), within_s=60)
+    assert not (tmp_path / "worked").exists()
+    (tmp_path / "down").unlink()
+    tiflow.gather(jobs, timeout=100)
 
 
 BACKGROUND = """

@@ -103,10 +103,14 @@ class OldCluster:
         cluster.kill("e1", SIGTERM)
         cluster.patch("e1", "")
         releases = [patch(extract(version, self.tree.with_name(version))) for version in ("0.2.0", "0.3.0")]
-        for format, release in enumerate([*releases, ""], 2):
+        for format, release in enumerate(releases, 2):
             restart(cluster, "m1", release)
             cluster.wait_leader()
+            if format > 2:  # 0.2.0 finalizes its upgrade by itself
+                cluster.client().admin.finalize_upgrade()
             eventually(lambda format=format: leader_overview(cluster.client()).format == format)
+        restart(cluster, "m1", "")
+        cluster.wait_leader()
 
 
 @pytest.fixture
