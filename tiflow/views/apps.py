@@ -168,6 +168,8 @@ class AppInfo(Struct, frozen=True):
     comparison: Comparison | None = None  #: the changes of the requested deploy; None in a list of apps
     warnings: tuple[str, ...] = ()  #: the executors that cannot load the current version, and why; empty in a list
 
+    __added_fields__ = ("warnings",)
+
 
 class Deployment(Struct, frozen=True):
     """The outcome of a deploy or a rollback."""

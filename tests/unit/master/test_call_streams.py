@@ -324,13 +324,14 @@ def test_the_result_of_a_start_needs_no_further_request(servers: Servers, client
     assert servers.leader.counts.requests == {("SubmitJob", "OK"): 1, ("StartCall", "OK"): 5}
 
 
-def test_a_start_by_the_name_of_a_template_equals_the_first_start(servers: Servers, client: Client):
+def test_a_start_by_the_name_of_a_template_equals_the_first_start(servers: Servers, client: Client, monkeypatch):
+    monkeypatch.setattr("tiflow.python.signals.declared", ())  # with other tests' signals, it would need an overview
     servers.leader.proposer.is_running = False
     for function in (tiflow.task(abs, retries=2, labels={"a": "b"}), tiflow.workflow(_flow)):
         requests = [servers.masters[function.start(-1).uid].request for _ in range(2)]
 
         assert replace(requests[0], id="") == replace(requests[1], id="")
-    assert servers.leader.counts.requests["StartCall", "OK"] == 2
+    eventually(lambda: servers.leader.counts.requests["StartCall", "OK"] == 2)  # it is counted after the reply
 
 
 def test_a_short_call_gets_its_result_before_the_commit_and_is_still_released(servers, client, monkeypatch):

@@ -106,7 +106,8 @@ def deploy(
     elif is_app:
         if any(of_job_file.values()):
             raise click.UsageError(
-                "an app takes only --environment, --project, --force and --dry-run; set other options in decorators"
+                "an app takes only --environment, --project, --force and --dry-run; set other options in its "
+                "decorators"
             )
         _deploy_app(path, environment or "", project, dry_run=dry_run, force=force)
         return

@@ -202,6 +202,7 @@ function Details({ app }) {
   const { version, deploy } = route.value.query;
   const comparison = html`<${Comparison} app=${app} />`;
   const isChosen = Boolean(version || deploy); // the visitor has come for the changes, so they are at the top
+  const banner = (text) => html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(text)}</p></div>`;
   return html`<p class="byline">
       <span>Version <code>${app.version}</code> is current</span>
       <span>Deployed <${Time} ms=${app.versions[0].deployed_at_ms} /></span>
@@ -209,7 +210,7 @@ function Details({ app }) {
       <span>${plural(app.jobs, "active job")}</span>
       <span>${plural(app.running, "running call")}</span>
     </p>
-    ${app.warnings?.map((text) => html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(text)}</p></div>`)}
+    ${app.warnings?.map(banner)}
     ${isChosen && comparison}
     <${Functions} app=${app} />
     ${!isChosen && comparison}
