@@ -331,7 +331,7 @@ def test_a_start_by_the_name_of_a_template_equals_the_first_start(servers: Serve
         requests = [servers.masters[function.start(-1).uid].request for _ in range(2)]
 
         assert replace(requests[0], id="") == replace(requests[1], id="")
-    eventually(lambda: servers.leader.counts.requests["StartCall", "OK"] == 2)  # it is counted after the reply
+    assert servers.leader.counts.requests["StartCall", "OK"] == 2
 
 
 def test_a_short_call_gets_its_result_before_the_commit_and_is_still_released(servers, client, monkeypatch):
