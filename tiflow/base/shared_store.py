@@ -8,6 +8,7 @@ The store's URL may contain credentials. Viewers can read result URLs, so these 
 
 import os
 import re
+import stat
 from contextlib import suppress
 from pathlib import PurePath
 from typing import Any
@@ -58,12 +59,23 @@ def result_url(base: str, directory: str, job_uid: int, index: int, attempt: int
     return f"{job_url(base, directory, job_uid)}/{index}.{attempt}"
 
 
+def open_to_all_users(url: str) -> None:
+    """Create a directory in which the user of each project can create the directories of its jobs. Raises OSError.
+
+    As in /tmp, users cannot remove each other's entries. The entries inherit the directory's group, through which
+    the executors read and remove them."""
+    _, path = _open(url)
+    os.makedirs(path, exist_ok=True)
+    if os.stat(path).st_mode & 0o7777 != 0o3777:
+        os.chmod(path, 0o3777)
+
+
 def put(url: str, data: bytes) -> None:
     """Write the result at a `result_url` atomically and durably. Raises OSError."""
     files, path = _open(url)
     try:
         if "file" in files.protocol:
-            files.makedirs(path.rpartition("/")[0], exist_ok=True)
+            _make_job_directory(os.path.dirname(path))
             with atomic_writer(path, mode=0o666) as file:
                 file.write(data)
             # The directories of the job and the cluster may be new, or another process may have just
@@ -78,6 +90,15 @@ def put(url: str, data: bytes) -> None:
         # callers wait if the store is full; chaining the error would reveal credentials
         failure.errno = getattr(error, "errno", None)
         raise failure from None
+
+
+def _make_job_directory(path: str) -> None:
+    """Create a directory that its group can change, whatever the umask is; see `open_to_all_users`."""
+    with suppress(FileExistsError):
+        os.makedirs(path)
+        mode = os.stat(path).st_mode
+        if mode & stat.S_ISGID and not mode & stat.S_IWGRP:
+            os.chmod(path, mode | stat.S_IRWXG)
 
 
 def get(url: str, size_bytes: int, *, is_exact: bool = True) -> bytes:

@@ -15,8 +15,6 @@ CALL_TOKEN = "TIFLOW_CALL_TOKEN"
 MASTERS_FILE = "TIFLOW_MASTERS_FILE"
 #: The format of the cluster's log, which tells a task's client which fields of requests all masters accept.
 CLUSTER_FORMAT = "TIFLOW_CLUSTER_FORMAT"
-#: Set if the sandbox cuts off the network, so that a task does not mistake that for an outage of the masters.
-NO_NETWORK = "TIFLOW_NO_NETWORK"
 #: Set under `tiflow dev`; see `tiflow.exec.dev.protocol.DevSettings`.
 DEV_DEBUGGER, DEV_VENV = "TIFLOW_DEV_DEBUGGER", "TIFLOW_DEV_VENV"
 

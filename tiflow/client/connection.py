@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 from tiflow.base.arguments import check_type
 from tiflow.base.startup import if_imported
 from tiflow.base.systems import after_fork
-from tiflow.base.task_variables import MASTERS_FILE, NO_NETWORK
+from tiflow.base.task_variables import MASTERS_FILE
 from tiflow.base.values import parse_addresses, parse_duration_ms
 from tiflow.client.cluster.services import Services
 from tiflow.client.connecting.cluster_choice import choose, inherit, is_in_task
@@ -118,7 +118,7 @@ class Connection:
             context=name,
             project=chosen.project,
         )
-        if is_in_task() and NO_NETWORK not in os.environ:
+        if is_in_task():
             of_executor = os.environ.get("TIFLOW_MASTER_ADDRS", "").split(",")
             masters.patience = Patience(is_in_task=True, is_own_cluster=set(addresses) <= set(of_executor))
         self.services = Services(masters, is_on_executor=is_in_task())  # for tiflow itself; not part of its API

@@ -2,6 +2,7 @@
 
 import os
 import re
+from pathlib import PurePath
 from typing import Annotated, Any
 
 from msgspec import Struct
@@ -49,8 +50,8 @@ PASS_ENV = (
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_*", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PYTHON*",
     "VIRTUAL_ENV", "SSL_CERT_*", "TIFLOW_MASTER_ADDRS",
 )  # fmt: skip
-SANDBOX_LEVELS = ("off", "basic", "user", "strict")
-TASK_UIDS, TASK_UIDS_MIN = "70000-99999", 2_000
+#: Landlock forbids the use of new files beside a hidden path, and files come and go in these directories.
+UNHIDEABLE = ("/dev", "/etc", "/proc", "/sys", "/tmp")
 _OVERRIDES = SHARED_OVERRIDES | {
     "http_addr": "http-addr",
     "sandbox": "sandbox.level",
@@ -98,19 +99,14 @@ class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Restrictions of tasks on the executor's machine."""
 
-    #: if empty, the level is "user" when `user` or `task_uids` is set, and "basic" otherwise
-    level: Annotated[str, rules.OneOf(("", *SANDBOX_LEVELS))] = ""
-    #: whether the executor refuses to start if the machine cannot enforce everything that the level guarantees
-    require: bool = False
-    user: str = ""  #: account that runs tasks; "": the executor's account, or `nobody` if tasks get their own uids
-    #: FIRST-LAST range that gives each task process its own uid; "": TASK_UIDS, unless `user` is set
-    task_uids: str = ""
+    level: str = "on"  #: "on" or "off"; see `_check_removed_protections` for the values of older releases
+    require: bool = False  #: whether the executor refuses to start if the sandbox is incomplete
+    user: str = ""  #: account of the project `default`; "": all projects run as the executor's user
+    users: dict[str, str] = {}  #: accounts by project; other projects get a uid from the masters
     hide: tuple[str, ...] = ()  #: additional paths to hide from tasks
-    network: Annotated[str, rules.OneOf(("host", "none"))] = "host"  #: "none" requires the level strict
-
-    @property
-    def chosen_level(self) -> str:
-        return self.level or ("user" if self.user or self.task_uids else "basic")
+    #: The settings files of 0.3 contain these two keys. Only their defaults are accepted.
+    task_uids: str = ""
+    network: str = "host"
 
 
 class GpusConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -239,30 +235,41 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     return replace(config, http_addr=http_addr)
 
 
-def parse_uids(text: str, key: str) -> range:
-    """Parse FIRST-LAST. Raises InvalidArgument."""
-    found = re.fullmatch(r"([0-9]{1,10})-([0-9]{1,10})", text)
-    uids = range(int(found[1]), int(found[2]) + 1) if found else range(0)
-    if not (len(uids) >= TASK_UIDS_MIN and uids.start > 0 and uids.stop <= 1 << 31):
+def _check_removed_protections(sandbox: SandboxConfig, where: Where) -> None:
+    """Refuse the settings of release 0.3 that demand more than the sandbox offers. Its other levels mean "on"."""
+    remedy = 'with sandbox.user = "tiflow-task" or another account, each project has its own Unix user'
+    if sandbox.level == "strict" or (sandbox.level == "user" and not sandbox.user):
         raise InvalidArgument(
-            f'{key} = {show(text)}: must be a range of at least {TASK_UIDS_MIN} unused uids, such as "{TASK_UIDS}"'
+            f'{where("sandbox.level")} = {show(sandbox.level)}: this level was removed, so write "on"; {remedy}'
         )
-    return uids
+    if sandbox.task_uids:
+        raise InvalidArgument(
+            f"{where('sandbox.task-uids')} = {show(sandbox.task_uids)}: this setting was removed, so delete it; "
+            f"{remedy}"
+        )
+    if sandbox.network != "host":
+        raise InvalidArgument(
+            f"{where('sandbox.network')} = {show(sandbox.network)}: this setting was removed, so delete it, and let "
+            "a firewall block the users of tasks"
+        )
 
 
 def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
-    level = sandbox.chosen_level
-    if sandbox.network == "none" and level != "strict":
-        raise InvalidArgument(f'{where("sandbox.network")} = "none": needs level = "strict", but it is "{level}"')
-    if sandbox.task_uids:
-        parse_uids(sandbox.task_uids, where("sandbox.task-uids"))
-        if level in ("off", "basic"):
-            raise InvalidArgument(
-                f'{where("sandbox.task-uids")}: needs level = "user" or "strict", but it is "{level}"'
-            )
+    _check_removed_protections(sandbox, where)
+    if sandbox.level not in ("on", "off", "", "basic", "user"):
+        raise InvalidArgument(f'{where("sandbox.level")} = {show(sandbox.level)}: must be "on" or "off"')
+    if sandbox.users and not sandbox.user:
+        raise InvalidArgument(f"{where('sandbox.users')}: needs sandbox.user; set that to a separate account")
+    for project in sandbox.users:
+        rules.check_id(where("sandbox.users"), project)
     for path in sandbox.hide:
         if not os.path.isabs(path) or "\0" in path:
             raise InvalidArgument(f"{where('sandbox.hide')} = {show(path)}: must be an absolute path")
+        if any(map(PurePath(path).is_relative_to, UNHIDEABLE)):
+            raise InvalidArgument(
+                f"{where('sandbox.hide')} = {show(path)}: nothing can be hidden in {', '.join(UNHIDEABLE)}; remove "
+                "this entry, and protect the path with its permissions, or with systemd's InaccessiblePaths"
+            )
 
 
 def _check_gpus(config: ExecutorConfig, where: Where) -> None:

@@ -366,7 +366,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
     if credentials is None and not config.security.insecure:
         credentials = LocalKey.load(EXECUTOR, config.name)
     channels = Channels(credentials)
-    sandboxes = SandboxPool(data_dir, key, startup.tls, confinement.policy, confinement.uids, config.env)
+    sandboxes = SandboxPool(data_dir, key, startup.tls, config.env)
     agent = Agent(startup.slots, startup.gpus.devices)
     index = JobIndex(data_dir)
     return ExecutorContext(

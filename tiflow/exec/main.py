@@ -29,7 +29,8 @@ from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.data.copy_detection import location
 from tiflow.exec.dev.protocol import DevSettings
-from tiflow.exec.linux import capacity, cgroups, gpus, procs, task_user
+from tiflow.exec.linux import capacity, cgroups, gpus, procs
+from tiflow.exec.linux.credentials import TaskUser
 from tiflow.exec.run.inherited_variables import inherited_by_tasks
 from tiflow.exec.sandboxes import confinement
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
@@ -68,18 +69,18 @@ def run(config: ExecutorConfig, config_path: str = "", dev_json: str = "") -> in
 
 def _run(config: ExecutorConfig, config_path: str, dev: DevSettings | None) -> int:
     restart = procs.Restart()
-    user, uids = confinement.task_user_of(config)
+    user = confinement.task_user_of(config)
     data_dir = prepare(config.data_dir, private=user is None)
     config.security.check_owners()
     with lock(data_dir) as lock_fd:
         uid = identity(data_dir)
         if is_temporary(data_dir):
             log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
-        confined = confinement.set_up(config, config_path, data_dir, user, uids)
+        confined = confinement.set_up(config, config_path, data_dir)
         settings = _task_settings(config, data_dir, user, dev)  # first: tasks must not inherit gRPC's variables
         # the name includes the location, so that a copy of the data directory cannot clear the original's cgroup
         groups = _cgroups(config, f"{uid}-{location(data_dir)}")
-        supervisor = SupervisorClient.start(lock_fd, groups, confined.policy, user.name if user else "", settings.env)
+        supervisor = SupervisorClient.start(lock_fd, groups, confined.policy, settings.env)
         try:
             eventloop.prepare_grpc()
             logging_setup.capture_grpc()
@@ -244,7 +245,7 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
 
 
 def _task_settings(
-    config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None, dev: DevSettings | None
+    config: ExecutorConfig, data_dir: str, user: TaskUser | None, dev: DevSettings | None
 ) -> Settings:
     return Settings(
         data_dir=data_dir,

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import signal
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -61,9 +61,9 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-def run(config: MasterConfig, *, hide_from_tasks: Callable[[list[str]], object], restore: bool = False) -> int:
+def run(config: MasterConfig, *, restore: bool = False) -> int:
     """Run a master until SIGTERM or SIGINT, and return the exit code. With `restore` a new cluster takes over the
-    jobs in the metadata database. `hide_from_tasks` is called with the paths that no local task may read.
+    jobs in the metadata database.
 
     Raises:
         TiflowError: The master cannot start (for example a port is in use, or the data directory is not writable), or
@@ -74,7 +74,6 @@ def run(config: MasterConfig, *, hide_from_tasks: Callable[[list[str]], object],
         with logging_setup.in_background(logs.level, logs.file, logs.file_bytes_max, logs.file_backups):
             prepare_data_dir(config.data_dir)
             config.check_owners()
-            hide_from_tasks([config.data_dir, *(path for _, path in config.private_files())])
             logging_setup.capture_grpc()
             interpreter.prepare()
             return eventloop.run(_serve(config, restore=restore))

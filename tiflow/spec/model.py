@@ -235,11 +235,12 @@ GROUP_LABEL = "group"  #: the label that holds the name of an executor's `Execut
 CONTAINERS_LABEL = "containers"  #: set on executors that can run tasks with an image
 IMAGES_LABEL = "images.allowed"  #: the patterns of the setting with this name, separated by spaces
 IMAGES_LABEL_CHARS_MAX = 4_096
+USERS_LABEL = "sandbox.users"  #: "per-project", or "shared" if all tasks run as the user of their executor
 
 
 def is_automatic(label: str) -> bool:
     """Whether executors set this label automatically."""
-    return label in ("python", "sandbox", "sandbox.kernel", CONTAINERS_LABEL, IMAGES_LABEL)
+    return label in ("python", "sandbox", "sandbox.kernel", USERS_LABEL, CONTAINERS_LABEL, IMAGES_LABEL)
 
 
 class Dedication(Record, frozen=True):

@@ -177,6 +177,9 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
         yield Alert(WARNING, "tokens", text, command, token.expires_at_ms)
     for name, error in overview.destination_errors.items():
         yield Alert(WARNING, "destinations", f"alerts do not reach {name}: {error}", f"tiflow alert test {name}")
+    for name in overview.projects_sharing_user:
+        text = f"project {name} shares its Unix user with project default, so each can take the other's secrets"
+        yield Alert(INFO, "projects", text, f"tiflow project set {name} --own-user")
     if overview.hold is not None:
         level, text = INFO, f"hold: {describe_hold(overview.hold)}"
         names = ", ".join(overview.hold.unconfirmed)

@@ -117,6 +117,7 @@ class Overview(Struct, frozen=True):
     #: how many of the waiting `jobs` are workflows that have started, and wait for a signal, a timer or another job
     waiting_workflows: int = 0
     destination_errors: dict[str, str] = {}  #: why alerts do not reach a destination, by its name
+    projects_sharing_user: tuple[str, ...] = ()  #: the projects that still have the Unix user of `default`
 
 
 class RebuildReport(Struct, frozen=True):
@@ -140,8 +141,8 @@ class Alert(Struct, frozen=True):
 
     level: str  #: one of "critical" (the cluster cannot schedule tasks), "warning" or "info"
     #: what the alert is about: a `Problem.state`, or one of "masters", "executors", "archive", "metadata", "backup",
-    #: "destinations", "paused", "joining", "hold", "upgrade", "versions" or "tokens". `tiflow doctor` adds
-    #: "connection", "credentials" and "clock", which are about the client
+    #: "destinations", "paused", "joining", "hold", "upgrade", "versions", "projects" or "tokens". `tiflow doctor`
+    #: adds "connection", "credentials" and "clock", which are about the client
     topic: str
     text: str  #: what is wrong
     command: str  #: a command that shows details or fixes the problem; "" if there is none
@@ -185,7 +186,8 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()  #: everything that needs attention, including `problems`, most severe first
     health: Health = Health("ok", "healthy")  #: the verdict that follows from `alerts`
 
-    __added_fields__ = ("waiting_workflows", "destination_errors")  # see `digests._record_values`
+    # see `digests._record_values`
+    __added_fields__ = ("waiting_workflows", "destination_errors", "projects_sharing_user")
 
 
 class Diagnosis(Struct, frozen=True):

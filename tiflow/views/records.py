@@ -375,6 +375,11 @@ class ProjectInfo(Struct, frozen=True):
     memory_bytes_max: int = 0  #: quota of the masters' memory that is set for this project; 0 if it uses the default
     memory_quota_bytes: int = 0  #: memory quota in effect
     memory_bytes: int = 0  #: memory that the project's jobs, results, steps, schedules and secrets use on the masters
+    #: Unix uid and gid of its tasks; None if they run as the executors' ``sandbox.user``. An account in
+    #: ``sandbox.users`` takes precedence
+    uid: int | None = None
+
+    __added_fields__ = ("uid",)  # see `digests._record_values`
 
 
 class RunInfo(Struct, frozen=True):

@@ -16,7 +16,7 @@ import tiflow
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import eventually
 from tiflow.errors import NotFound
-from tiflow.exec.supervisor.isolation.sandbox_levels import Kernel, Requirements, decide
+from tiflow.exec.supervisor.isolation.policy import Kernel, Requirements, decide
 
 
 def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(

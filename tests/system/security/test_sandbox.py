@@ -33,7 +33,7 @@ from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventua
 from tiflow.client.connecting.contexts import config_path
 from tiflow.exec.linux import capacity, syscalls
 from tiflow.exec.supervisor.isolation import landlock, private_paths
-from tiflow.exec.supervisor.isolation.sandbox_levels import PROMISES
+from tiflow.exec.supervisor.isolation.policy import PROMISES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.security.local_key import LocalKey

@@ -35,7 +35,7 @@ from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.sandboxes.pool import SandboxPool
-from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
+from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.rpc import tiflow_pb2 as pb
 

@@ -13,7 +13,7 @@ START = """
 import sys
 from tiflow.exec.sandboxes import pool
 from tiflow.exec.linux import task_user
-from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
+from tiflow.exec.supervisor.isolation.policy import Policy
 
 uid = task_user.set_up("nobody", range(0), sys.argv[1], {}).uid
 print(pool.SandboxPool(sys.argv[1], b"key", None, Policy("user"), range(uid, uid + 1)).take("task").exists)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.exec.fake_leader import command, python
-from tiflow.exec.supervisor.isolation.sandbox_levels import Kernel, Policy, Requirements, decide
+from tiflow.exec.supervisor.isolation.policy import Kernel, Policy, Requirements, decide
 
 DATA, KEYS_AT_HOME = "/var/lib/tiflow", "/home/u/.config/tiflow"
 BASIC = Requirements("basic", hidden=(DATA,), busy=("/tmp", "/etc", "/home/u"), needed=("/usr", "/tmp", "/home/u"))

@@ -24,7 +24,7 @@ from tiflow.exec.sandboxes import supervisor_client
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.exec.supervisor import program, protocol, server
 from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
-from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
+from tiflow.exec.supervisor.isolation.policy import Policy
 
 
 def test_the_agent_detects_the_death_of_its_supervisor_while_both_have_unread_messages():

@@ -9,7 +9,7 @@ from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import timeout_option
 from tiflow.cli.common.output import print_data, print_fields, print_outcome
-from tiflow.cli.common.paths import OutputPath, hide_from_tasks
+from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import InvalidArgument
 from tiflow.security.principal import AUTHORITY_DAYS, USER, Principal, check_role
 
@@ -50,7 +50,6 @@ def ca(directory: Path, days: int) -> None:
     from tiflow.security import certificates
 
     path = certificates.create_authority(directory, days)
-    hide_from_tasks(directory / "ca-key.pem")
     _show({"ca_path": str(path)})
 
 
@@ -116,7 +115,6 @@ def issue(
     issued_at_ms = after_revocation + 1 if after_revocation else 0
     principal = Principal(kind, name, role or "", projects, issued_at_ms=issued_at_ms)
     paths = certificates.issue(directory, principal, hosts, days, cluster)
-    hide_from_tasks(paths.key_path)  # needed after a renewal too, because running tasks see the new file
     _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path})
 
 

@@ -13,7 +13,6 @@ from tiflow.cli.common.command import Group
 from tiflow.cli.common.names import PROJECT
 from tiflow.cli.common.options import complete_context
 from tiflow.cli.common.output import echo, note, print_data, print_table
-from tiflow.cli.common.paths import hide_from_tasks
 from tiflow.cli.common.several import delete_each
 from tiflow.client.connecting.cluster_choice import choose
 from tiflow.client.connecting.contexts import PATHS, ClientContext, Config, check_context, edit_config, read_config
@@ -107,7 +106,6 @@ def set_context(name: str, token_stdin: bool, use: bool | None, **options: str |
     info = _info(saved, name)
     is_local = all(is_local_address(one) for one in info.master_addrs)
     context = saved.contexts[name]
-    hide_from_tasks(context.token_file, context.key_path)  # the config file itself is already hidden
     names_authority = ClientToken((), context.token, context=name, file=context.token_file).authority()
     if not (info.ca_path or is_local or names_authority) and (info.token_id or info.token_file):
         echo("warning: a token is sent to other machines only with TLS; set --ca-path", err=True)

@@ -45,6 +45,12 @@ def project() -> None:
     metavar="SIZE",
     help="Maximum master memory for its jobs, results and steps, such as 1GiB. 0 means the default.",
 )
+@click.option(
+    "--own-user",
+    is_flag=True,
+    help="Give a project from before release 0.4 its own Unix user, as new projects have. Its tasks lose their "
+    "access to the files of the shared user. This cannot be undone.",
+)
 def set_(
     name: str,
     slots: int | None,
@@ -53,6 +59,7 @@ def set_(
     weight: int | None,
     data_max: str | None,
     memory_max: str | None,
+    own_user: bool,
 ) -> None:
     """Create or change a project. Options that you omit keep their values.
 
@@ -67,7 +74,14 @@ def set_(
     data_bytes = None if data_max is None else parse_bytes(data_max, "--data-max", minimum=0)
     memory_bytes = None if memory_max is None else parse_bytes(memory_max, "--memory-max", minimum=0)
     info = connect().projects.set(
-        name, slots=slots, tasks=tasks, jobs=jobs, weight=weight, data_max=data_bytes, memory_max=memory_bytes
+        name,
+        slots=slots,
+        tasks=tasks,
+        jobs=jobs,
+        weight=weight,
+        data_max=data_bytes,
+        memory_max=memory_bytes,
+        own_user=own_user,
     )
     _show([info], info)
 
@@ -123,6 +137,7 @@ def _show(projects: list[ProjectInfo], value: object) -> None:
             "MAX MEMORY",
             "DATA",
             "MAX DATA",
+            "UID",
         ),
         [
             (
@@ -138,6 +153,7 @@ def _show(projects: list[ProjectInfo], value: object) -> None:
                 known_size(one.memory_quota_bytes),
                 known_size(one.data_bytes),
                 known_size(one.data_quota_bytes),
+                one.uid or "-",
             )
             for one in projects
         ],

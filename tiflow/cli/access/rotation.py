@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tiflow.cli.common.output import echo
-from tiflow.cli.common.paths import hide_from_tasks
 from tiflow.errors import FailedPrecondition
 from tiflow.rpc.api.access import GetAuthority, ListTokens, RotateSecretKey
 from tiflow.rpc.api.cluster import InspectExecutors, InspectMaster, RaftStatus
@@ -43,7 +42,6 @@ class Rotation:
         if not (directory / "ca.pem").exists():
             create_authority(directory, AUTHORITY_DAYS)
         new = Authority.in_directory(directory)
-        hide_from_tasks(old_directory / "ca-key.pem", directory / "ca-key.pem")
         used = self._masters.call(GetAuthority())
         if new.fingerprint == old.fingerprint or used not in (old.fingerprint, new.fingerprint):
             raise FailedPrecondition(

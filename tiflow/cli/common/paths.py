@@ -1,8 +1,5 @@
-"""The argument type for output paths, and a helper that hides credentials from tasks."""
+"""The argument type for output paths."""
 
-import sys
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import click
@@ -21,12 +18,3 @@ class OutputPath(click.Path):
         if value == "-" and not self.allow_dash:
             self.fail("cannot be stdout; specify a path, for example ./-", param, ctx)
         return super().convert(value, param, ctx)
-
-
-def hide_from_tasks(*paths: str | Path) -> None:
-    """Keep the tasks of this user on this machine from reading these credentials. Empty paths are ignored."""
-    if sys.platform == "linux" and any(paths):
-        from tiflow.exec.supervisor.isolation import private_paths
-
-        with suppress(OSError):  # executors cannot write the list either in this case, and report that in a label
-            private_paths.add(map(str, paths))

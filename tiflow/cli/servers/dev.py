@@ -28,7 +28,6 @@ from tiflow.cli.common.command import command, only_on_linux
 from tiflow.cli.common.output import echo, print_data, print_table
 from tiflow.client.connecting.cluster_choice import CREDENTIAL_VARIABLES, dev_addresses_path
 from tiflow.client.connecting.contexts import read_config
-from tiflow.config.executor import SANDBOX_LEVELS
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.exec.linux.trees import remove_tree
@@ -72,9 +71,10 @@ _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary 
 )
 @click.option(
     "--sandbox",
-    type=click.Choice(SANDBOX_LEVELS),
-    metavar="LEVEL",
-    help="Isolation of tasks: off, basic, user or strict. Default: basic.",
+    type=click.Choice(("on", "off", "basic")),  # release 0.3 called it "basic"
+    default="on",
+    metavar="on|off",
+    help="Whether the kernel restricts tasks. Default: on.",
 )
 @click.option("--open", "opens", is_flag=True, help="Open the dashboard in a browser, and log in.")
 @click.option(
@@ -91,7 +91,7 @@ def dev(
     executors: int,
     slots: int,
     port_base: int | None,
-    sandbox: str | None,
+    sandbox: str,
     opens: bool,
     master_config: str | None,
     parent: int | None,
@@ -128,11 +128,6 @@ def dev(
         )
     if temporary and data_dir is not None:
         raise InvalidArgument(f"--data-dir = {data_dir}: cannot be combined with --temporary; remove one of them")
-    if sandbox in ("user", "strict") and os.geteuid() == 0 and data_dir is None and not temporary:
-        raise InvalidArgument(
-            f"--sandbox = {sandbox}: tasks run as other users, who cannot reach the data in your home directory; add "
-            "--temporary, or --data-dir /var/tmp/tiflow-dev"
-        )
     # These credentials belong to another cluster, and this cluster would refuse them.
     credentials = [name for name in CREDENTIAL_VARIABLES if os.environ.pop(name, "")]
     with ExitStack() as stack:
@@ -142,9 +137,7 @@ def dev(
             _delete_cluster(directory)
         stop = _StopSignals()
         children = _plan(directory, masters, executors, port_base)
-        cluster = DevCluster(directory, children, slots, master_config, sandbox or "basic")
-        if sandbox in ("user", "strict"):
-            _let_tasks_pass(directory, children, stack)
+        cluster = DevCluster(directory, children, slots, master_config, sandbox)
         reserved = _reserve_ports(cluster.children, stack)
         after_stop = stack.enter_context(ExitStack())  # clients need their tokens for as long as the masters answer
         console = None
@@ -166,8 +159,6 @@ def dev(
         _write_json(directory / DESCRIPTION, cluster.describe())
         if not print_data(cluster.describe()):
             _welcome(cluster, temporary, credentials)
-        if sandbox:
-            cluster.report_sandbox()
         page = (directory / LOGIN_PAGE).as_uri()
         if opens and not open_browser(page):
             echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
@@ -205,7 +196,7 @@ class DevCluster:
     children: Sequence[Child]
     slots: int
     master_config: str | None = None
-    sandbox: str = "basic"
+    sandbox: str = "on"
     dev_settings: str = ""  #: see `DevSettings`; without them, the executors behave as in any other cluster
 
     @property
@@ -290,14 +281,6 @@ class DevCluster:
                 child.reported = True
                 echo(self._describe_end(child), err=True)
 
-    def report_sandbox(self) -> None:
-        """Print one executor's warnings about its sandbox. All executors have the same warnings."""
-        executor = next((child for child in self.children if child.kind == "executor"), None)
-        if executor:
-            for line in self._log_path(executor).read_bytes()[executor.log_start :].splitlines():
-                if b"sandbox_incomplete" in line or b"tasks_cannot_" in line:
-                    echo(line.decode(errors="replace"), err=True)
-
     def stop(self, signals: "_StopSignals", *, is_patient: bool) -> None:
         """Stop all processes: executors first, so that they can deregister. Kill those that do not stop in time.
 
@@ -356,14 +339,12 @@ class DevCluster:
     def _arguments(self, child: Child) -> list[str]:
         own = ["--addr", child.addr, "--name", child.name, "--data-dir", str(self.directory / child.name)]
         if child.kind == "executor":
-            has_project = Path.cwd().is_relative_to(self.directory)
-            private = [self.directory / one.name for one in self.children] if has_project else [self.directory]
-            sandbox = [f"--sandbox={self.sandbox}", *(f"--sandbox-hide={path}" for path in private)]
+            own += ["--sandbox", self.sandbox]
             if child is not next(one for one in self.children if one.kind == "executor"):
                 own += ["--gpus", "none"]  # two executors would hand out the same devices
             if self.dev_settings:
                 own += ["--dev", self.dev_settings]
-            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *sandbox]
+            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots)]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]
         config = ["--config", self.master_config] if self.master_config else []
@@ -437,18 +418,6 @@ def _delete_cluster(directory: Path) -> None:
         else:
             path.unlink()
     (directory / PLAN).unlink(missing_ok=True)
-
-
-def _let_tasks_pass(directory: Path, children: Sequence[Child], stack: ExitStack) -> None:
-    """Let tasks with other uids reach their own directories while the cluster runs. All else stays private."""
-    logs = [directory / f"{child.name}.log" for child in children]
-    for log in logs:
-        log.touch()
-        log.chmod(0o600)
-    mode = directory.stat().st_mode
-    with suppress(PermissionError):  # another user owns it; the executors report an error if tasks cannot enter
-        directory.chmod(mode | 0o011)
-        stack.callback(directory.chmod, mode)
 
 
 def _lock(directory: Path, stack: ExitStack) -> None:

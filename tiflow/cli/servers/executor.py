@@ -38,11 +38,16 @@ from tiflow.cli.common.no_pickles import refuse_pickles
 @click.option(
     "--slots", type=int, metavar="N", help="Number of tasks to run at the same time. Default: one per core."
 )
-@click.option("--sandbox", metavar="LEVEL", help="Isolation of tasks: off, basic, user or strict. Default: basic.")
+@click.option("--sandbox", metavar="on|off", help="Whether the kernel restricts tasks. Default: on.")
 @click.option(
     "--sandbox-hide", metavar="PATH", multiple=True, help="Additional path to hide from tasks. May be repeated."
 )
-@click.option("--sandbox-user", metavar="USER", help="User that runs the tasks. Default: the user of the executor.")
+@click.option(
+    "--sandbox-user",
+    metavar="USER",
+    help="Account for the project `default`; other projects then get their own users. Default: all tasks run as "
+    "the user of the executor.",
+)
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
 @click.option(

@@ -84,10 +84,6 @@ def master(config: str | None, *, restore_from_metadata: bool, **overrides: obje
     prepare_grpc()
     with importing():
         import_without("pysyncobj", "cryptography")  # it takes 4 MiB, for an encryption that is not used here
-        from tiflow.exec.sandboxes.confinement import hide_from_tasks
         from tiflow.master.main import run
 
-    def hide(paths: list[str]) -> None:
-        hide_from_tasks([*paths, config or ""])
-
-    return run(settings, hide_from_tasks=hide, restore=restore_from_metadata)
+    return run(settings, restore=restore_from_metadata)

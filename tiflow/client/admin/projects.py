@@ -31,6 +31,7 @@ class Projects:
         weight: int | None = None,
         data_max: int | str | None = None,
         memory_max: int | str | None = None,
+        own_user: bool = False,
     ) -> ProjectInfo:
         """Create or change a project. Settings that you leave as None are not changed.
 
@@ -45,6 +46,8 @@ class Projects:
             memory_max: How much of the masters' memory the project's jobs, results, steps, schedules and secrets may
                 use, in the same format as `data_max`. New jobs are rejected when usage nears this quota, and running
                 jobs wait when it is reached. 0 means the default.
+            own_user: Give a project from before release 0.4 its own Unix user, as new projects have. Its tasks lose
+                their access to the files of the shared user. This cannot be undone.
 
         Raises:
             InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.
@@ -53,6 +56,7 @@ class Projects:
             check_type(key, value, int | None)
             if value is not None and key != "weight":  # the masters know the quotas by other names
                 Between(0, QUOTA_MAX).check(key, value)
+        check_type("own_user", own_user, bool)
         request = SetProject(
             name=name,
             slots_max=slots,
@@ -61,6 +65,7 @@ class Projects:
             weight=weight,
             data_bytes_max=_bytes("data_max", data_max),
             memory_bytes_max=_bytes("memory_max", memory_max),
+            own_user=own_user,
         )
         return self._masters.call(request)
 

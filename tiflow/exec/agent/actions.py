@@ -7,6 +7,7 @@ from typing import TypeAlias, TypeGuard
 from msgspec import Raw, Struct
 
 from tiflow.exec.agent.output_masking import Mask
+from tiflow.exec.linux.credentials import TaskUser
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.model import KeptResult, Result, TaskSpec
 
@@ -42,6 +43,9 @@ class DecodedTemplate(Struct, eq=False):
     project: str
     is_ready: bool  #: whether its tasks need no preparation
     deployed_code: DeployedCode | None = None  #: None unless its tasks run in the environment of a deployed version
+    user: TaskUser | None = None  #: see `Assignment` for this field and the next two
+    variables: dict[str, str] = {}
+    refusal: str = ""
     #: An earlier assignment after its preparation, without its arguments and secrets. Later assignments reuse that
     #: preparation; see `tiflow.exec.prepare.pipeline`.
     prepared: "Assignment | None" = None
@@ -69,8 +73,8 @@ class Assignment(Struct, frozen=True):
     blob_dir: str = ""  #: directory in which tasks can read the blobs of `spec.attachments`, by their SHA-256
     packs: tuple[Pack, ...] = ()  #: the files of the tasks; see `task_files`
     reserve_bytes: int = 0  #: disk space that the copies of these files must leave free
-    variables: dict[str, str] = {}  #: environment variables that the preparation has added
-    gid: int = 0  #: supplementary group that the tasks need; see `project_groups`
+    variables: dict[str, str] = {}  #: environment variables of the user, and from the preparation
+    user: TaskUser | None = None  #: the Unix user of the tasks; None: the executor's user
     failures: int = 0  #: earlier attempts that have failed
     job_key: str = ""  #: see `tiflow.spec.idempotency_keys`
     losses: int = 0  #: earlier attempts that were lost, or that failed without a known cause
@@ -105,7 +109,7 @@ class Assignment(Struct, frozen=True):
             and self.variables == other.variables
             and self.packs == other.packs
             and self.container == other.container
-            and self.gid == other.gid
+            and self.user == other.user
         )
 
     def base_env(self, of_executor: dict[str, str]) -> dict[str, str]:

@@ -20,6 +20,7 @@
     work/<group>/w<number>/, tmp/                        a shared copy of an app's version; the app's temporary files
     work/<group>/<member>.token, <member>.result.…       what other sandboxes have in their own directories
     work/<group>.<member>.batch, .container/             the same, where no other member can change it
+    homes/<user>.<uid>/                                  the home directory of a project; see `linux.task_user`
     apps.json                                            see `ready_apps`
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/masters                                       the addresses of the masters; see `base.task_variables`
@@ -56,6 +57,10 @@ def sandboxes_dir(data_dir: str) -> str:
 
 def public_dir(data_dir: str) -> str:
     return f"{data_dir}/public"
+
+
+def homes_dir(data_dir: str) -> str:
+    return f"{data_dir}/homes"
 
 
 def ca_path(data_dir: str) -> str:

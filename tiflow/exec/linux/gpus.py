@@ -209,6 +209,12 @@ def prepare_device_files(gpus: Gpus) -> None:
             )
 
 
+def device_groups(vendor: str) -> set[int]:
+    """Return the groups, other than root's, that own the device files of a vendor's GPUs."""
+    paths = [path for pattern in DEVICE_FILES[vendor] for path in glob.glob(pattern)]
+    return {os.lstat(path).st_gid for path in paths} - {0}
+
+
 def _can_open(path: str) -> bool:
     try:
         with task_user.file_access():

@@ -17,13 +17,12 @@ import gc
 import marshal
 import os
 import resource
-import stat
 import struct
 import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Iterator
     from typing import Any
 
 #: the name of a function, the descriptor that is its first argument (None if it takes none), and the other arguments
@@ -74,7 +73,7 @@ def _c_function(symbol: str, name: str = "") -> Any:
 
 
 _libc = ctypes.CDLL(None, use_errno=True)
-capset, prctl, setns = _c_function("capset"), _c_function("prctl"), _c_function("setns")
+capset, prctl = _c_function("capset"), _c_function("prctl")
 _clone, _landlock, _seccomp = (_c_function("syscall", name) for name in ("clone", "Landlock", "seccomp"))
 
 
@@ -100,26 +99,6 @@ def die_with_parent(parent: int) -> None:
 def close_stdin() -> None:
     """Replace stdin with /dev/null."""
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-
-
-def join_covered(namespace: int, listing: str, cover_mode: int, ignored: Collection[str]) -> None:
-    """Enter a mount namespace. Raise OSError unless it hides the parent of the directory `listing`, and the targets
-    of all links in `listing` apart from the `ignored` ones. See `tiflow.exec.supervisor.isolation.private_paths`."""
-    links = os.open(listing, os.O_RDONLY | os.O_DIRECTORY)
-    setns(namespace, 0)
-    if _is_visible(os.path.dirname(listing), None, cover_mode):
-        raise OSError("the namespace is not marked")
-    for name in os.listdir(links):  # a link is resolved in the new namespace
-        if _is_visible(name, links, cover_mode) and os.readlink(name, dir_fd=links) not in ignored:
-            raise OSError("a private path is visible")
-
-
-def _is_visible(path: str, directory: int | None, cover_mode: int) -> bool:
-    try:
-        mode = os.stat(path, dir_fd=directory).st_mode
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
-        return False
-    return mode != cover_mode and (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
 
 
 def enter_directory(preferred: str, other: str) -> None:
@@ -160,8 +139,8 @@ def program_paths(program: str, env: dict[str, str]) -> Iterator[str]:
 
 _ALLOWED: tuple[Callable[..., object], ...] = (
     *(os.dup2, os.fchown, os.nice, os.setgroups, os.setresgid, os.setresuid, os.setsid, os.umask, os.write),
-    *(resource.setrlimit, capset, prctl, setns, add_domain, add_filter, die_with_parent),
-    *(close_stdin, join_covered, enter_directory, execute, execute_with_secrets),
+    *(resource.setrlimit, capset, prctl, add_domain, add_filter, die_with_parent),
+    *(close_stdin, enter_directory, execute, execute_with_secrets),
 )
 _FUNCTIONS = {function.__name__: function for function in _ALLOWED}
 

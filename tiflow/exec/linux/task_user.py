@@ -1,4 +1,8 @@
-"""Runs tasks as a different user (`sandbox.user`), or with their own uids and the groups of that user.
+"""The Unix users that run tasks. Each project has its own user, so that Unix permissions separate the projects.
+
+A project runs as its account in `sandbox.users`, or else with the uid that the masters have given it. Such a uid has
+no account. The project `default` and the projects of older releases have no uid, and run as the *default user*, which
+is the account `sandbox.user`. Without that setting, all tasks run as the executor's user.
 
 Each child of the supervisor switches to its uid before it runs any task code, and owns only its sandbox. When the
 agent follows paths that a running task controls, it uses the permissions of that task (`file_access`). Otherwise a
@@ -9,136 +13,192 @@ Standard library only: the supervisor imports this.
 
 import contextlib
 import errno
+import functools
 import grp
 import math
 import os
 import pwd
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
-from tiflow.exec.linux import procs, recipes, syscalls
+from tiflow.exec.linux import recipes, syscalls
+from tiflow.exec.linux.credentials import TaskUser
 from tiflow.exec.linux.recipes import Recipe, instruction
 
 _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
 _PR_SET_DUMPABLE = 4
 #: see `layout`
 _OF_EXECUTOR = ("results", "files", "logs", "index", "journal", "lock", "executor.json", "histories.json")
+_SERVICES = ("tiflow-master", "tiflow-executor")  #: the accounts of the systemd units
 
 
 class UnusableUser(Exception):
     """Tasks cannot run as this user. The message gives the reason and the remedy."""
 
 
-class TaskUser(NamedTuple):
-    name: str
-    uid: int
-    gid: int
-    home: str
-
-    @classmethod
-    def named(cls, name: str) -> "TaskUser":
-        """Look up a user by name. Raises Unusable."""
-        try:
-            entry = pwd.getpwnam(name)
-        except (KeyError, ValueError):
-            raise UnusableUser("there is no such user; create it with useradd") from None
-        return cls(name, entry.pw_uid, entry.pw_gid, entry.pw_dir)
-
-    @property
-    def variables(self) -> dict[str, str]:
-        return {"HOME": self.home, "USER": self.name, "LOGNAME": self.name}
-
-    def switch(self, uid: int, further_gid: int, parent: int) -> Recipe:
-        """Return the recipe that gives a child of `parent` this uid and the group of this user, permanently and
-        without capabilities. Its stdout and stderr must be its own pipes already."""
-        recipe = [instruction(os.fchown, fd, uid, self.gid) for fd in (1, 2)]  # programs open /dev/stdout
-        if uid != self.uid:  # later tasks have other uids, and must be able to modify this task's files
-            recipe.append(instruction(os.umask, 0o002))
-        if further_gid:
-            recipe.append(instruction(os.setgroups, [*os.getgroups(), further_gid]))
-        return [
-            *recipe,
-            instruction(os.setresgid, self.gid, self.gid, self.gid),
-            instruction(os.setresuid, uid, uid, uid),
-            syscalls.only_capabilities(0),  # the kernel drops them only if the previous user was root
-            syscalls.NO_NEW_PRIVILEGES,
-            # a change of the user resets both of these; the first gives access to /proc/self
-            instruction(recipes.prctl, _PR_SET_DUMPABLE, 1, 0, 0, 0),
-            instruction(recipes.die_with_parent, parent),
-        ]
+class _Users(NamedTuple):
+    default: TaskUser
+    by_project: dict[str, TaskUser]  #: the accounts of `sandbox.users`
+    by_uid: dict[int, TaskUser]  #: all accounts
+    homes: str  #: the parent of the home directories that the executor provides
+    device_groups: tuple[int, ...]  #: the groups through which the default user reaches the GPUs
 
 
-_user: TaskUser | None = None  #: set in the agent only; global, like the credentials of a process
+_users: _Users | None = None  #: set in the agent only; global, like the credentials of a process
 
 
-def set_up(name: str, uids: range, data_dir: str, private: dict[str, str]) -> TaskUser:
-    """Prepare the agent and its data directory for tasks of this user. Raises Unusable, OSError.
+def set_up(default: str, by_project: Mapping[str, str], homes: str, device_groups: Collection[int] = ()) -> TaskUser:
+    """Prepare the agent and its data directory for the accounts with these names, and return the default user.
 
-    `uids` is the range for tasks that run with their own uids. `private` maps the names of settings to the files that
-    tasks must not be able to read."""
-    global _user
-    user = TaskUser.named(name)
-    if user.uid in (0, os.geteuid()):
-        raise UnusableUser("must be neither root nor the user of the executor; create a user for tasks")
-    missing = missing_capabilities()
+    `homes` is directly in the data directory, and `device_groups` own the files of the GPUs.
+
+    Raises:
+        UnusableUser: The message begins with the setting and its value.
+        OSError: The data directory cannot be changed.
+    """
+    global _users
+    user = _account("sandbox.user", default, homes)
+    accounts, by_uid = {}, {user.uid: user}
+    for project, name in by_project.items():
+        account = _account(f"sandbox.users.{project}", name, homes)
+        for other in by_uid.values():
+            if account.uid == other.uid or account.gid == other.gid:
+                raise UnusableUser(
+                    f"sandbox.users.{project} = {name}: has the uid or the primary group of {other.name}, which runs "
+                    "other projects; give each project its own account and group"
+                )
+        accounts[project] = by_uid[account.uid] = account
+    effective = syscalls.capabilities()
+    missing = ", ".join(capability for capability, bit in _CAPABILITIES.items() if not effective >> bit & 1)
     if missing:
-        raise UnusableUser(f"the executor lacks {', '.join(missing)}; grant them, or start it as root")
-    if uids:
-        _check_uids(uids, user)
-    os.initgroups(name, user.gid)  # children and `file_access` keep the supplementary groups of this process
-    _user = user
-    _divide(data_dir)
-    with file_access():
-        if not os.path.isdir(f"{os.path.abspath(data_dir)}/."):
-            raise UnusableUser(f"this user cannot enter a parent of data-dir = {data_dir}; use another directory")
-    for key, path in private.items():
-        if path and can_read(path):
-            raise UnusableUser(f"this user can read {key} = {path}; give it to the executor's user, with mode 0600")
+        raise UnusableUser(f"sandbox.user = {default}: the executor lacks {missing}; grant them, or start it as root")
+    os.setgroups(user.groups)  # the agent uses the shared store as the default user
+    shared_groups = tuple(gid for gid in user.groups if gid in device_groups and gid != user.gid)
+    _users = _Users(user, accounts, by_uid, homes, shared_groups)
+    _divide(os.path.dirname(homes))
+    _provide_home(user, homes)
     return user
 
 
-def is_set_up() -> bool:
-    return _user is not None
-
-
-def missing_capabilities() -> list[str]:
-    effective = syscalls.capabilities()
-    return [capability for capability, bit in _CAPABILITIES.items() if not effective >> bit & 1]
-
-
-def _check_uids(uids: range, user: TaskUser) -> None:
-    if os.getegid() in os.getgrouplist(user.name, user.gid):
+def _account(key: str, name: str, homes: str) -> TaskUser:
+    """Look up the account that the setting `key` names. Raises UnusableUser."""
+    try:
+        entry = pwd.getpwnam(name)
+    except (KeyError, ValueError):
+        raise UnusableUser(f"{key} = {name}: there is no such user; create it with useradd") from None
+    if entry.pw_uid in (0, os.geteuid()) or pwd.getpwuid(entry.pw_uid).pw_name in _SERVICES:
         raise UnusableUser(
-            "is in the group of the executor, so tasks could read each other's files; remove it from there"
+            f"{key} = {name}: must be neither root nor the user of an executor or a master; create a user for tasks"
         )
-    taken = [one.pw_name for one in pwd.getpwall() if one.pw_uid in uids]
-    if os.geteuid() in uids:
-        taken.append("this executor")
-    if taken:
-        raise UnusableUser(f"task-uids includes the uid of {taken[0]}; choose an unused range")
-    groups = [one.gr_name for one in grp.getgrall() if one.gr_gid in uids]
-    if groups:  # see `project_groups`
-        raise UnusableUser(f"task-uids includes the gid of the group {groups[0]}; choose an unused range")
-    for kind in ("uid", "gid"):
-        mapped = [[*map(int, line.split())] for line in procs.read(f"/proc/self/{kind}_map").splitlines()]
-        if not any(first <= uids.start and uids.stop <= first + count for first, _, count in mapped):
-            raise UnusableUser(
-                f"task-uids includes {kind}s that this container lacks; choose a range in /proc/self/{kind}_map"
-            )
+    groups = tuple(os.getgrouplist(name, entry.pw_gid))
+    if os.getegid() in groups:
+        raise UnusableUser(
+            f"{key} = {name}: is in the group of the executor, which can read the files of all projects; remove it "
+            "from that group"
+        )
+    home = entry.pw_dir
+    try:
+        is_usable = not os.stat(home).st_mode & stat.S_IWOTH  # in /tmp, other projects could plant code
+    except OSError as error:
+        is_usable = isinstance(error, PermissionError)
+    if not is_usable:
+        home = f"{homes}/{name}.{entry.pw_uid}"
+    return TaskUser(name, entry.pw_uid, entry.pw_gid, groups, home)
+
+
+def is_set_up() -> bool:
+    return _users is not None
+
+
+def default_user() -> TaskUser | None:
+    """Return the account `sandbox.user`, or None if tasks run as the executor's user."""
+    return None if _users is None else _users.default
+
+
+def of_project(project: str, uid: int) -> TaskUser | None:
+    """Return the user of a project, or None for the executor's own user. Raises UnusableUser.
+
+    `uid` comes from the masters, and is 0 if the project has none."""
+    if _users is None:
+        return None
+    user = _users.by_project.get(project, _users.default)
+    if uid and project not in _users.by_project:
+        _check_is_free(project, uid)
+        name = f"project-{project}"
+        user = TaskUser(name, uid, uid, _users.device_groups, f"{_users.homes}/{name}.{uid}", has_account=False)
+    _provide_home(user, _users.homes)
+    return user
+
+
+@functools.cache  # a directory service may be slow
+def _check_is_free(project: str, uid: int) -> None:
+    """Raise UnusableUser unless a project can use this number as its uid and its gid."""
+    problem = ""
+    if uid in (os.geteuid(), os.getegid()):
+        problem = "belongs to the executor"
+    with contextlib.suppress(KeyError):
+        problem = f"belongs to the group {grp.getgrgid(uid).gr_name}"
+    with contextlib.suppress(KeyError):
+        problem = f"belongs to the account {pwd.getpwuid(uid).pw_name}"
+    if problem:
+        raise UnusableUser(
+            f"project {project} has the uid {uid}, which {problem} on this machine; name an account for the project "
+            "in the executor's setting sandbox.users"
+        )
+
+
+def _provide_home(user: TaskUser, homes: str) -> None:
+    """Create the home directory of a user, if it is in `homes`. On a full disk, tasks run without it."""
+    with contextlib.suppress(OSError):
+        if os.path.dirname(user.home) != homes or _owner(user.home) == user.uid:
+            return
+        # A cluster that was restored or replaced may have forgotten the project that had this uid.
+        for former in Path(homes).glob(f"*.{user.uid}"):
+            os.chown(former, os.geteuid(), os.getegid())
+            os.chmod(former, 0o700)
+        os.makedirs(user.home, 0o700, exist_ok=True)
+        os.chmod(homes, 0o711)
+        os.chown(user.home, user.uid, user.gid)
+
+
+def _owner(path: str) -> int | None:
+    return os.stat(path).st_uid if os.path.exists(path) else None
+
+
+def switch(user: TaskUser, parent: int) -> Recipe:
+    """Return the recipe that turns a child of `parent` into a user, permanently and without capabilities.
+    Its stdout and stderr must be its own pipes already."""
+    recipe = [instruction(os.fchown, fd, user.uid, user.gid) for fd in (1, 2)]  # programs open /dev/stdout
+    if not user.has_account:  # its files stay private even in /tmp, unless a setgid directory shares them
+        recipe.append(instruction(os.umask, 0o007))
+    return [
+        *recipe,
+        instruction(os.setgroups, user.groups),
+        instruction(os.setresgid, user.gid, user.gid, user.gid),
+        instruction(os.setresuid, user.uid, user.uid, user.uid),
+        syscalls.only_capabilities(0),  # the kernel drops them only if the previous user was root
+        syscalls.NO_NEW_PRIVILEGES,
+        # a change of the user resets both of these; the first gives access to /proc/self
+        instruction(recipes.prctl, _PR_SET_DUMPABLE, 1, 0, 0, 0),
+        instruction(recipes.die_with_parent, parent),
+    ]
 
 
 @contextlib.contextmanager
 def file_access(uid: int | None = None) -> Iterator[None]:
-    """Access files with the permissions of tasks that have this uid, or of the task user if `uid` is None.
+    """Access files with this uid and its primary group, or as the default user if `uid` is None.
 
-    This affects the calling thread, so the block must not await."""
-    if _user is None:
+    This affects the calling thread, so the block must not await. The thread keeps the supplementary groups of the
+    default user, so the block must not read through a link of another project."""
+    if _users is None:
         yield
         return
     if uid is None:
-        uid = _user.uid
-    own_gid = syscalls.libc.setfsgid(_user.gid)
+        uid = _users.default.uid
+    account = _users.by_uid.get(uid)
+    own_gid = syscalls.libc.setfsgid(uid if account is None else account.gid)
     own_uid = syscalls.libc.setfsuid(uid)
     try:
         yield
@@ -147,27 +207,33 @@ def file_access(uid: int | None = None) -> Iterator[None]:
         syscalls.libc.setfsgid(own_gid)
 
 
+def passes_as_accounts(test: Callable[[str], bool], path: str) -> dict[str, bool]:
+    """Run a test of a path with the permissions of each account that runs tasks. Return the results by name.
+
+    This changes the groups of the whole process for a moment, so call it only at startup."""
+    if _users is None:
+        return {"": test(path)}
+    results = {}
+    for account in _users.by_uid.values():
+        os.setgroups(account.groups)
+        with file_access(account.uid):
+            results[account.name] = test(path)
+    os.setgroups(_users.default.groups)
+    return results
+
+
 def make_shared_dir(path: str, uid: int) -> None:
     """Make a directory for the tasks with this uid, which the agent can use, too. Raises OSError."""
     os.mkdir(path, 0o700)
-    if _user is not None:
+    if _users is not None:
         os.chmod(path, 0o770)
         os.chown(path, uid, os.getegid())
 
 
 def give(fd: int, uid: int) -> None:
     """Make tasks the owner of an open file. Raises OSError."""
-    if _user is not None:
-        os.fchown(fd, uid, _user.gid)
-
-
-@file_access()
-def can_read(path: str) -> bool:
-    try:
-        os.close(os.open(path, os.O_RDONLY))
-    except OSError:
-        return False
-    return True
+    if _users is not None:
+        os.fchown(fd, uid, -1)
 
 
 def take(top: str, entries_max: float = math.inf) -> None:
@@ -198,7 +264,7 @@ def _divide(data_dir: str) -> None:
     """Make each part of the data directory private. Tasks can only pass through it, to their sandboxes."""
     os.makedirs(data_dir, 0o700, exist_ok=True)
     if os.path.realpath(data_dir) in ("/", "/tmp", "/var/tmp"):
-        raise UnusableUser(f"data-dir = {data_dir} is shared with other programs; use a directory below it")
+        raise UnusableUser(f"data-dir = {data_dir}: is shared with other programs; use a directory below it")
     os.chown(data_dir, os.geteuid(), os.getegid())
     os.chmod(data_dir, 0o711)
     for path in (f"{data_dir}/{name}" for name in _OF_EXECUTOR):

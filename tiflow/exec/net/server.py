@@ -18,6 +18,7 @@ from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, redact
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, output_files
+from tiflow.exec.linux import task_user
 from tiflow.exec.run.driver import RunningTasks
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.worker_process import WorkerProcess
@@ -82,20 +83,17 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         """Read items in a helper process, which is killed at the deadline of the call."""
         try:
             async with self._item_readers:
-                items = await self._read_items(request.glob, request.file)
-        except OSError as error:
+                items = await self._read_items(request)
+        except (OSError, task_user.UnusableUser) as error:
             raise Unavailable(f"the items cannot be read: {error}") from None
         return pb.ReadItemsReply(items=items_encode(items))
 
-    async def _read_items(self, pattern: str, file: str) -> list[str]:
-        """Read the items of a scheduled job. Raises InvalidArgument, OSError."""
-        path = pattern or file
-        sandbox = self._sandboxes.take("items")
+    async def _read_items(self, request: pb.ReadItemsRequest) -> list[str]:
+        """Read the items of a scheduled job as its project's user. Raises InvalidArgument, UnusableUser, OSError."""
+        sandbox = self._sandboxes.take("items", task_user.of_project(request.project, request.project_uid))
         may_run = True
         try:
-            if sandbox.has_own_tmp and path.startswith("/tmp/"):  # otherwise the run would be empty
-                raise InvalidArgument(f"{path}: in this sandbox, each task has its own /tmp; use another directory")
-            items = await self._supervisor.run_helper(sandbox, protocol.ReadItems(pattern, file))
+            items = await self._supervisor.run_helper(sandbox, protocol.ReadItems(request.glob, request.file))
             may_run = False
             return items
         finally:

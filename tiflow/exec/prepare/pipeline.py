@@ -15,11 +15,11 @@ from tiflow.errors import NoSpace, TiflowError
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Perform
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
+from tiflow.exec.prepare import project_groups
 from tiflow.exec.prepare.blobs import ExecutorBlobs
 from tiflow.exec.prepare.envs.cache import Environments
 from tiflow.exec.prepare.gangs import Gangs
 from tiflow.exec.prepare.images.cache import Images
-from tiflow.exec.prepare.project_groups import ProjectGroups
 from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks, current_activities
 from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.rpc.api.executors import RefuseLease
@@ -55,7 +55,7 @@ class Preparer:
         self._task_files = TaskFiles(context, in_use)
         self._environments = Environments(context, in_use)
         self._images = Images(context, in_use)
-        self._project_groups = ProjectGroups(context.data_dir, context.sandboxes.uids)
+        project_groups.close_all(context.data_dir)
         self._gangs = Gangs(context, secure)
         self._running: dict[int, asyncio.Task[None]] = {}  #: by fence
         #: job uid and current activities; see `doing`
@@ -85,11 +85,12 @@ class Preparer:
         """Whether the steps would have nothing to do. If in doubt, they run again and report what is wrong."""
         spec = prepared.spec
         try:
+            if prepared.user is not None:  # an operator may have removed a directory, which was then created again
+                project_groups.grant(prepared)
             return (
                 (not spec.attachments or self.blobs.is_intact(prepared))
                 and (spec.files is None or self._task_files.has_room(prepared))
                 and (spec.packages is None or self._environments.is_intact(prepared))
-                and (not prepared.gid or self._project_groups.is_intact(prepared))
             )
         except OSError:
             return False
@@ -155,7 +156,7 @@ class Preparer:
                 assignment = await self.blobs.prepare(assignment)
                 assignment = await self._task_files.prepare(assignment)
                 assignment = await self._environments.prepare(assignment)
-                assignment = await self._project_groups.prepare(assignment)
+                project_groups.grant(assignment)
                 assignment = await self._images.prepare(assignment)
                 assignment = self._with_expanded_env(assignment)
                 assignment = await self._gangs.prepare(assignment)
@@ -184,7 +185,6 @@ def _prepared_like(assignment: Assignment, prepared: Assignment) -> Assignment:
         packs=prepared.packs,
         reserve_bytes=prepared.reserve_bytes,
         variables=prepared.variables,
-        gid=prepared.gid,
     )
 
 

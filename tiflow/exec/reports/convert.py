@@ -8,6 +8,7 @@ from msgspec import Raw, msgpack
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, DeployedCode
 from tiflow.exec.agent.report_queue import PendingReport, ReportBatch
+from tiflow.exec.linux import task_user
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, TaskSpec
@@ -30,7 +31,16 @@ def template(message: pb.Assignment) -> DecodedTemplate:
     code = None
     if message.HasField("deployed_code"):
         code = DeployedCode(message.deployed_code.app, message.deployed_code.version, message.deployed_code.target)
-    return DecodedTemplate(spec, message.project, not _needs_preparation(spec), code)
+    decoded = DecodedTemplate(spec, message.project, not _needs_preparation(spec), code)
+    try:
+        decoded.user = task_user.of_project(message.project, message.project_uid)
+    except task_user.UnusableUser as error:
+        decoded.refusal = str(error)
+    if decoded.user and decoded.user != task_user.default_user():  # the settings have the default user's variables
+        decoded.variables = decoded.user.variables
+        if spec.image:  # a container has its own home directory
+            del decoded.variables["HOME"]
+    return decoded
 
 
 def assignment(
@@ -47,7 +57,7 @@ def assignment(
         raise InvalidArgument(f"items: {error}") from None
     if items and len(items) != message.stop - message.start:
         raise InvalidArgument(f"items: {len(items)} for {message.stop - message.start} tasks")
-    secrets, refusal = {}, ""
+    secrets, refusal = {}, known.refusal
     if spec.secrets:
         try:
             secrets = dict(message.secrets) | read_files(spec.secrets, known.project, secret_files)
@@ -76,6 +86,8 @@ def assignment(
         tentative=message.tentative,
         secrets=secrets,
         project=known.project,
+        user=known.user,
+        variables=known.variables,
         is_ready=known.is_ready and not refusal,
         refusal=refusal,
         template=known,

@@ -109,7 +109,7 @@ class CommandProcess:
         self.token = token
         self.run = run
         self.started = now()
-        self.sandbox = context.sandboxes.take(token, run.assignment.gid)
+        self.sandbox = context.sandboxes.take(token, run.assignment.user)
         self.sandbox.write_token(run)
         self.work_dir = self.sandbox.work_dir
         self._sandboxes = context.sandboxes
@@ -409,12 +409,11 @@ class CommandDriver(Driver[CommandProcess]):
 
 def _explain(command: CommandProcess, outcome: CommandOutcome) -> None:
     """Add the last line of stderr to the outcome of a failed command, and how its sandbox may have caused it."""
-    directory = command.run.assignment.spec.directory
     last_line = command.last_line if outcome.exit_code not in (0, EXECUTOR_FAULT) else ""
     if last_line:
-        outcome.last_line = command.sandbox.explain(last_line, directory)
+        outcome.last_line = command.sandbox.explain(last_line)
     elif outcome.error:
-        outcome.error = cut(command.sandbox.explain(outcome.error, directory))
+        outcome.error = cut(command.sandbox.explain(outcome.error))
 
 
 class InvalidCommand(Exception):

@@ -62,7 +62,7 @@ class ServerProcess:
         self.assignment = replace(run.assignment, items=())
         self.key: object = _key(run.assignment)  #: None once it must fork no further workers
         sandboxes = context.sandboxes
-        self.sandbox = shared_sandbox(sandboxes, run.assignment) or sandboxes.take_for_server(run.assignment.project)
+        self.sandbox = shared_sandbox(sandboxes, run.assignment) or sandboxes.take_for_server(run.assignment)
         #: With the time since which each could have started; oldest first. Some may wait for the imports.
         self.workers: dict[WorkerProcess, float] = {}
         self.started_s = now()
@@ -187,21 +187,15 @@ class ForkServers:
 
     def _obstacle(self, assignment: Assignment) -> str:
         """Return why a fork could not have the sandbox that an ordinary worker has, or ""."""
-        spec, sandboxes = assignment.spec, self._context.sandboxes
+        spec = assignment.spec
         if spec.image:
             return "the tasks run in an image"
         if spec.resources.get("gpu"):
             return "the tasks use GPUs"
-        if not sandboxes.has_groups:
-            return "sandbox.task-uids or the level strict isolates each worker"
-        if sandboxes.policy.pids:
-            return "before Linux 6.12, the level basic gives each worker its own pid namespace"
         if sharing_app(spec):
             return ""
         if spec.files is not None:
             return "each worker needs its own copy of the files; if release 0.2 has deployed the app, deploy it again"
-        if sandboxes.policy.has_own_tmp:
-            return "each worker has its own /tmp"
         return ""
 
     def server_for(self, run: Run) -> ServerProcess | None:
@@ -389,10 +383,10 @@ def app_of(assignment: Assignment) -> str:
 def shared_sandbox(sandboxes: SandboxPool, assignment: Assignment) -> Sandbox | None:
     """Return a sandbox in the shared directories of an app, or None if the tasks need private directories."""
     app = sharing_app(assignment.spec)
-    if not (app and sandboxes.has_groups):
+    if not app:
         return None
     content = work_of(assignment).program.id, assignment.packs
-    return sandboxes.take_for_app(assignment.project, app, content, has_image=assignment.container is not None)
+    return sandboxes.take_for_app(assignment, app, content)
 
 
 def _wants_forks(assignment: Assignment) -> bool:
@@ -427,5 +421,5 @@ def import_settings(assignment: Assignment) -> object:
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (assignment.container, env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits, sharing_app(spec)),
+        (assignment.user, spec.threads, spec.ulimits, sharing_app(spec)),
     )

@@ -6,7 +6,7 @@ from fnmatch import fnmatchcase
 from tiflow.config.executor import PASS_ENV, ExecutorConfig
 from tiflow.exec.dev.protocol import DevSettings
 from tiflow.exec.dev.variables import developer_variables
-from tiflow.exec.linux.task_user import TaskUser
+from tiflow.exec.linux.credentials import TaskUser
 
 
 def inherited_by_tasks(config: ExecutorConfig, user: TaskUser | None, dev: DevSettings | None) -> dict[str, str]:

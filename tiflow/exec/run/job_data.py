@@ -20,6 +20,7 @@ from tiflow.exec.sandboxes.pool import REMOVER
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.store.local import Store
 
+OPEN_STORE_S_MAX = 0.2  #: how long a new session waits for the shared store, while its lease is running
 ASKED_AT_ONCE = 5_000  #: jobs in one `Kept` message from the index, and as many from the list of the shared store
 
 log = structlog.get_logger()
@@ -35,6 +36,7 @@ class JobData:
         self._lineages = LineageStore(context.data_dir)
         self._stored_logs = context.task_logs.stored
         self._index = context.index
+        self._opening: asyncio.Future[None] | None = None  #: see `_open_store`
         self._asked_until = 0  #: the uid after which the next `Kept` message continues
         self._listed: list[int] = []  #: jobs with logs in the shared store about which the leader was not asked yet
         self._asked: set[int] = set()  #: such jobs in the last `Kept` message
@@ -53,6 +55,17 @@ class JobData:
                 context.tasks.spawn(context.ended_attempts.forget_from(welcome.cluster_id, replaced.start))
         if context.settings.results_url:
             layout.set_store_dir(context.data_dir, welcome.store_dir)
+        is_opening = self._opening is not None and not self._opening.done()  # a file server may hang
+        if context.settings.results_url.startswith("file:") and task_user.is_set_up() and not is_opening:
+            self._opening = asyncio.get_running_loop().run_in_executor(None, self._open_store, welcome.store_dir)
+            await asyncio.wait([self._opening], timeout=OPEN_STORE_S_MAX)
+
+    def _open_store(self, directory: str) -> None:
+        try:
+            with task_user.file_access():
+                shared_store.open_to_all_users(f"{self._context.settings.results_url.rstrip('/')}/{directory}")
+        except OSError as error:
+            log.warning("store_not_opened_to_projects", error=str(error), remedy="give the store to sandbox.user")
 
     async def next_job_uids(self) -> list[int]:
         """Return the next jobs about which to ask the leader: jobs with data here, and jobs from `list_store`.

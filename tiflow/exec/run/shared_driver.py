@@ -315,7 +315,7 @@ class _Channel:
             ended.call,
             end.result,
             end.run_us,
-            error=end.error and cut(sandbox.explain(end.error, spec.directory)),
+            error=end.error and cut(sandbox.explain(end.error)),
             final=end.final,
             retry_after_ms=end.retry_after_ms,
             exception=end.exception,

@@ -198,8 +198,7 @@ class VersionTrials:
     def _start(self, assignment: Assignment) -> _TrialProcess:
         context, workers = self._context, self._workers
         token = f"t{next(self._numbers)}"
-        sandbox = context.sandboxes.take(token)
-        sandbox.gid = assignment.gid
+        sandbox = context.sandboxes.take(token, assignment.user)
         process = self._processes[token] = _TrialProcess(
             context, token, lambda _: None, workers.step_calls, workers.start_ups, self._perform, sandbox
         )

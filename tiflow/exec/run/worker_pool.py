@@ -31,7 +31,7 @@ from tiflow.exec.agent.actions import Assignment, Perform, Run
 from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.agent.gpu_choice import Share, Warm
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.linux import capacity
+from tiflow.exec.linux import capacity, task_user
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.fork_servers import (
     ForkServers,
@@ -52,6 +52,7 @@ from tiflow.spec.model import Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
 SUPERSEDED_S = 5.0  #: `keep_warm` of the old versions of apps, which only their unfinished workflows still use
+CLEAN_PER_SLOT = 3  #: clean processes per slot, so that the users of several projects can alternate
 IDLE_PER_SLOT = 2  #: idle processes per slot, so that several programs can alternate in a slot
 IDLE_EXTRA = 16  #: further idle processes, because a workflow that waits briefly has a process but no slot
 PARKED_MAX = 8  #: they count as idle processes; further workflows are replayed, and displace none of them
@@ -91,6 +92,7 @@ class WorkerPool:
         self._on_ends = on_ends
         self._perform = perform
         self._clean: list[WorkerProcess] = []  #: oldest first
+        self._clean_user = task_user.default_user()  #: the user who has last needed a clean process
         self._idle = IdleWorkers()
         self._ending: dict[str, WorkerProcess] = {}  #: processes that exit or are being killed, by token
         self._kill_timers: dict[str, _KillTimer] = {}  #: for the processes not yet killed, oldest first
@@ -174,7 +176,7 @@ class WorkerPool:
     def can_run(self, process: WorkerProcess, assignment: Assignment) -> bool:
         """Whether a process that is running calls can also accept the calls of another assignment."""
         is_current = not (process.is_retired or process.stopping)
-        return is_current and process.key == _key(assignment) and assignment.gid in (0, process.sandbox.gid)
+        return is_current and process.key == _key(assignment)
 
     def _idle_for(self, assignment: Assignment, key: object) -> Iterator[WorkerProcess]:
         """Yield the idle processes that can run the tasks of an assignment, the most recently used one first."""
@@ -187,7 +189,7 @@ class WorkerPool:
             if assignment.losses and process.memory.has_left_threads:
                 continue  # the task must run alone, so that another crash has a known culprit
             is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
-            if is_available and process.key == key and assignment.gid in (0, process.sandbox.gid):
+            if is_available and process.key == key:
                 yield process
 
     def warm_for(self, assignment: Assignment) -> Warm:
@@ -240,20 +242,27 @@ class WorkerPool:
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
         while self._clean and not self._clean[0].sandbox.exists:  # it was forked while the disk was full
             self._end(self._clean.pop(0))
-        # clean processes have given up the rights to join a group and to enter a container
-        if assignment.gid or assignment.container is not None or not self._clean:
+        self._clean_user = assignment.user
+        own = self._clean_of_user()
+        if assignment.container is not None or not own:  # clean processes can no longer enter a container
             return self._fork(assignment)
-        return self._clean.pop(0)
+        self._clean.remove(own[0])
+        return own[0]
+
+    def _clean_of_user(self) -> list[WorkerProcess]:
+        return [process for process in self._clean if process.sandbox.user == self._clean_user]
 
     def refill(self) -> None:
-        """Schedule forks, so that there is a clean process for each slot."""
-        if self._refilling is None and len(self._clean) < self._slots:
+        """Schedule forks, so that the user who has last needed a clean process has one for each slot."""
+        if self._refilling is None:
             self._refilling = asyncio.get_running_loop().call_later(REFILL_S, self._refill)
 
     def _refill(self) -> None:
         self._refilling = None
-        while len(self._clean) < self._slots:
+        for _ in range(self._slots - len(self._clean_of_user())):
             self._clean.append(self._fork())
+        while len(self._clean) > CLEAN_PER_SLOT * self._slots:
+            self._end(self._clean.pop(0))
 
     def _fork(
         self,
@@ -263,7 +272,7 @@ class WorkerPool:
     ) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
-        sandbox = sandbox or self._context.sandboxes.take(token)
+        sandbox = sandbox or self._context.sandboxes.take(token, self._clean_user)
         process = WorkerProcess(
             self._context, token, self._on_ends, self.step_calls, self.start_ups, self._perform, sandbox
         )
@@ -277,7 +286,6 @@ class WorkerPool:
         elif assignment is None:
             start(StartWorker(token, sandbox.spec), fds)
         else:
-            sandbox.gid = assignment.gid
             start(StartWorker(token, sandbox.spec, assignment.container, assignment.spec.ulimits), fds)
         for fd in process.child_fds:
             os.close(fd)

@@ -371,7 +371,7 @@ class WorkerProcess:
                 output.write("stderr", end.trace.encode(), is_traceback=True)
                 output.close()
             if end.error:
-                ends[at] = replace(end, error=cut(self.sandbox.explain(end.error, run.assignment.spec.directory)))
+                ends[at] = replace(end, error=cut(self.sandbox.explain(end.error)))
         if run.assignment.spec.outputs:
             return self._persist(run, first, ends, blocks=blocks)
         if has_stored:

@@ -1,10 +1,10 @@
 """How the agent process gets isolated child processes.
 
-The agent never forks a task itself. It takes a sandbox, which is a directory and a uid that one process uses at a
+The agent never forks a task itself. It takes a sandbox, which is a directory that one process uses at a
 time, and asks the supervisor to start a child in that sandbox. The supervisor later reports the end of the child and
 of all its descendants. The caller then moves the results out of the sandbox and releases it.
 
-    confinement         at startup: turns the `[sandbox]` settings into a policy and a range of uids
+    confinement         at startup: turns the `[sandbox]` settings into a policy and the users of tasks
     pool                creates, reuses and removes sandboxes, and the groups in which the workers of an app run
     supervisor_client   starts the supervisor, sends it requests, and receives its events
 

@@ -1,15 +1,13 @@
-"""Each process of a task runs in a sandbox, which consists of a uid and a directory inside the data directory.
+"""Each process of a task runs in a sandbox, which consists of a user and a directory inside the data directory.
 
-The process cannot use any other part of the data directory. A sandbox holds one process at a time. If that process
-leaves the sandbox unchanged, and all tasks share a uid, the sandbox is reused, which saves building its mounts and
-rules again.
+A sandbox holds one process at a time. If that process leaves the sandbox unchanged, the sandbox is reused for the
+same user, which saves building its Landlock rules again.
 
 The workers of an app can change each other's calls anyway, because each of them serves many calls. So their sandboxes
 are the *members* of one `SandboxGroup`, and share its directory. A fork server and its forks always form a group,
 because a fork cannot leave the restrictions of its server without privileges.
 """
 
-import asyncio
 import itertools
 import os
 import re
@@ -20,14 +18,14 @@ from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING
 
-from tiflow.base.task_variables import MASTERS_FILE, NO_NETWORK
+from tiflow.base.task_variables import MASTERS_FILE
 from tiflow.daemon.eventloop import next_round
-from tiflow.exec.agent.actions import Run
+from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
+from tiflow.exec.linux.credentials import TaskUser
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.supervisor.isolation.entry import SandboxSpec
-from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
 from tiflow.python import progress
 from tiflow.security.files import write_file
 from tiflow.security.task_tokens_and_tickets import task_token
@@ -51,15 +49,16 @@ class SandboxGroup:
 
     `app` is the name of the app whose directories it holds, or "" for the forks of a script."""
 
-    def __init__(self, path: str, uid: int, project: str, app: str) -> None:
-        self.path, self.uid, self.project, self.app = path, uid, project, app
+    def __init__(self, path: str, user: TaskUser | None, project: str, app: str) -> None:
+        self.path, self.user, self.project, self.app = path, user, project, app
+        self.uid = os.geteuid() if user is None else user.uid
         self.members: set[Sandbox] = set()
         self.copies: dict[Hashable, str] = {}  #: the working directories that members share, by what they contain
         self.size_bytes = 0  #: as last measured; see `tiflow.exec.run.thread_disk_limits`
         self.is_retired = False  #: whether the app's later processes get a new group
         self.exists = False
         with suppress(OSError):
-            task_user.make_shared_dir(path, uid)
+            task_user.make_shared_dir(path, self.uid)
             self.exists = True
 
 
@@ -68,11 +67,13 @@ class Sandbox:
 
     `directories` are created for the sandbox, and must be unchanged for it to be reused."""
 
-    def __init__(self, path: str, uid: int, variables: dict[str, str], key: bytes, directories: list[str]) -> None:
-        self.path, self.uid, self.variables = path, uid, variables
+    def __init__(
+        self, path: str, user: TaskUser | None, variables: dict[str, str], key: bytes, directories: list[str]
+    ) -> None:
+        self.path, self.user, self.variables = path, user, variables
+        self.uid = os.geteuid() if user is None else user.uid
         self.work_dir = ""  #: working directory of the current process
         self.shares_work_dir = False
-        self.gid = 0  #: supplementary group of the current process; 0: none
         self.is_reused = False
         self.group: SandboxGroup | None = None
         self._key = key
@@ -81,7 +82,7 @@ class Sandbox:
         self._when_new: object = None
         with suppress(OSError):
             for directory in directories:
-                task_user.make_shared_dir(directory, uid)
+                task_user.make_shared_dir(directory, self.uid)
             self._when_new = self._state()
 
     @property
@@ -98,26 +99,17 @@ class Sandbox:
         return [self.work_dir, layout.tmp_dir(self.path)]
 
     @property
-    def has_own_tmp(self) -> bool:
-        return "TIFLOW_OWN_TMP" in self.variables
-
-    @property
     def spec(self) -> SandboxSpec:
         """What the supervisor must know."""
-        return SandboxSpec(self.path, self.uid, self.gid, self.is_reused, self.work_dir, self.shares_work_dir)
+        return SandboxSpec(self.path, self.user, self.is_reused, self.work_dir, self.shares_work_dir)
 
-    def explain(self, error: str, directory: str) -> str:
-        """Add to an error how the sandbox may have caused it. `directory` is the task's intended start directory."""
-        owner = "app" if self.shares_work_dir else "task"
-        if self.has_own_tmp and f"{directory}/".startswith("/tmp/"):
-            reason = f"the directory of the job is in /tmp, but each {owner} has its own /tmp"
-        elif self.has_own_tmp and re.search(r"(?<![\w./-])/tmp/", error):
-            reason = f"each {owner} has its own /tmp"
-        elif task_user.is_set_up() and _OF_ANOTHER_USER.search(error):
-            reason = "tasks run as a different user than their executor"
-        else:
+    def explain(self, error: str) -> str:
+        """Add the user of the task to an error that this user may have caused."""
+        if self.user is None or not _OF_ANOTHER_USER.search(error):
             return error
-        return f"{error} (sandbox: {reason})"
+        if self.user.has_account:
+            return f"{error} (sandbox: the task runs as the user {self.user.name})"
+        return f"{error} (sandbox: the task runs as its project's uid {self.uid}; sandbox.users can name an account)"
 
     def write_token(self, run: Run) -> None:
         """Give the tasks of a batch their token, in a file. A variable would end up in logs."""
@@ -179,24 +171,16 @@ class SandboxPool:
     Args:
         key: Signs the tokens of tasks.
         tls: Holds the CAs that tasks need to reach the cluster, or None if the cluster does not use TLS.
-        uids: The range from which each sandbox is assigned a uid. If it holds a single uid, all sandboxes share it.
         fixed: The variables that are set in the executor's settings.
     """
 
-    def __init__(
-        self, data_dir: str, key: bytes, tls: "Tls | None", policy: Policy, uids: range, fixed: Collection[str] = ()
-    ) -> None:
+    def __init__(self, data_dir: str, key: bytes, tls: "Tls | None", fixed: Collection[str] = ()) -> None:
         self._data_dir, self._key, self._tls = data_dir, key, tls
-        self.policy, self.uids, self._fixed = policy, uids, fixed
-        #: Whether processes may share a group. These two settings isolate all tasks from each other on purpose.
-        self.has_groups = len(uids) == 1 and policy.level != "strict"
+        self._sets_tmpdir = "TMPDIR" not in fixed
         self.groups: set[SandboxGroup] = set()  #: those with members
-        self._groups_of_apps: dict[tuple[str, str], SandboxGroup] = {}  #: by project and app
-        self._free: list[Sandbox] = []
+        self._groups_of_apps: dict[tuple[TaskUser | None, str, str], SandboxGroup] = {}  #: by user, project and app
+        self._free: list[Sandbox] = []  #: oldest first
         self._numbers = itertools.count(1)
-        self._used_uids: set[int] = set()
-        # uids are assigned round-robin, from a start that another executor on this machine is unlikely to choose
-        self._uid_cursor = SystemRandom().randrange(len(uids))
         self._masters: list[str] = []  #: the lines of the file that MASTERS_FILE names
         self._published: dict[str, bytes] = {}  #: the content of the public files, by path
         top = Path(layout.sandboxes_dir(data_dir))
@@ -207,25 +191,30 @@ class SandboxPool:
                 os.makedirs(directory, exist_ok=True)
                 os.chmod(directory, 0o711)
 
-    def take(self, name: str, gid: int = 0) -> Sandbox:
+    def take(self, name: str, user: TaskUser | None) -> Sandbox:
         """Return a sandbox for a new process. `name` is its working directory, which is not created here."""
-        sandbox = self._free.pop() if self._free else self._new_sandbox()
+        for sandbox in reversed(self._free):
+            if sandbox.user == user:
+                self._free.remove(sandbox)
+                break
+        else:
+            sandbox = self._new_sandbox(user)
         sandbox.open(f"{sandbox.path}/{name}")
-        sandbox.gid = gid
         return sandbox
 
-    def take_for_app(self, project: str, app: str, content: Hashable, *, has_image: bool = False) -> Sandbox:
+    def take_for_app(self, assignment: Assignment, app: str, content: Hashable) -> Sandbox:
         """Return a member of an app's group. The members with equal `content` share their working directory."""
-        group = self._groups_of_apps.get((project, app))
+        key = assignment.user, assignment.project, app
+        group = self._groups_of_apps.get(key)
         if group is None or not group.exists:
-            group = self._groups_of_apps[project, app] = self._new_group(project, app)
+            group = self._groups_of_apps[key] = self._new_group(*key)
         if content not in group.copies:
             group.copies[content] = f"{group.path}/w{next(self._numbers)}"
-        return self._take_sharing(group, group.copies[content], has_image=has_image)
+        return self._take_sharing(group, group.copies[content], has_image=assignment.container is not None)
 
-    def take_for_server(self, project: str) -> Sandbox:
+    def take_for_server(self, assignment: Assignment) -> Sandbox:
         """Return the first member of a new group, for the fork server of a script."""
-        return self._take_private(self._new_group(project, ""))
+        return self._take_private(self._new_group(assignment.user, assignment.project, ""))
 
     def take_for_fork(self, server: Sandbox) -> Sandbox:
         """Return a sandbox for a worker of a fork server."""
@@ -237,45 +226,45 @@ class SandboxPool:
     def retire(self, group: SandboxGroup) -> None:
         """Give the later processes of an app a new group, so that this group is removed when its members are gone."""
         group.is_retired = True
-        if self._groups_of_apps.get((group.project, group.app)) is group:
-            del self._groups_of_apps[group.project, group.app]
+        if self._groups_of_apps.get((group.user, group.project, group.app)) is group:
+            del self._groups_of_apps[group.user, group.project, group.app]
 
     def release(self, sandbox: Sandbox, *, may_run: bool = False) -> None:
         """Take a sandbox back. `may_run` means that a killed process may still be hanging in it."""
-        # with the same uid, the next task would own the files that this task left outside the sandbox
-        if sandbox.close() and not may_run and len(self.uids) == 1 and len(self._free) < FREE_MAX:
+        if sandbox.close() and not may_run:
             sandbox.is_reused = True
             self._free.append(sandbox)
+            if len(self._free) > FREE_MAX:
+                REMOVER.submit(_remove_sandbox, self._free.pop(0).path)
         elif sandbox.group is not None:
             self._leave_group(sandbox, sandbox.group)
         else:
-            removal = asyncio.get_running_loop().run_in_executor(REMOVER, _remove_sandbox, sandbox.path)
-            removal.add_done_callback(lambda _: self._used_uids.discard(sandbox.uid))
+            REMOVER.submit(_remove_sandbox, sandbox.path)
 
-    def _new_sandbox(self) -> Sandbox:
+    def _new_sandbox(self, user: TaskUser | None) -> Sandbox:
         while os.path.isdir(path := f"{layout.sandboxes_dir(self._data_dir)}/{next(self._numbers)}"):
             pass  # it could not be removed at the start, and may have the files of another task
         with suppress(OSError):
             os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
         tmp = layout.tmp_dir(path)
-        directories = [path, tmp] if self.policy.has_tmp else [path]
-        return Sandbox(path, self._next_uid(), self._variables(path, tmp), self._key, directories)
+        directories = [path] if user is None else [path, tmp]
+        return Sandbox(path, user, self._variables(path, tmp), self._key, directories)
 
     def _variables(self, path: str, tmp: str) -> dict[str, str]:
-        variables = self._temporary(tmp) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
+        variables = self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
         variables[MASTERS_FILE] = layout.masters_path(self._data_dir)
-        if self.policy.no_network:
-            variables[NO_NETWORK] = "1"
+        if self._sets_tmpdir and task_user.is_set_up():
+            variables["TMPDIR"] = tmp
         variables[progress.FILE_VARIABLE] = layout.progress_path(path)
         return variables
 
     # ---- groups
 
-    def _new_group(self, project: str, app: str) -> SandboxGroup:
+    def _new_group(self, user: TaskUser | None, project: str, app: str) -> SandboxGroup:
         parent = layout.sandboxes_dir(self._data_dir)
         with suppress(OSError):
             os.makedirs(parent, 0o711, exist_ok=True)
-        group = SandboxGroup(f"{parent}/{SystemRandom().choice(_GROUP_NUMBERS)}", self.uids[0], project, app)
+        group = SandboxGroup(f"{parent}/{SystemRandom().choice(_GROUP_NUMBERS)}", user, project, app)
         self.groups.add(group)
         return group
 
@@ -283,7 +272,7 @@ class SandboxPool:
         tmp = layout.tmp_dir(group.path)
         sandbox = self._new_member(group, layout.member_path(group.path, next(self._numbers)), work_dir, tmp)
         sandbox.shares_work_dir = True
-        if has_image and "TMPDIR" not in self._fixed:  # the /tmp of a container belongs to its image
+        if has_image and self._sets_tmpdir:  # the /tmp of a container belongs to its image
             sandbox.variables["TMPDIR"] = tmp
         return sandbox
 
@@ -296,7 +285,7 @@ class SandboxPool:
         # Other members can put a link at any path, so the agent must not change the owner of what it has created.
         with suppress(OSError), task_user.file_access(group.uid):
             os.mkdir(tmp, 0o700)
-        sandbox = Sandbox(path, group.uid, self._variables(path, tmp), self._key, [])
+        sandbox = Sandbox(path, group.user, self._variables(path, tmp), self._key, [])
         sandbox.group = group
         sandbox.open(work_dir)
         group.members.add(sandbox)
@@ -315,28 +304,7 @@ class SandboxPool:
             group.copies = {content: path for content, path in group.copies.items() if path != unused_dir}
         REMOVER.submit(_remove_member, sandbox.path, unused_dir)
 
-    # ---- uids and variables
-
-    def _next_uid(self) -> int:
-        for _ in self.uids:
-            self._uid_cursor += 1
-            uid = self.uids[self._uid_cursor % len(self.uids)]
-            if uid not in self._used_uids:
-                break
-        self._used_uids.add(uid)
-        return uid
-
-    def _temporary(self, tmp: str) -> dict[str, str]:
-        directory = "/tmp" if self.policy.mounts else tmp
-        names = []
-        if self.policy.has_tmp:
-            names.append("TMPDIR")
-        if len(self.uids) > 1:
-            names.append("HOME")
-        variables = {name: directory for name in names if name not in self._fixed}
-        if self.policy.has_own_tmp:
-            variables["TIFLOW_OWN_TMP"] = "1"
-        return variables
+    # ---- public files
 
     def set_masters(self, addresses: Sequence[str]) -> None:
         """Tell the clients in running tasks and in warm workers where the masters are."""

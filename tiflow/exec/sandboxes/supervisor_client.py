@@ -20,7 +20,7 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.supervisor import helpers, protocol
-from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
+from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.exec.worker.protocol.settings import Settings
 
 SILENCE_S_MAX = 3.0  #: a supervisor that does not answer lease renewals for this long is considered hung
@@ -53,16 +53,15 @@ class SupervisorClient:
 
     @classmethod
     def start(
-        cls, lock_fd: int, cgroups: Cgroups | None, policy: Policy, user: str, passed: Collection[str]
+        cls, lock_fd: int, cgroups: Cgroups | None, policy: Policy, passed: Collection[str]
     ) -> "SupervisorClient":
         """Start the supervisor, which keeps `lock_fd` open while children may be alive.
 
-        `user` names the user that runs tasks ("" for this process's user). `passed` holds the environment variables
-        that tasks may see."""
+        `passed` holds the environment variables that tasks may see."""
         options = ["", "", ""]
         if cgroups is not None:
             options = [cgroups.path, "memory" if cgroups.memory else "", str(cgroups.threads_max)]
-        options += [json.dumps(policy), user]
+        options.append(json.dumps(policy))
         # worker processes are forks of the supervisor, so a task can find its environment in their memory
         env = {
             name: value for name, value in os.environ.items() if name in passed or name.startswith(NEEDED_VARIABLES)

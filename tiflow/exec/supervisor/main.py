@@ -45,12 +45,12 @@ def main() -> None:
     """Run the supervisor and its reaper.
 
     The command-line arguments are the descriptors of the agent's socket and of the data directory's lock; the
-    directory of the cgroups, whether they limit memory, and their limit on threads (each empty without cgroups); the
-    `Policy` as JSON; and the user that runs tasks (empty for the supervisor's own user)."""
+    directory of the cgroups, whether they limit memory, and their limit on threads (each empty without cgroups); and
+    the `Policy` as JSON."""
     agent = socket.socket(fileno=int(sys.argv[1]))
     environ = dict(os.environ)
     lock = int(sys.argv[2])
-    path, memory, threads_max, policy, user = sys.argv[3:]
+    path, memory, threads_max, policy = sys.argv[3:]
     for fd in (agent.fileno(), lock):
         os.set_inheritable(fd, False)  # not for programs; worker processes do not exec, and keep the lock
     # the supervisor exits with the agent. Signals are blocked, not ignored, so that a starting child still receives
@@ -62,9 +62,8 @@ def main() -> None:
     # Collections would slow the imports down, and later copy pages that are shared with worker processes. The main
     # loop creates no cycles.
     gc.disable()
-    from tiflow.exec.linux.task_user import TaskUser
     from tiflow.exec.supervisor.isolation.entry import Isolator
-    from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
+    from tiflow.exec.supervisor.isolation.policy import Policy
     from tiflow.exec.supervisor.server import Supervisor, salvage_file
     from tiflow.exec.worker import main as worker
 
@@ -77,8 +76,8 @@ def main() -> None:
     found = None
     if path:
         found = cgroups.Cgroups(path, memory=bool(memory), threads_max=int(threads_max))
-    isolator = Isolator(Policy(*json.loads(policy)), TaskUser.named(user) if user else None, executor)
-    if user:  # its tasks could release the lock, or fill its file
+    isolator = Isolator(Policy(*json.loads(policy)), executor)
+    if isolator.changes_user:  # its tasks could release the lock, or fill its file
         isolator.private.append(lock)
     supervisor = Supervisor(agent, found, isolator)
     try:

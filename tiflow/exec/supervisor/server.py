@@ -37,7 +37,7 @@ from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups
 from tiflow.exec.supervisor import forks, helpers, program, protocol
 from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
-from tiflow.exec.supervisor.isolation.sandbox_levels import Policy
+from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.exec.supervisor.prefork import PreforkPool
 from tiflow.exec.worker import image_entry
 from tiflow.exec.worker import main as worker

@@ -53,7 +53,7 @@ from tiflow.sched.state.schedules import Schedule
 from tiflow.sched.state.state import State
 from tiflow.security.principal import ADMIN, JOIN, OPERATOR, Caller, Principal
 from tiflow.spec import names
-from tiflow.spec.model import DAY_MS, NOTIFICATION
+from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT, NOTIFICATION
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, JobPage, MetadataInfo
@@ -110,6 +110,7 @@ class OverviewService:
         seen.sort(key=_acknowledged_ms, reverse=True)
         executors, slots = count_executors(state, sessions)
         tasks_due, cluster = self._context.job_index.tasks_due(), state.cluster_row
+        sharing = [name for name, one in state.projects.items() if not one.uid and name != DEFAULT_PROJECT]
         return Overview(
             now_ms=now_ms,
             problems=tuple(one for found in by_state.values() for one in found[:each_max]),
@@ -136,6 +137,7 @@ class OverviewService:
             unhealthy_executors=count_unhealthy(state, sessions) if leader else 0,
             waiting_workflows=self._context.job_index.waiting_workflows(principal.projects),
             destination_errors=errors_of(self._context, principal),
+            projects_sharing_user=tuple(sorted(filter(principal.sees, sharing))),
         )
 
     async def acknowledge(self, request: Acknowledge, caller: Caller) -> tuple[Problem, ...]:

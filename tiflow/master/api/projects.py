@@ -52,7 +52,7 @@ class ProjectService:
             if value is not None:
                 rule.check(name, value)
                 settings[name] = value
-        project = await self._proposer.propose(_change_project, request.name, settings)
+        project = await self._proposer.propose(_change_project, request.name, settings, request.own_user)
         return _project_info(self._context.state, project, leader.blobs)
 
     async def list_projects(self, request: ListProjects, caller: Caller) -> Sequence[ProjectInfo]:
@@ -106,10 +106,10 @@ class ProjectService:
             is_purged = await self._proposer.propose(projects.purge_project, project)
 
 
-def _change_project(state: State, name: str, settings: dict[str, int]) -> Project:
+def _change_project(state: State, name: str, settings: dict[str, int], own_user: bool) -> Project:
     """An action that creates a project, or changes some of its settings."""
     project = state.projects.get(name) or Project(name)
-    return projects.set_project(state, replace(project, **settings))
+    return projects.set_project(state, replace(project, **settings), own_user)
 
 
 @ends_work
@@ -138,4 +138,5 @@ def _project_info(state: State, project: Project, blobs: BlobReplicator | None) 
         memory_bytes_max=project.memory_bytes_max,
         memory_quota_bytes=memory_quota(state, project),
         memory_bytes=usage.memory_bytes,
+        uid=project.uid or None,
     )

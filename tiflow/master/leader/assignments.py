@@ -62,12 +62,14 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         _encoded_specs.add(key, encoded, 2 * len(encoded.data))
 
     allocation = lease.seat
+    project = state.projects.get(job.request.project)
     message = pb.Assignment(
         fence=lease.fence,
         job_id=job.request.id,
         job_uid=job.uid,
         job_key=key_of(state, job),
         project=job.request.project,
+        project_uid=0 if project is None else project.uid,
         start=index,
         stop=index + call.count,
         attempt=call.attempt,
@@ -85,7 +87,6 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         message.tentative = state.index.loads[allocation.executor].allocations[allocation.id].items > 1
         message.is_medium = is_medium(state, call)
         # Short calls may spread over the executor's idle slots, unless they would then exceed a bound.
-        project = state.projects.get(job.request.project)
         if allocation.resources or (project is not None and project.slots_max) or message.is_medium:
             message.allocation = allocation.id
     for overrides in (job.request.overrides, call.request.overrides):

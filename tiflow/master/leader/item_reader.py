@@ -14,6 +14,7 @@ from tiflow.master.leader.term import Term
 from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
+from tiflow.sched.actions.lookup import project_uid
 from tiflow.sched.actions.schedules.runs import Items
 from tiflow.sched.plan.fit import unsuitable
 from tiflow.sched.state.options import CallOptions
@@ -68,7 +69,12 @@ class ItemReader:
         fitting = [one for one in alive if unsuitable(one, schedule.project, options) is None]
         source = schedule.items_glob or schedule.items_file
         reason = f"cannot read {source}: no executor that the job may run on is connected"
-        request = pb.ReadItemsRequest(glob=schedule.items_glob, file=schedule.items_file)
+        request = pb.ReadItemsRequest(
+            glob=schedule.items_glob,
+            file=schedule.items_file,
+            project=schedule.project,
+            project_uid=project_uid(self._term.state, schedule.project),
+        )
         for executor in fitting[:EXECUTORS_MAX]:
             try:
                 stub = self._channels.executor(executor.address)

@@ -17,6 +17,7 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.work import payloads, releases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.executors import GetTrial
+from tiflow.sched.actions.lookup import project_uid
 from tiflow.sched.plan.fit import unsuitable
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Release
@@ -79,6 +80,7 @@ class Trials:
             job_id=release.app,
             job_key=release.version,
             project=release.project,
+            project_uid=project_uid(self._term.state, release.project),
             spec=msgpack.encode(task),
             stop=1,
             attempt=1,

@@ -22,12 +22,14 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.admin.secrets import is_usable
+from tiflow.sched.actions.lookup import project_uid
 from tiflow.sched.machine import Applied
 from tiflow.sched.plan.fit import unsuitable
 from tiflow.sched.state.cluster import App, Template
 from tiflow.sched.state.state import State
 from tiflow.spec.deployed.apps import READY_APPS_MAX, READY_FUNCTIONS_MAX, sharing_app
 from tiflow.spec.model import TaskSpec
+from tiflow.spec.names import project_in
 
 WARM_UPS_MAX = 4  #: per executor and app, because each fork server holds a copy of the app in memory
 SAMPLED_MAX = 50  #: the functions among which the most common settings of an app are found
@@ -56,14 +58,15 @@ class WarmUps:
             self._answer(session, name)
 
     def follow(self, applied: Applied) -> None:
-        """Answer again for the apps and the executors that a log entry has changed."""
-        if "apps" not in applied.changes and "drains" not in applied.changes:
+        """Answer again for the apps, the executors and the projects that a log entry has changed."""
+        if "apps" not in applied.changes and "drains" not in applied.changes and "projects" not in applied.changes:
             return
         apps = {name for name, _, _ in applied.changes.get("apps", ())}
         drained = {name for name, _, _ in applied.changes.get("drains", ())}
+        projects = {name for name, _, _ in applied.changes.get("projects", ())}  # their users may have changed
         for session in self._term.sessions.values():
             for app in session.apps:
-                if app in apps or session.name in drained:
+                if app in apps or session.name in drained or project_in(app) in projects:
                     self._answer(session, app)
 
     def _answer(self, session: Session, app: str) -> None:
@@ -102,7 +105,10 @@ class WarmUps:
             except Rejected:  # the first call reports it
                 continue
             spec = msgpack.encode(task)
-            yield pb.Assignment(job_id=template.name, project=template.project, spec=spec, secrets=values)
+            uid = project_uid(self._term.machine.state, template.project)
+            yield pb.Assignment(
+                job_id=template.name, project=template.project, project_uid=uid, spec=spec, secrets=values
+            )
 
     def _by_settings(self, session: Session, functions: Sequence[str]) -> list[tuple[Template, TaskSpec]]:
         """Return one function for each fork server that the functions need, the most common settings first."""

@@ -32,14 +32,14 @@ class SentTemplates:
     """The templates that the executor of one session knows."""
 
     def __init__(self) -> None:
-        #: By project and digest. An executor prepares a template with the files of its project, so projects never
-        #: share a number, even for the same code.
-        self._numbers: dict[tuple[str, bytes], int] = {}
+        #: By project, uid and digest. An executor prepares a template with the files of its project, so projects
+        #: never share a number, even for the same code.
+        self._numbers: dict[tuple[str, int, bytes], int] = {}
         self._size_bytes = 0
 
     def attach(self, assignment: pb.Assignment, encoded: EncodedTaskSpec) -> None:
         """Give an assignment its template, or only the number if it is known. The caller must send the assignment."""
-        key = assignment.project, encoded.digest
+        key = assignment.project, assignment.project_uid, encoded.digest
         if key in self._numbers:
             assignment.template, assignment.project = self._numbers[key], ""
             return

@@ -35,6 +35,11 @@ def find_project(state: State, name: str) -> Project:
     raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
 
 
+def project_uid(state: State, name: str) -> int:
+    """Return the Unix uid of a project's tasks, or 0 if the project has none."""
+    return state.projects.get(name, _DEFAULT_PROJECT).uid
+
+
 def live_executor(state: State, uid: str, incarnation: int) -> Executor | None:
     """Return an executor, or None if this incarnation of it has ended."""
     executor = state.executors.get(uid)

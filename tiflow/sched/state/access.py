@@ -1,9 +1,9 @@
 """The rows with which the masters authenticate callers, and the secrets of jobs. Times are wall clock."""
 
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 #: Why executors can no longer join without a token; "" if they still can. With "disallowed", a master has become the
 #: leader whose settings forbid it.
@@ -52,6 +52,8 @@ class DeletedProject(Record, frozen=True):
     name: str
     at_ms: Millis
     is_purged: bool = False  #: whether all its rows and jobs are gone, so that a new project can have the name
+    #: The uids of all deleted projects with this name. They may still own files, so no other project gets them.
+    uids: Annotated[tuple[int, ...], Since(4)] = ()
 
 
 class Secret(Record, frozen=True):

@@ -4,7 +4,7 @@ A row with the field `check_at_ms` is deleted when it is no longer used. The lea
 """
 
 from enum import IntEnum
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Struct
 
@@ -13,7 +13,7 @@ from tiflow.spec.deployed.apps import Commit, Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Dedication, Millis
 from tiflow.spec.names import project_in
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 FORMAT = 4  #: the newest format of rows that this release can read; see `tiflow.spec.record`
 #: The format of the previous release, and the oldest one in which a cluster may be; see `entries.check_not_outdated`.
@@ -258,6 +258,9 @@ class Project(Record, frozen=True):
     weight: int = 1
     data_bytes_max: int = 0  #: 0 uses the masters' setting
     memory_bytes_max: int = 0  #: 0 uses the masters' setting
+    #: The Unix uid and gid of its tasks. It is 0 for `default` and for the projects of older releases, whose tasks
+    #: run as the executors' `sandbox.user`. Once set, it never changes.
+    uid: Annotated[int, Since(4)] = 0
 
 
 class Ending(IntEnum):

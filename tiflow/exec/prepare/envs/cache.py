@@ -118,13 +118,13 @@ class Environments:
         checked = (f"{for_python}{directory}", assignment.job_uid, 0)
         if checked not in self._outcomes:
             await self._supervisor.wait_for_lease()
-            sandbox, may_run = self._sandboxes.take("check"), True
+            sandbox, may_run = self._sandboxes.take("check", assignment.user), True
             try:
                 async with asyncio.timeout(PREBUILT_CHECK_S_MAX):
                     await self._supervisor.run_helper(sandbox, CheckEnvironment(directory, for_python))
                 may_run = False
             except InvalidArgument as error:
-                raise CannotRun(sandbox.explain(str(error), "")) from None
+                raise CannotRun(sandbox.explain(str(error))) from None
             except TimeoutError:
                 raise OSError(f"packages = {directory}: its file system does not respond") from None
             finally:
@@ -174,8 +174,8 @@ class Environments:
     async def _build(self, key: str, packages: Packages, assignment: Assignment) -> None:
         name, files = f"packages = {describe(packages)}", files_of(assignment.spec)
         async with self._build_permit(assignment.project):
-            started_s, sandbox = time.monotonic(), self._sandboxes.take("build")
-            build = Build(self._supervisor, sandbox, self._index, self._variables)
+            started_s, sandbox = time.monotonic(), self._sandboxes.take("build", assignment.user)
+            build = Build(self._supervisor, sandbox, self._index, self._variables | assignment.variables)
             blob = f"{assignment.blob_dir}/{files and files.sha256}"
             try:
                 await first(build.run(packages, blob), self._enforce_limits(sandbox, name))
@@ -268,7 +268,10 @@ def _key(assignment: Assignment) -> str:
     spec = assignment.spec
     assert spec.packages is not None
     python = sys.base_prefix, sys.version  # environments link to it
-    parts = assignment.project, sorted(spec.packages.requirements), spec.packages.prebuilt, files_of(spec), python
+    owner = assignment.project
+    if assignment.user is not None and not assignment.user.has_account:  # a deleted project may have had this name
+        owner += f".{assignment.user.uid}"
+    parts = owner, sorted(spec.packages.requirements), spec.packages.prebuilt, files_of(spec), python
     return hashlib.sha256(msgpack.encode(parts)).hexdigest()[:32]
 
 

@@ -103,7 +103,7 @@ class Images:
 
     async def _container(self, image: Image, assignment: Assignment) -> Container:
         settings = self._context.settings
-        env = contents.variables(image, settings.env, owns_files=os.geteuid() in self._context.sandboxes.uids)
+        env = contents.variables(image, settings.env, owns_files=assignment.user is None)
         mounts: list[Mount] = []
         if isinstance(assignment.spec.work, Python):
             added, mounts = contents.for_functions(env, settings.results_url)

@@ -37,12 +37,15 @@ def watch_parent() -> int:
     return checked(syscall(_PIDFD_OPEN, os.getppid(), 0), "pidfd_open")
 
 
-def mount_image(container: Container, sandbox: str, *, in_user_namespace: bool) -> None:
-    """Mount a writable view of the image in the sandbox. Call this in a new mount namespace, before the data
-    directory is hidden. The changes are stored in the sandbox, so they count towards `limits.disk` and are removed
-    with the sandbox."""
+def mount_image(container: Container, sandbox: str, gid: int, *, in_user_namespace: bool) -> None:
+    """Mount a writable view of the image in the sandbox. Call this in a new mount namespace.
+
+    The changes are stored in the sandbox, so they count towards `limits.disk` and are removed with the sandbox. Only
+    the task's group `gid` can read them."""
     directory = layout.container_dir(sandbox)
-    os.mkdir(directory)
+    os.mkdir(directory, 0o700)
+    os.chown(directory, -1, gid)
+    os.chmod(directory, 0o750)
     try:
         _mount_overlay(container.root, directory, in_user_namespace)
     except OSError:  # NFS and overlayfs cannot store the changes
@@ -54,8 +57,7 @@ def _mount_overlay(image: str, directory: str, in_user_namespace: bool) -> None:
     os.chdir(directory)  # paths in the options cannot have commas or colons
     for name in ("changes", "work", "root"):
         os.mkdir(name)
-    for name in (".", "changes"):
-        os.chmod(name, 0o755)  # regardless of the umask
+    os.chmod("changes", 0o755)  # regardless of the umask
     lower = os.open(image, os.O_PATH | os.O_DIRECTORY)
     # without `volatile`, the end of each container would wait until the whole disk is synced
     options = f"lowerdir=/proc/self/fd/{lower},upperdir=changes,workdir=work,volatile"
@@ -68,13 +70,12 @@ def _mount_overlay(image: str, directory: str, in_user_namespace: bool) -> None:
 
 
 def switch_root(container: Container, sandbox: str) -> None:
-    """Make the mounted image the root, and detach the files of the machine. Call this after the sandbox has hidden
-    its paths: the container gets its mounts from that view, so it sees nothing that is hidden from other tasks."""
+    """Make the mounted image the root, and detach the files of the machine."""
     sys.meta_path.clear()  # a late import, even for a traceback, would find the modules of the image
     root, public = f"{layout.container_dir(sandbox)}/root", layout.public_dir(layout.data_dir_of(sandbox))
     own = layout.root_of(sandbox)
     wanted = (Mount(own, own, is_writable=True), Mount(public, public), *container.mounts, *_OF_MACHINE)
-    mounts = [one for one in wanted if namespaces.is_visible(one.source)]
+    mounts = [one for one in wanted if os.path.exists(one.source)]
     for one, target in zip(mounts, _make_mount_points(root, mounts), strict=True):
         flags = BIND
         if one.source != own:  # the only mount in the sandbox is the container itself

@@ -27,10 +27,6 @@ _NUMBERS = {
     "fspick": (433,) * 4,
     "mount_setattr": (442,) * 4,
     "open_tree_attr": (467,) * 4,
-    "io_uring_setup": (425,) * 4,
-    "splice": (275, 313, 76, 340),
-    "sendfile": (40, 187, 71, 187),
-    "sendfile64": (40, 239, 71, 239),
     "mount": (165, 21, 40, 21),
     "umount": (166, 22, 39, 22),
     "umount2": (166, 52, 39, 52),
@@ -41,17 +37,13 @@ _NUMBERS = {
     "rt_sigqueueinfo": (129, 178, 138, 178),
     "rt_tgsigqueueinfo": (297, 335, 240, 363),
 }
-MOUNTING = ("mount", "umount", "umount2", "pivot_root")  #: needed to build a sandbox, and refused by Landlock, too
+MOUNTING = ("mount", "umount", "umount2", "pivot_root")  #: needed to enter an image, and refused by Landlock, too
 _SIGNALING = ("kill", "tkill", "tgkill", "rt_sigqueueinfo", "rt_tgsigqueueinfo")  #: their first argument is a pid
-#: These lock a pipe while they wait, which would block the agent when it reads the output of the task. They fail with
-#: EINVAL, after which programs read and write instead.
-BLOCKING = ("io_uring_setup", "splice", "sendfile", "sendfile64")
-DANGEROUS = tuple(name for name in _NUMBERS if name not in (*MOUNTING, *_SIGNALING, *BLOCKING))
+DANGEROUS = tuple(name for name in _NUMBERS if name not in (*MOUNTING, *_SIGNALING))
 
 _SECCOMP = {"x86_64": 317, "aarch64": 277}
 _LOAD, _IF_EQUAL, _IF_AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 _ALLOW, _REFUSE = (_RETURN, 0, 0, 0x7FFF0000), (_RETURN, 0, 0, 0x00050000 | errno.EPERM)
-_UNSUPPORTED = (_RETURN, 0, 0, 0x00050000 | errno.EINVAL)
 _CALL_AT, _ARCHITECTURE_AT, _ARGUMENT_AT = 0, 4, 16  #: offsets in struct seccomp_data
 _X32 = 0x40000000  #: calls of this ABI have further numbers
 
@@ -78,7 +70,7 @@ def _steps(column: int, calls: Collection[str], targets: list[int]) -> Iterator[
     yield from ((_LOAD, 0, 0, _CALL_AT), (_IF_AT_LEAST, 0, 1, _X32), _REFUSE)
     for name in calls:
         yield _IF_EQUAL, 0, 1, _NUMBERS[name][column]
-        yield _UNSUPPORTED if name in BLOCKING else _REFUSE
+        yield _REFUSE
     if targets:
         for at, name in enumerate(_SIGNALING):
             yield _IF_EQUAL, len(_SIGNALING) - at, 0, _NUMBERS[name][column]

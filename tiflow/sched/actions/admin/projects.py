@@ -7,8 +7,9 @@ The leader deletes a project in three steps, because most of its jobs are not in
 3. The leader repeats `purge_project` until that action has freed the name.
 """
 
+import zlib
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import chain, count, islice
 from operator import attrgetter
 from typing import Any
 
@@ -16,12 +17,18 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from tiflow.sched.actions.admin import tokens
+from tiflow.sched.actions.lookup import project_uid
 from tiflow.sched.state.access import DeletedProject
 from tiflow.sched.state.cluster import Project
 from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Table
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
+
+#: The uids of projects. They are above those that useradd hands out first, and fit into the 65,536 ids of a rootless
+#: container. Once they are used up, uids come from a range that systemd's "UIDS-GIDS" lists as unused.
+UIDS, SPARE_UID_MIN = range(51_000, 60_000), 1_900_000_000
+UID_FORMAT = 4  #: the first format in which projects have uids
 
 _project_field = attrgetter("project")
 #: The tables whose rows are deleted with their project, and how to find the project of a row. A row comes before the
@@ -47,11 +54,13 @@ _PROJECT_OF: dict[str, Callable[[Any], str]] = {
 }
 
 
-def set_project(state: State, project: Project) -> Project:
+def set_project(state: State, project: Project, own_user: bool = False) -> Project:
     """Create or change a project, and return it. Lower quotas stop no work that the project already has.
 
+    `project.uid` is ignored. A project without a uid gets one if it is new, or if `own_user` is set.
+
     Raises:
-        FailedPrecondition: The deletion of an earlier project with this name is not finished.
+        FailedPrecondition: The deletion of an earlier project with this name, or an upgrade, is not finished.
         ResourceExhausted: Too many projects exist.
     """
     name, most = project.name, state.bounds.projects_max
@@ -64,7 +73,34 @@ def set_project(state: State, project: Project) -> Project:
         )
     if name not in state.projects and len(state.projects) >= most:
         raise ResourceExhausted(f"at most {most} projects can exist; delete some")
-    return state.projects.put(project)
+    if own_user and name == DEFAULT_PROJECT:
+        raise InvalidArgument(
+            f"project {name} keeps the executors' sandbox.user; separate the other projects instead"
+        )
+    if own_user and state.cluster_row.format < UID_FORMAT:
+        raise FailedPrecondition(
+            "projects can have their own users only after the upgrade; upgrade all masters and executors, then run "
+            "`tiflow cluster finalize-upgrade`"
+        )
+    uid = project_uid(state, name)
+    if not uid and (own_user or name not in state.projects):
+        uid = unused_uid(state, name)
+    return state.projects.put(replace(project, uid=uid))
+
+
+def unused_uid(state: State, name: str) -> int:
+    """Return a uid that no project has ever had, or 0 if the project with this name cannot have a uid.
+
+    The search begins at a hash of the name. So a cluster that has lost its state most likely gives a project its old
+    uid, whereas a counter would give it the uid and the files of another project."""
+    if name == DEFAULT_PROJECT or state.cluster_row.format < UID_FORMAT:
+        return 0
+    used = {project.uid for project in state.projects.values()}
+    for deleted in state.deleted_projects.values():
+        used.update(deleted.uids)
+    first = zlib.crc32(name.encode()) % len(UIDS)
+    candidates = chain(UIDS[first:], UIDS[:first], count(SPARE_UID_MIN))
+    return next(uid for uid in candidates if uid not in used)
 
 
 def is_being_deleted(state: State, name: str) -> bool:
@@ -94,8 +130,11 @@ def delete_project(state: State, name: str) -> None:
         )
     if name not in state.deleted_projects and len(state.deleted_projects) >= most:
         raise ResourceExhausted(f"at most {most} project names can be deleted")
+    uids = state.deleted_projects[name].uids if name in state.deleted_projects else ()
+    if state.projects[name].uid:
+        uids += (state.projects[name].uid,)
     state.projects.delete(name)
-    state.deleted_projects.put(DeletedProject(name, state.clock.wall_ms))
+    state.deleted_projects.put(DeletedProject(name, state.clock.wall_ms, uids=uids))
     tokens.remove_project(state, name)
     _delete_some_rows(state, name)
 

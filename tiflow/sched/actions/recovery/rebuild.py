@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.actions import at_most_once, calls, inputs, jobs, limits, ordered_limits
+from tiflow.sched.actions.admin.projects import unused_uid
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.recovery.code import Rows, restore_code
 from tiflow.sched.actions.recovery.sources import restore_input
@@ -91,7 +92,7 @@ def restore_job(state: State, rows: Rows) -> Call:
     if lost.request.id in state.index.jobs:
         raise id_is_taken(lost.request.id)
     if project != DEFAULT_PROJECT and project not in state.projects:
-        state.projects.put(Project(project))
+        state.projects.put(Project(project, uid=unused_uid(state, project)))
 
     job = restore_code(state, _at_beginning(state, lost), rows.get("templates", ()), ())
     saved = next((template for template in rows.get("templates", ()) if template.name == job.request.function), None)
