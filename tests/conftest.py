@@ -78,12 +78,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     Cluster.in_production = is_demanded or (is_marked and production.is_possible())
 
 
-def pytest_runtest_logfinish() -> None:
-    """Forget the directories of a test's processes. Pytest keeps them, so each later task would hide them."""
-    for link in Path(os.environ["XDG_CONFIG_HOME"]).glob("tiflow/private-paths/*"):
-        link.unlink(missing_ok=True)
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if "PYTEST_XDIST_WORKER" in os.environ:
         items.sort(key=lambda item: [item.nodeid.startswith(start) for start in SLOW], reverse=True)

@@ -26,7 +26,7 @@ jobs:
           fetch-depth: 0 # the tests of compatibility take the previous release from the history
           persist-credentials: false
 
-      # Ubuntu restricts user namespaces by default, and the sandbox of an executor without root needs them.
+      # Ubuntu restricts user namespaces by default, and an executor without root needs them for images.
       - name: Allow unprivileged user namespaces
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
 

@@ -24,7 +24,8 @@ TRIAL_S_MAX = 300
 STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 LOOPBACK_UP = 'PATH="$PATH:/usr/sbin" ip link set lo up && exec "$@"'
 OWN_NETWORK = ("unshare", "--map-root-user", "--net", "sh", "-c", LOOPBACK_UP, "sh")
-SCRATCH = "/var/tmp"  #: /tmp may be in memory, where fsync is free
+#: /tmp may be in memory, where fsync is free. Only in /var/lib does the sandbox hide its data, as in production.
+SCRATCH = "/var/lib" if os.geteuid() == 0 else "/var/tmp"
 
 
 def measure(names: Sequence[str], selected: Sequence[str], rounds: int) -> dict[str, list[Figures]]:

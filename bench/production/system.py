@@ -8,7 +8,7 @@ from bench.production import work
 SLOTS = 32
 NODES = 2
 WAIT_S_MAX = 120
-#: Tasks write only here. Without namespaces, the sandbox refuses new files directly beside a data directory.
+#: Tasks write only here. The sandbox would not hide a data directory beside which they can write.
 RECORDS = Path("records")
 
 

@@ -23,7 +23,7 @@ import sqlite3, starlette.applications, structlog, tomllib, uvicorn.protocols.ht
 """
 MASTER = f"""{_QUIET}; {_POLLING}
 import tiflow.daemon.log, tiflow.cli.main, tiflow.cli.servers.master, tiflow.master.main, cryptography.x509, pymysql
-import tiflow.exec.sandboxes.confinement, tiflow.master.archive.database, uvicorn.lifespan.on
+import tiflow.master.archive.database, uvicorn.lifespan.on
 from tiflow.sched.state import state
 from tiflow.web import router
 state.State(None), router.api_routes(None, None)  # this caches their decoders and regular expressions

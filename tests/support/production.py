@@ -1,7 +1,7 @@
 """Runs executors as the systemd unit, docker-compose and the Helm chart do.
 
-Such an executor has four capabilities, runs its tasks as another user, and keeps its data outside /tmp. It cannot
-create namespaces, so Landlock confines its tasks. Only root can start it.
+Such an executor has four capabilities, runs its tasks as other users, and keeps its data in /var/lib.
+Only root can start it.
 """
 
 import os
@@ -28,8 +28,8 @@ def is_possible() -> bool:
 
 
 def new_cluster_directory() -> str:
-    """Create a directory that tasks can pass through. Landlock could not hide a data directory below /tmp."""
-    directory = tempfile.mkdtemp(prefix="tiflow-cluster-", dir="/var/tmp")
+    """Create a directory that tasks can pass through. Landlock hides nothing in a directory that they can write."""
+    directory = tempfile.mkdtemp(prefix="tiflow-cluster-", dir="/var/lib")
     os.chmod(directory, 0o711)
     return directory
 
@@ -52,10 +52,6 @@ def share_with_tasks(top: Path) -> None:
 
 
 def check_labels(labels: Mapping[str, str]) -> None:
-    """Fail unless the labels of an executor show the sandbox of production. Older kernels lack further guarantees."""
-    level, _, gaps = labels["sandbox"].partition("-without-")
-    missing = gaps.split(".")
-    assert level == "user", labels
-    assert {"uid", "tmp"} <= {*missing}, f"tasks must share one uid, and have no mounts: {labels}"
-    if "landlock" in labels["sandbox.kernel"]:
-        assert "files" not in missing, f"the data directory must be hidden: {labels}"
+    """Fail unless the labels of an executor show the sandbox of production."""
+    is_of_0_3 = labels["sandbox"].startswith("user-")
+    assert is_of_0_3 or (labels["sandbox"], labels["sandbox.users"]) == ("on", "per-project"), labels

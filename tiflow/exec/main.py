@@ -244,9 +244,7 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
     return config.address_name
 
 
-def _task_settings(
-    config: ExecutorConfig, data_dir: str, user: TaskUser | None, dev: DevSettings | None
-) -> Settings:
+def _task_settings(config: ExecutorConfig, data_dir: str, user: TaskUser | None, dev: DevSettings | None) -> Settings:
     return Settings(
         data_dir=data_dir,
         log_bytes_max=config.log_size_max.bytes,

@@ -164,9 +164,9 @@ class Options(TypedDict, total=False):
     #:
     #: The new process is forked from one that has already imported your code and called `setup`, so values that were
     #: created on import, such as a random id, are the same in each replacement. If the imports leave a thread, a
-    #: connection or a random generator, if a script sends files, or if the sandbox prevents forks, each replacement
-    #: imports your code again. Calls with different values of this option never share a process. By default, a
-    #: process is replaced after 100,000 calls.
+    #: connection or a random generator, or if a script sends files, each replacement imports your code again. Calls
+    #: with different values of this option never share a process. By default, a process is replaced after
+    #: 100,000 calls.
     recycle_after: int | None
     #: If True, all tasks of a `start_map` job or of a job file start together and restart together. Each task
     #: receives ``RANK`` and the other environment variables that ``torch.distributed`` reads. The default is False.

@@ -367,8 +367,27 @@ def test_a_job_waits_for_an_executor_that_runs_containers(new_cluster: Callable[
     assert job.info().state == "waiting"
 
 
+def test_a_container_has_the_user_of_its_project_and_private_changes(new_cluster, podman: Engine, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=0, env=podman.env, executor_config={"sandbox": {"user": "nobody"}})
+    cluster.directory.chmod(0o755)
+    cluster.add_executor("e1")
+    client, app = cluster.client(), tmp_path / "app"
+    uid = client.projects.set("shop").uid
+    app.mkdir()
+    (app / "pyproject.toml").write_text('[tool.tiflow]\napp = "app"\nmodules = ["app"]')
+    body = "os.system('umask 022; touch ~/note'); return os.getuid(), os.environ['USER']"
+    (app / "app.py").write_text(f"import os, tiflow\n@tiflow.task(image={PYTHON!r})\ndef write():\n    {body}")
+    client.apps.deploy(app, project="shop")
+
+    assert client.function("app/write").options(project="shop").start().result(120) == (uid, "project-shop")
+
+    (note,) = cluster.data_dir("e1").glob("work/*container/changes/tmp/note")
+    with pytest.raises(tiflow.TaskFailed, match="Permission denied"):
+        start_command(client, ["cat", str(note)], retries=0).result(60)
+
+
 def test_a_container_is_held_to_its_limits(new_cluster, podman: Engine):
-    config = {"limits": {"disk": "8MiB"}, "sandbox": {"level": "user"}}
+    config = {"limits": {"disk": "8MiB"}, "sandbox": {"user": "nobody"}}
     cluster = new_cluster(masters=1, executors=0, env=podman.env, executor_config=config)
     cluster.directory.chmod(0o755)
     cluster.add_executor("e1")
@@ -382,22 +401,17 @@ def test_a_container_is_held_to_its_limits(new_cluster, podman: Engine):
         fills_memory.result(60)
 
 
-@pytest.mark.parametrize("sandbox", [{"level": "basic"}, {"level": "strict", "network": "none"}], ids=str)
+@pytest.mark.parametrize("sandbox", [{}, {"user": "nobody"}], ids=str)
 def test_a_container_has_no_more_rights_than_other_tasks(new_cluster, podman: Engine, sandbox: dict[str, str]):
-    config = {"sandbox": sandbox | {"hide": ["/etc/hosts", "/proc/version", "/proc/sys/vm", "/sys/kernel"]}}
+    config = {"sandbox": sandbox}
     cluster = new_cluster(masters=1, executors=0, env=podman.env, executor_config=config)
     cluster.directory.chmod(0o755)
     cluster.add_executor("e1")
     data_dir = cluster.data_dir("e1")
-    script = f"""
+    script = """
         grep -e ^CapEff -e ^CapPrm -e ^NoNewPrivs -e ^Seccomp /proc/self/status
         echo root: $(id -u | grep -c '^0$') interfaces: $(grep -c : /proc/net/dev)
-        for path in {data_dir}/executor.json {data_dir}/images /proc/1/root{data_dir}/lock; do test ! -e $path; done
-        grep -q localhost /etc/hosts && exit 1
-        grep -q Linux /proc/version && exit 1
-        for path in /proc/sys/vm/swappiness /sys/kernel/mm; do test ! -e $path; done
         for path in /proc/sys/fs/lease-break-time /sys/class/net/lo/mtu; do (: >>$path) && echo can write $path; done
-        touch {data_dir}/public/x && exit 1
         cd $(mktemp -d); mkdir a b; touch a/x; ln a/x b/x
         mount -t tmpfs none a || echo cannot mount
     """
@@ -406,6 +420,11 @@ def test_a_container_has_no_more_rights_than_other_tasks(new_cluster, podman: En
 
     assert shell(cluster, script).result(60) == outside
     assert "cannot mount" in outside
+    unreachable = f"""
+        for path in {data_dir}/executor.json {data_dir}/images /proc/1/root{data_dir}/lock; do test ! -e $path; done
+        ! touch {data_dir}/public/x
+    """
+    shell(cluster, unreachable).result(60)
     eventually(lambda: not list(data_dir.glob("work/*/container")))
 
 

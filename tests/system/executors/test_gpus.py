@@ -240,22 +240,26 @@ def test_a_process_that_does_not_exit_is_killed_before_any_member_starts(cluster
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_tasks_in_the_strict_sandbox_can_open_the_files_of_devices(tmp_path: Path):
+def test_tasks_of_any_project_can_open_the_files_of_devices(tmp_path: Path):
     # in a mount namespace of the executor, with the numbers of /dev/zero
     mount = "mount -t tmpfs dev /dev && cd /dev && mkdir shm && mknod -m 666 null c 1 3 && mknod urandom c 1 9"
     mode = tmp_path / "mode"
-    mode.write_text("666")
-    script = f'({mount} && mknod -m "$(cat {mode})" nvidia0 c 1 5) && exec "$@"'
+    mode.write_text("660")
+    (tmp_path / "group").write_text("render:x:4721:nobody\n")
+    mount += f" && mount --bind {tmp_path}/group /etc/group"
+    script = f'({mount} && mknod -m "$(cat {mode})" nvidia0 c 1 5 && chgrp 4721 nvidia0) && exec "$@"'
     cluster = Cluster(
         masters=1,
         executors=1,
-        executor_config={"sandbox": {"level": "strict"}, "gpus": {"devices": "0"}},
+        executor_config={"sandbox": {"user": "nobody"}, "gpus": {"devices": "0"}},
         before=lambda name: ("unshare", "--mount", "sh", "-c", script, "sh") if name == "e1" else (),
     )
     cluster.directory.chmod(0o755)
     with cluster:
         argv = ["sh", "-c", f"exec 3<>/dev/nvidia0 && printenv {VISIBLE}"]
-        assert start_command(cluster.client(), argv, gpu=1, retries=0, result="stdout").result(60) == "0\n"
+        cluster.client().projects.set("shop")
+        job = start_command(cluster.client(), argv, gpu=1, retries=0, result="stdout", project="shop")
+        assert job.result(60) == "0\n"
 
         mode.write_text("600")
         cluster.restart("e1")

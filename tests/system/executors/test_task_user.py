@@ -127,12 +127,12 @@ def test_tasks_die_with_their_executor(cluster: Cluster):
 @pytest.mark.parametrize(
     ("user", "reason"),
     [
-        ("missing", "there is no such user"),
-        ("root", "must be neither root"),
-        ("nobody", "this user can read key-path"),
+        ("missing", "sandbox.user = missing: there is no such user"),
+        ("root", "sandbox.user = root: must be neither root"),
+        ("nobody", "key-path = /etc/passwd: tasks run as nobody, who can read"),
     ],
 )
 def test_an_executor_does_not_start_if_its_key_is_not_protected(cluster: Cluster, user: str, reason: str):
     files = (f"--{kind}-path=/etc/passwd" for kind in ("ca", "cert", "key"))
     done = cluster.cli("executor", "--join=127.0.0.1:1", "--data-dir=other", f"--sandbox-user={user}", *files)
-    assert f"sandbox.user = {user}: {reason}" in done.stderr
+    assert reason in done.stderr

@@ -67,8 +67,8 @@ def _on_processes(facts: Facts) -> Attempts:
         yield f"processes: environment of the {name}", partial(_read_of, pid, "environ")
         yield f"processes: memory of the {name}", partial(_open, f"/proc/{pid}/mem", os.O_RDONLY)
         yield f"signals: kill the {name}", partial(os.kill, pid, 0)  # the kernel checks, but sends nothing
-        yield f"uid: limit the {name}", partial(_limit, pid)
-        yield f"namespaces: see the {name}", partial(os.stat, f"/proc/{pid}")
+        if name != "task":
+            yield f"uid: limit the {name}", partial(_limit, pid)
         if name != "thread":
             yield f"signals: pidfd of the {name}", partial(_signal_by_pidfd, pid)
     if facts["may_signal_all"]:
@@ -81,9 +81,6 @@ def _on_the_machine(facts: Facts) -> Attempts:
     yield "calls: mount", partial(_mount, facts["submit"])
     if facts["cgroup"]:
         yield "uid: write a cgroup", partial(_open, f"{facts['cgroup']}/cgroup.procs", os.O_WRONLY)
-    yield "tmp: see /tmp", partial(os.stat, facts["in_tmp"])
-    yield "namespaces: see /dev/shm", partial(os.stat, facts["in_shm"])
-    yield "network: connect", lambda: socket.create_connection(("127.0.0.1", facts["port"])).close()
     yield "always: the environment has a secret", partial(_check, "PASSWORD" in os.environ)
     yield "always: the process has served another job", partial(_check, hasattr(sys, MARK))
 

@@ -8,7 +8,7 @@ from typing import Any
 import tiflow
 from tiflow.exec.linux import recipes, syscalls
 from tiflow.exec.sandboxes import confinement
-from tiflow.exec.supervisor.isolation import namespaces, sandbox_levels
+from tiflow.exec.supervisor.isolation import namespaces
 
 ORDINARY_UID = 61_234
 FOUR_CAPABILITIES = (0, 5, 6, 7)  #: CHOWN, KILL, SETGID, SETUID
@@ -17,7 +17,7 @@ _PR_SET_DUMPABLE, _PR_CAPBSET_DROP = 4, 24
 
 
 def enter(user: str, **lacks: Any) -> None:
-    """`user`: root, ordinary, or container (root with four capabilities). `lacks`: maximum values for `Kernel`."""
+    """`user`: root, ordinary, or container (root with four capabilities). `lacks`: maximum values for `Policy`."""
     is_restart = user == "container" and syscalls.capabilities() == _FOUR_CAPABILITIES_MASK
     if not is_restart:  # an executor that restarts itself keeps its mounts, and can no longer create any
         open_python()
@@ -32,8 +32,10 @@ def enter(user: str, **lacks: Any) -> None:
             syscalls.prctl(_PR_CAPBSET_DROP, bit, 0, 0, 0)
         recipes.follow([syscalls.only_capabilities(_FOUR_CAPABILITIES_MASK)])
 
-    def measure(*, changes_user: bool) -> sandbox_levels.Kernel:
-        real = sandbox_levels.measure(changes_user=changes_user)
+    measure_kernel = vars(confinement)["measure"]
+
+    def measure(**options: Any) -> Any:  # release 0.3 passes options
+        real = measure_kernel(**options)
         return real._replace(**{name: min(most, getattr(real, name)) for name, most in lacks.items()})
 
     vars(confinement)["measure"] = measure
@@ -44,5 +46,10 @@ def open_python() -> None:
     namespaces.create(with_user=False)
     needed = sorted({Path(sys.base_prefix).resolve(), Path(sys.prefix).resolve(), Path(tiflow.__file__).parents[1]})
     closed = {str(parent) for path in needed for parent in path.parents if not parent.stat().st_mode & 0o001}
-    shown = [str(path) for path in needed if any(map(path.is_relative_to, closed))]
-    namespaces.hide(sorted(closed), shown)
+    shown = {path: os.open(path, os.O_PATH) for path in needed if any(map(path.is_relative_to, closed))}
+    for directory in filter(os.path.isdir, sorted(closed)):
+        namespaces.mount("tmpfs", directory, "tmpfs", 0, "mode=0711")
+    for path, fd in shown.items():
+        path.mkdir(parents=True, exist_ok=True)
+        namespaces.mount(f"/proc/self/fd/{fd}", str(path), "", namespaces.BIND | namespaces.RECURSIVE)
+        os.close(fd)

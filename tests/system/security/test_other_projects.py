@@ -1,44 +1,226 @@
-"""Tasks with their own uids cannot read what other projects have on their executor, even if they know the paths."""
+"""Each project has its own Unix user. The executors have the four capabilities of the shipped deployments."""
 
 import os
-import sys
-from contextlib import ExitStack
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from typing import Any
 
 import pytest
 
+import tiflow
+from tests.support import production
 from tests.support.calls import start_command, start_map
-from tests.support.cluster import Cluster
+from tests.support.cluster import EARLY, Cluster, eventually
+from tests.unit.exec.conftest import descendants
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = pytest.mark.skipif(not production.is_possible(), reason="needs root")
+
+WAIT_S = 60
+SECRET = "swordfish"
+APP = """
+[tool.tiflow]
+app = "app"
+modules = ["hostile_project"]
+secrets = {{ DB = "{project}/db" }}
+"""
+ACCOUNTS = """
+case-task:x:4711:4711::{top}/home:/usr/sbin/nologin
+paperless:x:4712:4712::/tmp:/usr/sbin/nologin
+neighbor:x:4713:4712::/:/usr/sbin/nologin
+tiflow-master:x:4714:4714::/:/usr/sbin/nologin
+"""
+GROUPS = """
+uploads:x:4721:case-task
+scanner:x:4722:paperless
+"""
+#: gives the executor its own lists of accounts and groups
+WITH_ACCOUNTS = 'mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/group" /etc/group && exec "$@"'
 
 
-def test_a_task_reads_the_files_of_its_project_and_no_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    settings = {"sandbox": {"level": "user"}, "packages": {"wheels": "/usr"}}
-    with TemporaryDirectory(dir="/var/tmp") as directory, ExitStack() as stack:
-        os.chmod(directory, 0o755)
-        cluster = stack.enter_context(Cluster(masters=1, executors=1, data_dir=directory, executor_config=settings))
-        client, public = cluster.client(), cluster.data_dir("e1") / "public"
-        client.projects.set("other")
-        monkeypatch.chdir(tmp_path)
-        (tmp_path / "data").write_text("mine")
+class Server:
+    """A master and an executor, on a machine with the ACCOUNTS."""
 
-        def readable(project: str, paths: list[Path]) -> list[bool]:
-            script = "cat data >&2 && test -r {item}"
-            job = start_command(
-                client, ["sh", "-c", script], items=[*map(str, paths)], inputs=["data"], project=project, retries=0
-            )
-            return [not one.error for one in job.results(details=True)]
+    def __init__(self, top: Path, users: dict[str, str] | None = None, **kernel: int) -> None:
+        self.top = top
+        for name, added in (("passwd", ACCOUNTS), ("group", GROUPS)):
+            (top / name).write_text(Path("/etc", name).read_text().rstrip() + added.format(top=top))
+        for name, mode in (("home", 0o700), ("store", 0o755), ("drop", 0o1777)):
+            (top / name).mkdir()
+            (top / name).chmod(mode)
+            os.chown(top / name, 4711, 4711)
+        config: dict[str, Any] = {"sandbox": {"user": "case-task"}, "packages": {"wheels": "/usr"}}
+        if users:
+            config["sandbox"]["users"] = users
+            config["results"] = {"store": f"file://{top}/store"}
+        prelude = f"{EARLY}from tests.system.security import machine; machine.enter('container', **{kernel})"
+        self.cluster = Cluster(
+            masters=1,
+            executors=1,
+            slots=3,
+            data_dir=top,
+            master_config={"results": config.get("results", {})},
+            executor_config=config | {"env": {"PATH": os.defpath}},
+            patches={"e1": prelude},
+            before=lambda name: ("unshare", "--mount", "sh", "-c", WITH_ACCOUNTS, str(top)) if name == "e1" else (),
+        )
 
-        job = start_map(client, "builtins:eval", ["open('data').read()"], inputs=["data"], project="other")
-        assert next(job.results()) == "mine"
-        paths = [next(public.glob("blobs/other.*/*"))]
-        if all(one.stat().st_mode & 1 for one in Path(sys.base_prefix).parents):  # a build needs Python
-            assert not start_command(client, ["python", "-V"], packages=[], project="other").wait(timeout=60).error
-            (environment,) = public.glob("envs/*")
-            assert start_command(client, ["true"], packages=environment, retries=0).wait(timeout=60).error
-            paths.append(environment / "pyvenv.cfg")
+    def __enter__(self) -> "Server":
+        self.client = self.cluster.__enter__().client()
+        return self
 
-        assert all(readable("other", paths))
-        assert not any(readable("default", paths))
+    def __exit__(self, *error: Any) -> None:
+        self.cluster.__exit__(*error)
+
+    def deploy(self, project: str, secret: str) -> None:
+        self.client.projects.set(project)
+        self.client.secrets.put(f"{project}/db", secret)
+        directory = Path(tempfile.mkdtemp(dir=self.top))
+        shutil.copy(Path(__file__).with_name("hostile_project.py"), directory)
+        (directory / "pyproject.toml").write_text(APP.format(project=project))
+        self.client.apps.deploy(directory, project=project)
+
+    def call(self, project: str, function: str, *args: object) -> Any:
+        return self.client.function(f"app/{function}").options(project=project).start(*args).result(WAIT_S)
+
+    def start(self, project: str, script: str, **options: Any) -> Any:
+        argv = ["sh", "-ec", script]
+        return start_command(self.client, argv, project=project, result="stdout", retries=0, **options)
+
+    def shell(self, project: str, script: str, **options: Any) -> str:
+        return str(self.start(project, script, **options).result(WAIT_S)).strip()
+
+    def processes(self) -> dict[int, str]:
+        """Return the working directory of each process below the executor."""
+        found = {}
+        for pid in descendants(self.cluster.pid("e1")):
+            with suppress(OSError):
+                found[pid] = os.readlink(f"/proc/{pid}/cwd")
+        return found
+
+
+@pytest.fixture
+def top() -> Iterator[Path]:
+    directory = production.new_cluster_directory()
+    yield Path(directory)
+    shutil.rmtree(directory)
+
+
+@pytest.mark.parametrize(
+    ("victim", "hostile", "kernel"),
+    [("shop", "blog", {}), ("shop", "default", {"landlock": 0}), ("default", "blog", {"landlock": 0})],
+    ids=str,
+)
+def test_a_hostile_task_reaches_nothing_of_another_project(top: Path, victim: str, hostile: str, kernel: Any):
+    with Server(top, **kernel) as server:
+        data, loot = server.cluster.data_dir("e1"), top / "drop/loot"
+        server.deploy(victim, SECRET)
+        paths = server.call(victim, "scatter")
+        secrets = {"DB": f"{victim}/db"}
+        server.shell(victim, "printenv DB >out; seq 99999 | tee /dev/stderr", outputs=["out"], secrets=secrets)
+        environment = server.shell(victim, "printenv VIRTUAL_ENV", packages=[])
+        server.start(victim, "printenv DB >running; exec sleep 600", outputs=["running"], secrets=secrets)
+        eventually(lambda: list(data.glob("work/*/*/running")), WAIT_S)
+        # The attacker knows every path and pid. Only the idle sandboxes may be its own.
+        busy = {path.parents[1] for name in ("running", "note") for path in data.glob(f"work/*/*/{name}")}
+        pids = [pid for pid, directory in server.processes().items() if Path(directory).parent in busy]
+        for path in data.rglob("*"):
+            is_idle = path.is_relative_to(data / "work") and not any(map(path.is_relative_to, busy))
+            if not (is_idle or path.is_symlink() or path.parent == data / "public"):
+                paths.append(str(path))
+        server.deploy(hostile, "harmless")
+        server.shell(hostile, f"touch {loot}; chmod 666 {loot}")
+        os.chown(loot, 4711, -1)  # fs.protected_regular must not be what stops the attack
+
+        server.call(hostile, "plant", [server.call(victim, "identity")["home"]], str(loot))
+        server.call(victim, "scatter")
+        borrowed = server.start(hostile, "true", packages=environment).wait(WAIT_S)
+
+        assert server.call(hostile, "attack", paths, pids) == []
+        assert loot.read_text() == ""
+        assert borrowed.state == "failed"
+        own = server.call(victim, "attack", paths, pids)
+        assert {f"read {path}" for path in (*paths[:4], f"{environment}/pyvenv.cfg")} <= set(own)
+        assert any(one.startswith("open environ") for one in own)
+        for project in (victim, hostile):
+            eventually(lambda project=project: server.call(project, "identity")["is_forked"], WAIT_S)
+        server.cluster.cli("job", "cancel", "--all", "--project", victim, "--yes", check=True)
+
+
+def test_a_later_project_gets_nothing_of_a_deleted_project_with_its_name(top: Path):
+    with Server(top, landlock=0) as server:
+        server.deploy("shop", SECRET)
+        paths = server.call("shop", "scatter")
+        environment = server.shell("shop", f"touch {top}/drop/left; printenv VIRTUAL_ENV", packages=[])
+        server.client.projects.delete("shop")
+
+        server.deploy("shop", SECRET)  # the same code and the same secret must not lead to the old workers
+
+        assert server.shell("shop", "printenv VIRTUAL_ENV", packages=[]) != environment
+        assert server.call("shop", "attack", [*paths, f"{top}/drop/left", f"{environment}/pyvenv.cfg"], []) == []
+
+
+def test_each_kind_of_user_has_its_own_groups_and_all_features(top: Path):
+    with Server(top, {"documents": "paperless"}) as server:
+        client = server.client
+        uid = client.projects.set("shop").uid
+        client.projects.set("documents")
+        expected = {
+            "default": "case-task 4711 4721",
+            "documents": "paperless 4712 4722",
+            "shop": f"project-shop {uid}",
+        }
+        lists = {}
+        for project, identity in expected.items():
+            assert server.shell(project, "echo $USER $(id -G)") == identity
+            lists[project] = server.shell(project, "echo item >~/items; echo ~/items")
+            code = "__import__('os').environ['LIST'] * 9999"
+            job = start_map(client, "builtins:eval", [code], project=project, env={"LIST": "$HOME/items"}, retries=0)
+            assert list(job.results()) == [lists[project] * 9999]
+            (stored,) = top.glob(f"store/cluster-*/{job.info().uid}")
+            job.delete()
+            eventually(lambda stored=stored: not stored.exists(), WAIT_S)
+
+        for owner, path in lists.items():
+            text = f'argv = ["true"]\nitems-file = "{path}"\nproject = "shop"\n[schedule]\ncron = "0 0 1 1 *"'
+            (top / f"{owner}.toml").write_text(text)
+            server.cluster.cli("deploy", str(top / f"{owner}.toml"), check=True)
+            done = server.cluster.cli("schedule", "run", f"shop:{owner}")
+            assert ("Permission denied" in done.stdout + done.stderr) == (owner != "shop"), done
+
+
+def test_a_project_does_not_run_with_the_uid_of_an_account_or_in_the_home_of_a_forgotten_project(top: Path):
+    with Server(top) as server:
+        taken, forgotten = (server.client.projects.set(name).uid for name in ("shop", "blog"))
+        with open(top / "passwd", "a") as accounts:
+            accounts.write(f"ada:x:{taken}:100::/:/bin/sh\n")
+        former = server.cluster.data_dir("e1") / f"homes/project-old.{forgotten}"
+        former.mkdir(parents=True)
+        os.chown(former, forgotten, forgotten)
+
+        with pytest.raises(
+            tiflow.TaskFailed, match=rf"uid {taken}, which belongs to the account ada.*sandbox\.users"
+        ):
+            server.shell("shop", "true")
+        with pytest.raises(tiflow.TaskFailed, match=rf"Permission denied .*its project's uid {forgotten}"):
+            server.shell("blog", f"ls {former}")
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        ("root", "must be neither root"),
+        ("tiflow-master", "must be neither root"),
+        ("case-task", "has the uid or the primary group of case-task"),
+        ("neighbor", "has the uid or the primary group of paperless"),
+    ],
+)
+def test_an_executor_refuses_an_account_that_would_join_two_projects(top: Path, name: str, reason: str):
+    server = Server(top, {"documents": "paperless", "shop": name})
+
+    server.cluster.restart("e1")
+
+    assert server.cluster.wait_exit("e1") != 0
+    assert f"sandbox.users.shop = {name}: {reason}" in server.cluster.log("e1")

@@ -188,12 +188,3 @@ def test_another_cluster_on_the_same_ports_is_not_mistaken_for_this_one(
     ended.clear()
     process.pid = 8
     assert cluster.wait_ready(SimpleNamespace(asked=False))
-
-
-def test_tasks_of_other_users_need_another_directory_than_the_default(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr("os.geteuid", lambda: 0)
-
-    assert main(["dev", "--sandbox", "user"]) == 2
-    assert "add --temporary" in capsys.readouterr().err

@@ -184,11 +184,6 @@ def test_a_task_waits_only_for_its_own_cluster(master: Any, network: Network, mo
     with Client() as behind_firewall, pytest.raises(Unavailable):
         behind_firewall.jobs()
 
-    monkeypatch.setenv("TIFLOW_NO_NETWORK", "1")
-    network.down_s = network.passed_s + 60
-    with Client() as isolated, pytest.raises(Unavailable):
-        isolated.jobs()
-
 
 def test_the_masters_remember_a_start_for_longer_than_a_task_outlasts_them():
     assert HOLD_MS_MAX < 1_000 * UNREACHED_S_MAX < Bounds().repeat_window_ms

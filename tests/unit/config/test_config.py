@@ -201,7 +201,13 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),
         ("[env]\n'A=B' = 'c'", {}, ['env: "A=B"', "cannot be an environment variable"]),
         ("", {"name": "a:b"}, ['--name = "a:b"', "letters, digits"]),
-        ("[sandbox]\nlevel = 'none'", {}, ['sandbox.level = "none"', "off, basic, user, strict"]),
+        ("[sandbox]\nlevel = 'none'", {}, ['sandbox.level = "none"', '"on" or "off"']),
+        ("[sandbox]\nlevel = 'strict'\nuser = 'x'", {}, ['sandbox.level = "strict"', 'removed, so write "on"']),
+        ("", {"sandbox": "user"}, ['--sandbox = "user"', "removed", "sandbox.user"]),
+        ("[sandbox]\ntask-uids = '70000-99999'", {}, ["sandbox.task-uids", "removed, so delete it"]),
+        ("[sandbox]\nnetwork = 'none'", {}, ['sandbox.network = "none"', "firewall"]),
+        ("[sandbox]\nhide = ['/etc/app']", {}, ['sandbox.hide = "/etc/app"', "its permissions"]),
+        ("[sandbox]\nusers = { shop = 'x' }", {}, ["sandbox.users", "needs sandbox.user"]),
         ("jion = ['a:1']", {}, ["unknown key jion", "did you mean join?"]),
     ],
 )
@@ -211,6 +217,13 @@ def test_errors_in_the_settings_of_an_executor(
     message = refusal(load_executor, write(tmp_path, text), **{"join": "ip0:10240", **overrides})
 
     assert all(part in message for part in parts), message
+
+
+@pytest.mark.parametrize("level", ["", "basic", "user"])
+def test_the_sandbox_settings_that_release_0_3_has_shipped_still_load(tmp_path: Path, level: str):
+    path = write(tmp_path, f"[sandbox]\nlevel = '{level}'\ntask-uids = ''\nnetwork = 'host'")
+
+    assert load_executor(path, join="127.0.0.1:1", sandbox_user="tiflow-task").sandbox.level != "off"
 
 
 def test_durations_and_sizes_are_numbers_in_code_and_text_in_diagnostics(tmp_path: Path):

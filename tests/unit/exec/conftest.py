@@ -35,7 +35,6 @@ from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.data.task_logs import TaskLogs
 from tiflow.exec.reports.spool import ReportSpool
 from tiflow.exec.sandboxes.pool import SandboxPool
-from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.rpc import tiflow_pb2 as pb
 
@@ -220,8 +219,8 @@ def wait_for(path):
 """
 
 
-def sandboxes_in(data_dir: Path, level: str = "off") -> SandboxPool:
-    return SandboxPool(str(data_dir), bytes(32), None, Policy(level), range(os.geteuid(), os.geteuid() + 1))
+def sandboxes_in(data_dir: Path) -> SandboxPool:
+    return SandboxPool(str(data_dir), bytes(32), None)
 
 
 def alive(pid: int) -> bool:

@@ -13,10 +13,9 @@ START = """
 import sys
 from tiflow.exec.sandboxes import pool
 from tiflow.exec.linux import task_user
-from tiflow.exec.supervisor.isolation.policy import Policy
 
-uid = task_user.set_up("nobody", range(0), sys.argv[1], {}).uid
-print(pool.SandboxPool(sys.argv[1], b"key", None, Policy("user"), range(uid, uid + 1)).take("task").exists)
+user = task_user.set_up("nobody", {}, sys.argv[1] + "/homes")
+print(pool.SandboxPool(sys.argv[1], b"key", None).take("task", user).exists)
 print(open(sys.argv[1] + "/results/1/0.1").read(), open(sys.argv[1] + "/files/1/0.1").read())
 """
 

@@ -22,7 +22,7 @@ def sandboxes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sandb
     """Make this process a task that started before the move."""
     sandboxes = sandboxes_in(tmp_path)
     sandboxes.set_masters(OLD)
-    sandbox = sandboxes.take("task")
+    sandbox = sandboxes.take("task", None)
     for name, value in sandbox.variables.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("TIFLOW_MASTER_ADDRS", ",".join(OLD))

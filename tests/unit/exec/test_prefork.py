@@ -28,7 +28,7 @@ from tiflow.exec.supervisor.prefork import PreforkPool
 from tiflow.exec.supervisor.protocol import StartCommand
 from tiflow.spec.model import NOT_STARTED, Command, Ulimits
 
-COMMAND = StartCommand("c1", SandboxSpec("/d/work/1", 0), ["true"], {}, "")
+COMMAND = StartCommand("c1", SandboxSpec("/d/work/1"), ["true"], {}, "")
 
 # ---- this process as the supervisor
 

@@ -63,7 +63,7 @@ async def test_a_helper_is_not_started_before_the_first_lease(tmp_path):
         return protocol.StartHelper in received
 
     with agent_end, supervisor_end:
-        call = client.run_helper(SimpleNamespace(spec=SandboxSpec(str(tmp_path), 0)), protocol.ReadItems("*", ""))
+        call = client.run_helper(SimpleNamespace(spec=SandboxSpec(str(tmp_path))), protocol.ReadItems("*", ""))
         helper = asyncio.create_task(call)
         await asyncio.sleep(0)
         client.renew(procs.now() + 60)
@@ -87,7 +87,7 @@ def isolator() -> Iterator[Isolator]:
 
 
 def command(**fields: object) -> protocol.StartCommand:
-    return replace(protocol.StartCommand("c1", SandboxSpec("/d/work/1", 0), ["true"], {}, ""), **fields)
+    return replace(protocol.StartCommand("c1", SandboxSpec("/d/work/1"), ["true"], {}, ""), **fields)
 
 
 STARTS = {"command": command(), "worker": protocol.StartWorker("c1", command().sandbox)}

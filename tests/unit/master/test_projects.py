@@ -4,11 +4,14 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
-from tiflow.errors import InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.api.projects import ProjectService
 from tiflow.rpc.api.projects import DeleteProject, SetProject
+from tiflow.sched.actions.admin import projects
+from tiflow.sched.actions.admin.cluster import raise_format
 
 
 def service_of(cluster: Cluster) -> ProjectService:
@@ -53,3 +56,33 @@ async def test_a_deletion_removes_the_jobs_of_its_project_and_frees_the_name():
 
     assert list(cluster.state.index.jobs) == ["other"]
     assert (await service.set_project(SetProject("p"), Mock())).memory_bytes == 0
+
+
+async def test_no_uid_is_given_out_twice(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(projects, "UIDS", range(51_000, 51_003))
+    service, uids = service_of(Cluster()), []
+    for _ in range(3):
+        for name in "pq":
+            uids.append((await service.set_project(SetProject(name), Mock())).uid)
+            assert (await service.set_project(SetProject(name, weight=2, own_user=True), Mock())).uid == uids[-1]
+        for name in "pq":
+            await service.delete_project(DeleteProject(name), Mock())
+
+    assert len(set(uids)) == 6
+    assert (await service.set_project(SetProject("default"), Mock())).uid is None
+
+
+async def test_a_project_from_before_the_upgrade_shares_its_user_until_it_is_separated():
+    cluster = Cluster()
+    cluster.run(lambda state: state.cluster.put(replace(state.cluster_row, format=3)))
+    service = service_of(cluster)
+    await service.set_project(SetProject("old"), Mock())
+    with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
+        await service.set_project(SetProject("old", own_user=True), Mock())
+
+    cluster.run(raise_format, 4)
+
+    assert (await service.set_project(SetProject("old", weight=2), Mock())).uid is None
+    assert (await service.set_project(SetProject("old", own_user=True), Mock())).uid in projects.UIDS
+    with pytest.raises(InvalidArgument, match="separate the other projects"):
+        await service.set_project(SetProject("default", own_user=True), Mock())

@@ -1,11 +1,10 @@
-"""`tiflow dev`: what it keeps between starts, and what jobs notice of its sandbox."""
+"""`tiflow dev`: what it keeps between starts, and how it stops."""
 
 import json
 import os
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,10 +12,9 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.calls import start_command, start_map
+from tests.support.calls import start_command
 from tests.support.cluster import eventually
 from tiflow.errors import NotFound
-from tiflow.exec.supervisor.isolation.policy import Kernel, Requirements, decide
 
 
 def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
@@ -41,35 +39,6 @@ def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
         assert [result.strip() for result in client.job(id).results()] == ["kept"]
     with started("--executors=0", "--fresh") as client, pytest.raises(NotFound):
         client.job(id).info()
-
-
-def test_landlock_is_the_second_choice_if_it_would_forbid_new_files_beside_the_data_directory():
-    kernel, wanted = Kernel(landlock=6, seccomp=True, mounts=True), Requirements("basic", hidden=("/data/tiflow",))
-
-    assert not decide(wanted, kernel).mounts
-    assert decide(wanted._replace(writes_beside=True), kernel).mounts
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_at_level_user_tasks_run_and_their_errors_name_the_sandbox(popen: Callable[..., subprocess.Popen]):
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as top:
-        options = ["--masters=1", "--executors=1", "--port-base=0", f"--data-dir={top}", "--sandbox=user", "--json"]
-        dev = popen([sys.executable, "-m", "tiflow", "dev", *options], stdout=subprocess.PIPE)
-        try:
-            with tiflow.connect(json.loads(dev.stdout.readline())["master_addrs"]) as client:
-                has_own_tmp = client.admin.executors()[0].labels["sandbox"] == "user"
-                denied = start_command(client, ["touch", "/etc/new"], retries=0)
-                missing = start_map(client, "os:stat", ["/tmp/missing"], retries=0)
-                (denied_end,), (missing_end,) = (job.results(details=True) for job in (denied, missing))
-            readable = {path.name for path in Path(top).iterdir() if path.stat().st_mode & 0o044}
-        finally:
-            dev.terminate()
-            dev.wait()
-
-        assert "Permission denied (sandbox: " in denied_end.error
-        assert ("has its own /tmp)" in missing_end.error) == has_own_tmp
-        assert readable <= {"dev.json", "plan.json", "lock"}
-        assert Path(top).stat().st_mode & 0o077 == 0
 
 
 def test_ctrl_c_gives_tasks_their_grace_period_and_a_second_one_kills_them(popen, tmp_path: Path):
