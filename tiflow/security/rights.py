@@ -37,6 +37,7 @@ class Right(Struct, frozen=True, cache_hash=True):
     role: str = ""  #: the lowest role that a user or a task needs; "" if no role is allowed
     #: other allowed callers: EXECUTOR, METRICS, JOIN, or TASK (so that a canceled task, now a viewer, can clean up)
     also: tuple[str, ...] = ()
+    changes_app: bool = False  #: whether the method decides which code an app runs, which no task may do
     is_open: bool = False  #: whether strangers may use this route
     joins: bool = False  #: whether strangers may call this method while joining is open
     #: whether the method shows all projects, so that callers limited to some projects may not use it
@@ -209,6 +210,11 @@ def check(principal: Principal, method: str, right: Right) -> None:
     if right.shows_all and principal.projects:
         raise PermissionDenied(
             f"{method}: not allowed for {principal}, because it shows all projects; use a token with the role metrics"
+        )
+    if right.changes_app and principal.kind == TASK:
+        raise PermissionDenied(
+            f"{method}: not allowed for {principal}, because a task's token cannot deploy, roll back or delete an "
+            f"app; use a token from `tiflow token create NAME --role {SUBMITTER}`"
         )
     if principal.kind in (MASTER, UNVERIFIED) or (right.role and principal.has_role(right.role)):
         return

@@ -22,7 +22,7 @@ Stage: TypeAlias = Literal["scheduled", "queued", "reserved", "active"]
 class DeployApp(Request[Deployment], frozen=True):
     """Deploy a new version of an app and make it current. Its blobs must already be in the cluster."""
 
-    right = Right(SUBMITTER, app="name")
+    right = Right(SUBMITTER, app="name", changes_app=True)
     if_unanswered = SAFE
     name: Text
     version: AppVersion
@@ -40,7 +40,7 @@ class RollbackApp(Request[Deployment], frozen=True):
     See `DeployApp` for the other fields.
     """
 
-    right = Right(SUBMITTER, app="name")
+    right = Right(SUBMITTER, app="name", changes_app=True)
     if_unanswered = (
         "a repeat is safe only if it names the version {version}; `tiflow app get {name}` shows the current version"
     )
@@ -54,7 +54,7 @@ class RollbackApp(Request[Deployment], frozen=True):
 class MoveRuns(Request[MovedRuns], frozen=True):
     """Upgrade some of the workflows whose version a rollback has withdrawn. Repeat it with each new `cursor`."""
 
-    right = Right(SUBMITTER, app="name", is_routine=True)  # each run has an audit record of its own
+    right = Right(SUBMITTER, app="name", changes_app=True, is_routine=True)  # each run has an audit record of its own
     if_unanswered = SAFE
     name: Text
     version: Text  #: the version that the rollback has made current
@@ -135,7 +135,7 @@ class ListApps(Request[tuple[AppInfo, ...]], frozen=True):
 
 
 class DeleteApp(Request[None], frozen=True):
-    right = Right(SUBMITTER, app="name")
+    right = Right(SUBMITTER, app="name", changes_app=True)
     if_unanswered = SAFE_DELETE
     name: Text
     revision: Count  #: the `AppInfo.revision` that the caller last saw
