@@ -14,6 +14,7 @@ const PAUSE_MS_MAX = 3000;
 export const pathOf = (kind, name, rest = "") =>
   `${kind}/${encodeURIComponent(name.replace(/\/|^\.+$/g, "?"))}${rest && `/${rest}`}`;
 export const urlOf = (path) => withQuery(`api/v1/${path}`, { consistency: "available" });
+const WHOAMI = urlOf("whoami");
 
 /** Throws an Error with `status`, which is 0 if no master has answered. */
 export async function request(url, options = {}) {
@@ -23,7 +24,8 @@ export async function request(url, options = {}) {
   const body = await response?.json().catch(() => null);
   const message = body?.message?.replace(/[;.] GET \/api.*/, "").replaceAll("`", ""); // without advice for programs
   const silence = `the master is not responding${options.method ? "; the change may have been applied" : ""}`;
-  if (response?.status === 401 && !["login", "sso-finish"].includes(url)) refusal.value = message ?? "refused";
+  if (response?.status === 401 && !["login", "sso-finish", WHOAMI].includes(url))
+    refusal.value = message ?? "refused";
   throw Object.assign(new Error(message ?? silence), { status: body?.code ? response.status : 0 });
 }
 
@@ -35,6 +37,17 @@ export async function logIn(token) {
   const response = await request("login", { method: "POST", headers: { authorization: `Bearer ${token}` } });
   localStorage.setItem(SESSION, (await response.json()).session_key);
   location.reload();
+}
+
+/** Return the owner of a token, or else of the session. Return null if there is no valid session. */
+export async function whoIs(token = "") {
+  const headers = token ? { authorization: `Bearer ${token}` } : {};
+  try {
+    return await (await request(WHOAMI, { headers })).json();
+  } catch (error) {
+    if (error.status === 401 && !token) return null;
+    throw error;
+  }
 }
 
 export async function logOut() {

@@ -1,6 +1,6 @@
 // The page that replaces all others while the master does not accept the browser.
 import { html, useEffect, useState } from "./vendor/preact.js";
-import { logIn } from "./api.js";
+import { logIn, whoIs } from "./api.js";
 import { capital } from "./format.js";
 import { refusal } from "./browser.js";
 import { SSO_URL, href, route, sessionKey, ssoAnswer } from "./route.js";
@@ -55,18 +55,44 @@ function SingleSignOn({ note }) {
   </div>`;
 }
 
+function Account({ name, role, projects }) {
+  const scope = projects?.length ? ` in ${projects.join(", ")}` : "";
+  return html`<strong>${name}</strong> (${role}${scope})`;
+}
+
+const SwitchAccount = ({ current, offered, onAccept }) =>
+  html`<div class="sso">
+    <h1>Switch accounts?</h1>
+    <div role="alert">
+      <p>You are logged in as <${Account} ...${current} />.</p>
+      <p>This link logs you in as <${Account} ...${offered} />. Switch only if you trust its sender.</p>
+    </div>
+    <button class="button primary run" onClick=${() => location.reload()}>Stay logged in</button>
+    <button class="button" onClick=${onAccept}>Switch accounts</button>
+  </div>`;
+
 export default function Login({ cluster }) {
-  const [{ isBusy, error }, setState] = useState({});
+  const [{ isBusy, error, question }, setState] = useState({});
   const { page, query } = route.value;
+  const fail = ({ message }) => setState({ error: capital(message) });
   const attempt = (token) => {
     setState({ isBusy: true });
-    logIn(token.trim()).catch(({ message }) => setState({ error: capital(message) }));
+    logIn(token.trim()).catch(fail);
+  };
+  // Any site can open a link with its own token, and would then see what the user submits.
+  const followLink = async (token) => {
+    setState({ isBusy: true });
+    const current = await whoIs();
+    if (!current) return attempt(token);
+    const offered = await whoIs(token);
+    if (JSON.stringify(offered) === JSON.stringify(current)) return location.reload();
+    setState({ question: { current, offered, onAccept: () => attempt(token) } });
   };
   useEffect(() => {
     if (page !== "login" || (ssoAnswer && !query.token)) return;
     // the token must not stay in the address
     history.replaceState(null, "", query.job ? href("jobs", query.job) : "#/");
-    if (query.token) attempt(query.token);
+    if (query.token) followLink(query.token).catch(fail);
   }, [query]);
   const submit = (event) => {
     event.preventDefault();
@@ -84,8 +110,9 @@ export default function Login({ cluster }) {
     <section><h2>Where to find a token</h2><${Sources} /></section>`;
   const withSso = html`<${SingleSignOn} note=${note} />
     <details open=${Boolean(error) || null}><summary>Log in with a token</summary>${withToken}</details>`;
+  const form = SSO_URL ? withSso : withToken;
   return html`<main class="login">
     <p class="brand"><img src="static/icon.svg" alt="" />tiflow <span>${cluster}</span></p>
-    <div class="card">${SSO_URL ? withSso : withToken}</div>
+    <div class="card">${question ? html`<${SwitchAccount} ...${question} />` : form}</div>
   </main>`;
 }
