@@ -5,7 +5,8 @@ source remembers which jobs of the state have changed during this term. That lea
 leader has not written, or which a revert of the database to a backup has removed. In both cases, the projector
 compares the checksums of all jobs in the state with those in the database, one slice between any two batches.
 
-The projector also deletes the jobs that the database has kept for long enough, one slice at a time.
+The projector also deletes the jobs that the database has kept for long enough, one slice at a time. In the same
+way, it erases the arguments of the ended jobs that an earlier release has written.
 """
 
 import asyncio
@@ -37,6 +38,7 @@ REFUSED_AT_ONCE: Final = 100
 COMPARED_AT_ONCE: Final = 500
 PRUNE_INTERVAL_S: Final = 600.0  #: pause between two searches for jobs that are too old
 PRUNED_AT_ONCE: Final = 500
+ERASED_AT_ONCE: Final = 100
 
 log = structlog.get_logger()
 
@@ -52,6 +54,9 @@ class ChangeSource(Protocol):
 
     def origin(self) -> str:
         """Return `Cluster.origin`."""
+
+    def eraser(self) -> Callable[[Iterable[JobRecord]], tuple[JobRecord, ...]] | None:
+        """Return the function that erases the arguments of ended jobs; None while the cluster can go back to 0.3."""
 
     async def batch(self, after: Position) -> ChangeBatch:
         """Return the next changes. They are returned again until `note_written` is called."""
@@ -113,6 +118,7 @@ class Projector:
         self._retry_at_s = 0.0
         self._prune_at_s = 0.0
         self._pruned_uid = 0  #: how far the search for old jobs has come; 0 between two searches
+        self._is_erasing = False  #: whether the next step looks for old rows with arguments
         self._current_at_s = asyncio.get_running_loop().time()
 
     @property
@@ -154,7 +160,7 @@ class Projector:
             backoff_s = BACKOFF_S_MIN
             if is_current:
                 await asyncio.sleep(PAUSE_S)
-                if self.is_indexed and not self._pruned_uid:
+                if self.is_indexed and not self._pruned_uid and not self._is_erasing:
                     await self._wakeup.wait(CHECK_INTERVAL_S)
 
     async def _step(self) -> bool:
@@ -164,11 +170,14 @@ class Projector:
             histories, origin = self._source.histories(), self._source.origin()
             self._set_position(await asyncio.to_thread(self._store.claim, histories, origin))
             self._check_at_s = now_s + CHECK_INTERVAL_S
+            self._is_erasing = True
         await self._compare_slice()
         if self.refused and now_s >= self._retry_at_s:
             await self._retry_refused()
         if now_s >= self._prune_at_s:
             await self._prune_slice()
+        if self._is_erasing:
+            self._is_erasing = await self._erase_slice()
         batch = await self._source.batch(self.position)
         has_moved = (batch.revision, batch.archived) != astuple(self.position)[:2]
         if batch.records or batch.receipts or has_moved or not self.is_indexed:
@@ -204,6 +213,9 @@ class Projector:
         self.position = found
 
     async def _write(self, batch: ChangeBatch) -> None:
+        erase = self._source.eraser()
+        if erase is not None and batch.records:
+            batch = replace(batch, records=await asyncio.to_thread(erase, batch.records))
         position = await asyncio.to_thread(self._store.write, self.position, batch)
         if position is None:
             raise Unavailable("the database has been changed by another writer, or was reverted")
@@ -265,6 +277,18 @@ class Projector:
         self._pruned_uid = last_uid
         if not last_uid:
             self._prune_at_s = asyncio.get_running_loop().time() + PRUNE_INTERVAL_S
+
+    async def _erase_slice(self) -> bool:
+        """Write some old rows again, which erases their arguments. Return whether that has made progress."""
+        if self._source.eraser() is None:
+            return False
+        records = await asyncio.to_thread(self._store.unerased, ERASED_AT_ONCE)
+        if not records:
+            return False
+        rejection = await self._try_to_write(self._batch_of(*records))
+        if rejection:  # a placeholder would replace the only copy of an expired job
+            log.error("metadata_erasure_refused", throttle="erasure", reason=rejection)
+        return not rejection
 
     async def _compare_slice(self) -> None:
         """Find some of the jobs in the state whose present version the database lacks."""

@@ -27,7 +27,8 @@ class JobRow(Struct, frozen=True, kw_only=True, gc=False, array_like=True):
     kept_until_ms: Millis = 0  #: when the job expires according to its `keep`; 0: it has no `keep`, or has not ended
     code: str = ""  #: the digest of its `SharedCode`
     #: Tells a new leader whether the job has changed since the row was written. It is 0 if the database has rejected
-    #: the job, so that the row is only a placeholder.
+    #: the job, so that the row is only a placeholder. The mirror negates it when it applies the rule that ended jobs
+    #: have no arguments, so the index of this column finds the rows that were written without that rule.
     checksum: int
     change: int = 0  #: the number of the change that has last put the job into the archive; 0: it is not archived
     archived_bytes: int = 0  #: approximate size of the job in the archive, without its code

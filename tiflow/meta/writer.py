@@ -9,8 +9,8 @@ from msgspec.structs import asdict
 
 from tiflow.meta import job_terms, schema
 from tiflow.meta.connection import PlainConnection
-from tiflow.meta.job_records import write_records
-from tiflow.meta.records import ChangeBatch, Position, ReceiptRow
+from tiflow.meta.job_records import read_records, write_records
+from tiflow.meta.records import ChangeBatch, JobRecord, Position, ReceiptRow
 from tiflow.meta.sql import UNFINISHED, write_rows
 from tiflow.meta.tables import JOBS, PROJECTION, RECEIPTS
 from tiflow.sched.state.cluster import History
@@ -126,7 +126,7 @@ class MirrorWriter:
 
     def checksums(self, uids: Sequence[int]) -> dict[int, int]:
         """Return `JobRow.checksum` by uid, for those of the jobs that the database has."""
-        query = sa.select(JOBS.c.uid, JOBS.c.checksum).where(JOBS.c.uid.in_(uids))
+        query = sa.select(JOBS.c.uid, sa.func.abs(JOBS.c.checksum)).where(JOBS.c.uid.in_(uids))
         with self._engine.connect() as connection:
             return dict(connection.execute(query).all())
 
@@ -137,6 +137,12 @@ class MirrorWriter:
     def placeholders(self) -> list[int]:
         """Return the uids of the jobs that the database has rejected."""
         return self._uids(JOBS.c.checksum == 0)
+
+    def unerased(self, count: int) -> list[JobRecord]:
+        """Return up to `count` of the jobs that were written while ended jobs still kept their arguments."""
+        query = sa.select(JOBS.c.uid).where(JOBS.c.checksum > 0).order_by(JOBS.c.checksum).limit(count)
+        with self._engine.connect() as connection:
+            return read_records(PlainConnection(connection), connection.scalars(query).all())
 
     def ended_before(self, before_ms: Millis, after_uid: int, count: int) -> tuple[list[int], int]:
         """Examine the `count` jobs that follow a uid. Return those that ended before a time, and the uid after which

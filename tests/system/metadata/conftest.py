@@ -174,6 +174,9 @@ class State:
     def histories(self) -> tuple[cluster.History, ...]:
         return self.restores
 
+    def eraser(self) -> None:
+        return None
+
     async def batch(self, after: Position) -> ChangeBatch:
         self._sent, self.changed = self._sent | self.changed, set()
         self.sent.append(sorted(self._sent))

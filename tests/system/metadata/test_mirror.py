@@ -23,7 +23,7 @@ from tiflow.master.views.jobs import archived_info, job_info
 from tiflow.master.views.results import results_from
 from tiflow.master.work.outcomes import encode_result
 from tiflow.meta.archive_expiry import Keep
-from tiflow.meta.tables import PROJECTION, RECEIPTS
+from tiflow.meta.tables import JOB_ARCHIVES, PROJECTION, RECEIPTS
 from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.archive import delete_job
@@ -302,3 +302,22 @@ async def test_a_batch_is_limited_by_its_size_and_repeated_until_it_is_written(m
 
     assert (len(lost.records), lost.is_cut, second.is_cut) == (4, True, False)
     assert sorted(record.uid for record in first.records + second.records) == uids
+
+
+async def test_old_arguments_are_erased_in_slices_despite_a_damaged_row(master: Master, url: str, monkeypatch):
+    with monkeypatch.context() as old_release:
+        old_release.setattr(mirror_source.MirrorSource, "eraser", lambda self: None)
+        async with master.leading(url) as archive:
+            for number in range(5):
+                master.ended(f"j{number}", arguments="hunter2")
+            await expire_all(master, archive)
+    saved = backup(url)
+    saved[JOB_ARCHIVES][0]["body"] = b"damaged"
+    revert(url, saved)
+    assert "hunter2" in repr(saved)
+    monkeypatch.setattr("tiflow.meta.projector.ERASED_AT_ONCE", 2)
+    monkeypatch.setattr("tiflow.master.archive.erasure.FORMAT", master.state.cluster_row.format)
+
+    async with master.leading(url) as archive:
+        await until(lambda: "hunter2" not in repr(backup(url)))
+        assert len(await listed(archive.mirror)) == 5

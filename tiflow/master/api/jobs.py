@@ -104,6 +104,8 @@ class JobService:
             raise FailedPrecondition(
                 f"job {job.request.id} consists of calls that a program submitted; run that program again"
             )
+        if state.is_expired:
+            raise has_expired(request.id, "it cannot be cloned; start a new job instead")
         self._context.leader.blobs.check_stored(state, job)
         spec = payloads.spec_of(state, job)
         admitted = await offload(lambda: admission.admit_copy(job, spec, request.new_id, caller.name))

@@ -11,6 +11,7 @@ The leader has one `archive.Archive` per term. It reads, deletes and unarchives 
 old jobs. With a metadata `database`, `mirror` reads expired jobs from there, and
 `mirror_source` tells the projector (`tiflow.meta`) what to write. A job expires only after the mirror has confirmed
 storing the job. `rows` converts the rows of a job to its record in the archive and in the mirror, and back.
+`erasure` keeps the arguments of ended jobs out of the mirror.
 
 There are two ways to recover from the loss of all disks. `backup` writes and restores a file with the state, the
 archive and the needed blobs, which `backup_blobs` reads from their holders. `scheduled_backups` and

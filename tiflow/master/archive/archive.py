@@ -465,5 +465,5 @@ def _add_last_batch(state: State, ticket: int, batch: unarchiving.ReturnedRows, 
 def has_expired(job_id: str, consequence: str) -> FailedPrecondition:
     return FailedPrecondition(
         f"job {job_id} has expired on the masters (see the option `keep`) or ended before a rebuild, and the "
-        f"metadata database has no results or steps, so {consequence}"
+        f"metadata database has no results, steps or arguments, so {consequence}"
     )

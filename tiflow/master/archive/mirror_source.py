@@ -13,14 +13,14 @@ start for a new request, and run the job twice.
 """
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from itertools import islice
 
 from msgspec import msgpack
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.archive import rows
+from tiflow.master.archive import erasure, rows
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.meta.archive_file import ArchiveFile
@@ -84,6 +84,11 @@ class MirrorSource:
 
     def origin(self) -> str:
         return self._machine.state.cluster_row.origin
+
+    def eraser(self) -> Callable[[Iterable[JobRecord]], tuple[JobRecord, ...]] | None:
+        if self._machine.state.cluster_row.format < erasure.FORMAT:
+            return None
+        return erasure.erase_arguments
 
     async def batch(self, after: Position) -> ChangeBatch:
         self._jobs |= dict.fromkeys(self._sent_jobs)

@@ -66,17 +66,24 @@ def pack(rows: Rows) -> bytes:
     return zlib.compress(data, level=1)
 
 
+def pack_code(project: str, code_rows: Rows) -> SharedCode:
+    body = pack(code_rows)
+    digest = blake2b(project.encode() + body, digest_size=16).hexdigest()
+    return SharedCode(digest, project, body, blobs.of_code(code_rows))
+
+
 def unpack(record: JobRecord) -> Rows:
     """Return the rows of a job with its code, as `rows_of_job` has returned them. Raises Unavailable."""
     if record.code is None or not record.body:
         raise Unavailable(f"the job with uid {record.uid} cannot be read: the database has rejected or lost its rows")
     try:
-        return _unpack(record.body) | _unpack(record.code.body)
+        return unpack_body(record.body) | unpack_body(record.code.body)
     except (MsgspecError, zlib.error) as error:
         raise Unavailable(f"the job with uid {record.uid} cannot be read: {error}") from None
 
 
-def _unpack(body: bytes) -> Rows:
+def unpack_body(body: bytes) -> Rows:
+    """Reverse `pack`. Raises MsgspecError or zlib.error."""
     if body.startswith(_ZLIB_HEADER):
         body = zlib.decompressobj().decompress(body, UNPACKED_BYTES_MAX)
     return cast("Rows", _decode(body))
@@ -199,9 +206,7 @@ class RecordPacker:
                 "templates": [replace(template, is_current=True, check_at_ms=0) for template in templates],
                 "releases": [replace(release, check_at_ms=0, files=b"") for release in releases],
             }
-            body = pack(code_rows)
-            digest = blake2b(project.encode() + body, digest_size=16).hexdigest()
-            known = self._code[key] = SharedCode(digest, project, body, blobs.of_code(code_rows)), code_rows, rows
+            known = self._code[key] = pack_code(project, code_rows), code_rows, rows
         return own_rows, known[0], known[1]
 
 

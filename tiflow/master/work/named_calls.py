@@ -6,7 +6,6 @@ only once. So a call pays only for the check of its own arguments.
 
 import re
 from collections.abc import Hashable, Mapping
-from hashlib import blake2b
 from typing import Any
 
 from msgspec import Struct, msgpack
@@ -166,7 +165,7 @@ def admit_call(
         _check_id(job_id, template.project)
     digest = 0
     if not is_id_generated and template.version:
-        digest = arguments.digest or _digest_of(request)
+        digest = arguments.digest or request.digest_of_bytes()
         _DIGEST.check("digest", digest)
     admitted = replace(checked.admitted, request=replace(request, id=job_id, by=by, digest=digest))
     if signal is not None:
@@ -195,10 +194,6 @@ def _check_id(job_id: str, project: str) -> None:
         return
     InProject().check("id", job_id)
     raise InvalidField("id", f"must be in the project of the function, {project}", job_id)
-
-
-def _digest_of(request: CallRequest) -> int:
-    return int.from_bytes(blake2b(request.arguments, digest_size=7).digest()) + 1
 
 
 # ---- options

@@ -154,7 +154,7 @@ def arguments_of(state: State, call: Call) -> Arguments:
             _map_arguments.add(data, arguments, 2 * len(data) + INPUT_JOB_BYTES * len(arguments.input_jobs))
         return arguments
     template = template_of(state, call)
-    if template is None or not template.version:
+    if template is None or not template.version or state.is_expired:
         return Arguments()
     return Arguments(function_of(template).job.task.items)  # a schedule or a follow-up passes no arguments
 
@@ -209,7 +209,7 @@ def is_child(call: Call) -> bool:
 def preview_of(state: State, job: Call) -> str:
     """Return the arguments of a job as users see them. A deploy may have turned previews off since its start."""
     text = job.request.preview
-    if job.request.scheduled is not None:
+    if job.request.scheduled is not None and not state.is_expired:
         text = ", ".join(filter(None, (text, _scheduled_arguments(state, job))))
     if not text or not task_spec_of(state, job).show_values:
         return ""

@@ -5,6 +5,7 @@ the API differ only in `Call.owner`, and a job is a call that has an id.
 """
 
 from enum import IntEnum
+from hashlib import blake2b
 from typing import Annotated
 
 from tiflow.sched.state.options import DEFAULT_PRIORITY, FollowUp, Overrides, Resources
@@ -205,6 +206,10 @@ class CallRequest(Record, frozen=True):
     #: The fences of the attempts with `at_most_once` that have started this work, directly or through other jobs, and
     #: were still running then. A shutdown must not leave them waiting for it. See `actions.lookup.with_origins`.
     origins: Annotated[tuple[int, ...], Since(4)] = ()
+
+    def digest_of_bytes(self) -> int:
+        """Return a substitute for an unknown `digest`, which is the same only for equal encodings."""
+        return int.from_bytes(blake2b(self.arguments, digest_size=7).digest()) + 1
 
     @classmethod
     def of_follow_up(cls, follow_up: FollowUp, project: str) -> "CallRequest":

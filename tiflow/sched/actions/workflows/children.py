@@ -52,6 +52,8 @@ def adopt(state: State, parent: Call, number: int, child: Call, request: CallReq
 def has_same_arguments(old: CallRequest, new: CallRequest) -> bool:
     if old.digest and new.digest:
         return old.digest == new.digest
+    if old.digest and not old.arguments:  # the metadata database keeps only the digest
+        return old.digest == new.digest_of_bytes()
     return old.arguments == new.arguments
 
 
