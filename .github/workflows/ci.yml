@@ -89,3 +89,19 @@ jobs:
           check-latest: true
 
       - run: make engine demo
+
+  # Looks up known vulnerabilities of the locked dependencies. A new advisory must not block unrelated changes.
+  audit:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        lock: [requirements.lock, requirements-dev.lock, deployments/engine/docker/requirements-build.lock]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - run: pipx run pip-audit==2.10.1 --strict --disable-pip --require-hashes --requirement ${{ matrix.lock }}

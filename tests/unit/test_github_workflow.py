@@ -7,7 +7,8 @@ import yaml
 
 from scripts.release import PYTHONS
 
-JOBS = yaml.safe_load((Path(__file__).parents[2] / ".github/workflows/ci.yml").read_text())["jobs"]
+ROOT = Path(__file__).parents[2]
+JOBS = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
 
 
 @pytest.mark.parametrize("command", [".ci/run", "scripts/test-all.sh newest"])
@@ -20,3 +21,10 @@ def test_the_tests_run_with_the_history_that_contains_the_previous_release(comma
 
 def test_the_demo_runs_with_each_supported_python_and_with_the_newest():
     assert JOBS["demo"]["strategy"]["matrix"]["python"] == [*PYTHONS, "3.x"]
+
+
+def test_the_locked_dependencies_are_audited_every_week():
+    locks = {*ROOT.glob("requirements*.lock"), *ROOT.glob("deployments/**/requirements*.lock")}
+
+    assert {ROOT / name for name in JOBS["audit"]["strategy"]["matrix"]["lock"]} == locks
+    assert "'schedule'" in JOBS["audit"]["if"]
