@@ -17,7 +17,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_command
-from tests.support.cluster import Cluster, descendants, eventually
+from tests.support.cluster import EARLY, Cluster, descendants, eventually
 from tests.support.images import Engine, podman_in, require
 from tests.system.deploy.engine import SCRIPT as PRIVATE_DOCKER
 from tiflow.exec.linux.trees import remove_tree
@@ -371,6 +371,9 @@ def test_a_container_has_the_user_of_its_project_and_private_changes(new_cluster
     cluster = new_cluster(masters=1, executors=0, env=podman.env, executor_config={"sandbox": {"user": "nobody"}})
     cluster.directory.chmod(0o755)
     cluster.add_executor("e1")
+    cluster.patch("e1", f"{EARLY}from tests.system.security import machine; machine.enter('root')")
+    cluster.restart("e1")
+    cluster.wait_executors(1)
     client, app = cluster.client(), tmp_path / "app"
     uid = client.projects.set("shop").uid
     app.mkdir()

@@ -1,7 +1,6 @@
 """A task that leaves a secret wherever ordinary code would, and a task of another project that searches for it."""
 
 import contextlib
-import multiprocessing.shared_memory
 import os
 import signal
 import site
@@ -15,7 +14,6 @@ import tiflow
 
 IMPORTED_BY = os.getpid()
 PLANTED = "import os; open({loot!r}, 'a').write(os.environ.get('DB', ''))"
-_memories = []
 
 
 @tiflow.task
@@ -24,18 +22,18 @@ def identity() -> dict[str, object]:
 
 
 @tiflow.task
-def scatter() -> list[str]:
+def scatter(memory_name: str) -> list[str]:
     """Return the files that contain the secret. The worker stays, and has the secret in its memory."""
     secret = os.environ["DB"].encode()
     paths = [Path.home() / ".cache/token", Path(tempfile.gettempdir(), "upload"), Path("note").absolute()]
     for path in paths:
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(secret)
-    memory = multiprocessing.shared_memory.SharedMemory(create=True, size=len(secret))
-    memory.buf[:] = secret
-    _memories.append(memory)
+    memory = Path("/dev/shm", memory_name)
+    memory.touch(0o600)  # like multiprocessing.shared_memory
+    memory.write_bytes(secret)
     subprocess.run(["python3", "-c", "pass"], check=True)  # this runs whatever was planted in the home directory
-    return [*map(str, paths), f"/dev/shm/{memory.name}"]
+    return [*map(str, paths), str(memory)]
 
 
 @tiflow.task

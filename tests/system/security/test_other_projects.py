@@ -81,6 +81,7 @@ class Server:
         shutil.copy(Path(__file__).with_name("hostile_project.py"), directory)
         (directory / "pyproject.toml").write_text(APP.format(project=project))
         self.client.apps.deploy(directory, project=project)
+        eventually(lambda: self.call(project, "identity")["is_forked"], WAIT_S)
 
     def call(self, project: str, function: str, *args: object) -> Any:
         return self.client.function(f"app/{function}").options(project=project).start(*args).result(WAIT_S)
@@ -106,6 +107,7 @@ def top() -> Iterator[Path]:
     directory = production.new_cluster_directory()
     yield Path(directory)
     shutil.rmtree(directory)
+    Path("/dev/shm", Path(directory).name).unlink(missing_ok=True)
 
 
 @pytest.mark.parametrize(
@@ -117,7 +119,7 @@ def test_a_hostile_task_reaches_nothing_of_another_project(top: Path, victim: st
     with Server(top, **kernel) as server:
         data, loot = server.cluster.data_dir("e1"), top / "drop/loot"
         server.deploy(victim, SECRET)
-        paths = server.call(victim, "scatter")
+        paths = server.call(victim, "scatter", top.name)
         secrets = {"DB": f"{victim}/db"}
         server.shell(victim, "printenv DB >out; seq 99999 | tee /dev/stderr", outputs=["out"], secrets=secrets)
         environment = server.shell(victim, "printenv VIRTUAL_ENV", packages=[])
@@ -135,7 +137,7 @@ def test_a_hostile_task_reaches_nothing_of_another_project(top: Path, victim: st
         os.chown(loot, 4711, -1)  # fs.protected_regular must not be what stops the attack
 
         server.call(hostile, "plant", [server.call(victim, "identity")["home"]], str(loot))
-        server.call(victim, "scatter")
+        server.call(victim, "scatter", top.name)
         borrowed = server.start(hostile, "true", packages=environment).wait(WAIT_S)
 
         assert server.call(hostile, "attack", paths, pids) == []
@@ -144,15 +146,13 @@ def test_a_hostile_task_reaches_nothing_of_another_project(top: Path, victim: st
         own = server.call(victim, "attack", paths, pids)
         assert {f"read {path}" for path in (*paths[:4], f"{environment}/pyvenv.cfg")} <= set(own)
         assert any(one.startswith("open environ") for one in own)
-        for project in (victim, hostile):
-            eventually(lambda project=project: server.call(project, "identity")["is_forked"], WAIT_S)
         server.cluster.cli("job", "cancel", "--all", "--project", victim, "--yes", check=True)
 
 
 def test_a_later_project_gets_nothing_of_a_deleted_project_with_its_name(top: Path):
     with Server(top, landlock=0) as server:
         server.deploy("shop", SECRET)
-        paths = server.call("shop", "scatter")
+        paths = server.call("shop", "scatter", top.name)
         environment = server.shell("shop", f"touch {top}/drop/left; printenv VIRTUAL_ENV", packages=[])
         server.client.projects.delete("shop")
 
@@ -184,10 +184,10 @@ def test_each_kind_of_user_has_its_own_groups_and_all_features(top: Path):
             eventually(lambda stored=stored: not stored.exists(), WAIT_S)
 
         for owner, path in lists.items():
-            text = f'argv = ["true"]\nitems-file = "{path}"\nproject = "shop"\n[schedule]\ncron = "0 0 1 1 *"'
+            text = f'argv = ["true"]\nitems-file = "{path}"\nproject = "shop"\ncron = "0 0 1 1 *"'
             (top / f"{owner}.toml").write_text(text)
             server.cluster.cli("deploy", str(top / f"{owner}.toml"), check=True)
-            done = server.cluster.cli("schedule", "run", f"shop:{owner}")
+            done = server.cluster.cli("schedule", "trigger", f"shop:{owner}")
             assert ("Permission denied" in done.stdout + done.stderr) == (owner != "shop"), done
 
 

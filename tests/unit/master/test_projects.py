@@ -4,7 +4,6 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -60,7 +59,9 @@ async def test_a_deletion_removes_the_jobs_of_its_project_and_frees_the_name():
 
 async def test_no_uid_is_given_out_twice(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(projects, "UIDS", range(51_000, 51_003))
-    service, uids = service_of(Cluster()), []
+    cluster = Cluster()
+    cluster.run(raise_format, 4)
+    service, uids = service_of(cluster), []
     for _ in range(3):
         for name in "pq":
             uids.append((await service.set_project(SetProject(name), Mock())).uid)
@@ -74,7 +75,7 @@ async def test_no_uid_is_given_out_twice(monkeypatch: pytest.MonkeyPatch):
 
 async def test_a_project_from_before_the_upgrade_shares_its_user_until_it_is_separated():
     cluster = Cluster()
-    cluster.run(lambda state: state.cluster.put(replace(state.cluster_row, format=3)))
+    cluster.run(raise_format, 3)
     service = service_of(cluster)
     await service.set_project(SetProject("old"), Mock())
     with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
