@@ -15,6 +15,7 @@ from tests.support import production
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import EARLY, Cluster, eventually
 from tests.unit.exec.conftest import descendants
+from tiflow.errors import FailedPrecondition
 
 pytestmark = pytest.mark.skipif(not production.is_possible(), reason="needs root")
 
@@ -187,8 +188,10 @@ def test_each_kind_of_user_has_its_own_groups_and_all_features(top: Path):
             text = f'argv = ["true"]\nitems-file = "{path}"\nproject = "shop"\ncron = "0 0 1 1 *"'
             (top / f"{owner}.toml").write_text(text)
             server.cluster.cli("deploy", str(top / f"{owner}.toml"), check=True)
-            done = server.cluster.cli("schedule", "trigger", f"shop:{owner}")
-            assert ("Permission denied" in done.stdout + done.stderr) == (owner != "shop"), done
+        assert client.schedules.trigger("shop:shop").wait(WAIT_S).state == "succeeded"
+        for owner in ("default", "documents"):
+            with pytest.raises(FailedPrecondition, match="Permission denied"):
+                client.schedules.trigger(f"shop:{owner}")
 
 
 def test_a_project_does_not_run_with_the_uid_of_an_account_or_in_the_home_of_a_forgotten_project(top: Path):

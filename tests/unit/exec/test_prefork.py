@@ -110,7 +110,7 @@ def test_only_a_command_whose_program_has_not_begun_is_taken_back(site: Site, tm
     assert not is_taken_back(site.launch(execute("sh", "-c", "kill -KILL $$")))
     assert is_taken_back(site.launch(execute("/no/such/program")))
 
-    assert is_taken_back(site.launch(instruction(recipes.setns, 0, fd=site.output), execute("touch", str(mark))))
+    assert is_taken_back(site.launch(instruction(os.dup2, -1, fd=site.output), execute("touch", str(mark))))
     assert not mark.exists(), "a recipe must not go on after a call of the C library has failed"
 
     site.pool.forget(stopped := site.launch(execute("/no/such/program")))
