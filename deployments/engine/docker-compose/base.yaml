@@ -85,10 +85,11 @@ services:
       - --no-open-join
       # not below /tmp, where it could not be hidden from tasks (docs/operate/sandbox.md)
       - --data-dir=/var/lib/tiflow/executor
+      # runs the project `default`; the masters give each other project a uid
       - --sandbox-user=tiflow-task
       - --ca-path=/keys/ca.pem
       - --token-file=/keys/token
-    # To run tasks as the user tiflow-task. Docker grants capabilities only to root. Tasks run without any.
+    # To run each project as its own user. Docker grants capabilities only to root. Tasks run without any.
     user: "0:0"
     cap_add: [CHOWN, KILL, SETGID, SETUID]
     # must cover shutdown-timeout and drain-timeout, the longest `grace` of a task, and 15 s more

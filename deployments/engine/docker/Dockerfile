@@ -46,6 +46,8 @@ LABEL org.opencontainers.image.title="tiflow" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
+# tiflow-task runs the project `default`. Its home is /tmp, so the executor gives it a private home in the data
+# directory. Other projects need no account: keep the uids and gids from 51000 to 59999 free for them.
 RUN if ! { command -v curl && command -v tini; }; then \
         apt-get update && apt-get install -y --no-install-recommends curl tini && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin; \
     fi && \

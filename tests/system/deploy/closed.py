@@ -1,13 +1,17 @@
-"""Checks for live.py that a deployment is closed, to callers without a token and to its own tasks."""
+"""Checks that a deployment is closed to callers without a token and to its own tasks, and separates its projects."""
 
 import json
-from typing import Final, NamedTuple
+import shlex
+from collections.abc import Callable
+from itertools import permutations
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 from tests.system.deploy.engine import Failed, log
 from tests.system.deploy.pods import Cluster, until
 from tiflow.exec.supervisor.isolation import landlock
 
-HAS_LANDLOCK: Final = landlock.abi() >= landlock.ABI_SIGNALS  #: containers have no namespaces instead
+HAS_LANDLOCK: Final = landlock.abi() >= landlock.ABI_SIGNALS
 OUTPUTS: Final = 'outputs = ["own"]'  #: a task with outputs starts in a directory of its own
 TASK: Final = ("task", "submitter")  #: kind and role
 #: Prints the files with a private key or a token, and the processes that have one in their environment or arguments.
@@ -18,6 +22,17 @@ SEARCH: Final = (
     "/proc/[0-9]*/environ /proc/[0-9]*/cmdline"
     ' | grep -vxF "${TIFLOW_TOKEN_FILE:-}"'
 )
+TASK_UID: Final = 10_002  #: the account tiflow-task of the image
+OTHER_PROJECT: Final = "blog"
+PYPROJECT: Final = """
+[tool.tiflow]
+app = "neighbor"
+modules = ["tasks"]
+secrets = {{ PASSWORD = "password" }}
+selectors = {selectors}
+"""
+
+Shell = Callable[[str], str]  #: runs a script in the container of a master, and returns its stdout; raises Failed
 
 
 class Executor(NamedTuple):
@@ -25,9 +40,10 @@ class Executor(NamedTuple):
 
     name: str
     data_dir: str
-    sandbox: str = "user-without-uid.tmp"  #: its label
-    user: str = "tiflow-task"  #: of its tasks; "": they have uids without names
+    users: str = "per-project"  #: its label sandbox.users
+    user: str = "tiflow-task"  #: runs the tasks of the project `default`
     group: str = ""  #: label that only it has; "": it is the only executor
+    sandbox: str = "on"  #: its label sandbox
 
     def job(self, id: str, script: str, *lines: str) -> str:
         """Return the file of a job that runs a script here."""
@@ -61,7 +77,7 @@ def check_keys_are_private(cluster: Cluster, executor: Executor) -> None:
         raise Failed(f"{executor.name} must have only its key and its token, got {sorted(found)}")
 
     # also by name: a directory that cannot be listed may contain a file that can be read
-    task = f"echo $(id -un 2>&- | tr -d 0-9); {SEARCH}; grep -ls . {' '.join(found)}; tiflow status --json"
+    task = f"id -un; {SEARCH}; grep -ls . {' '.join(found)}; tiflow status --json"
     cluster.tiflow("job", "run", "/dev/stdin", input=executor.job("search", task))
     user, *files, status = cluster.tiflow("job", "logs", "search").splitlines()
     cluster.tiflow("job", "delete", "search")
@@ -74,12 +90,14 @@ def check_tasks_are_apart(cluster: Cluster, executor: Executor) -> None:
     """A task can neither read the directory of a running task or what an ended job has left, nor signal a task."""
     listed = json.loads(cluster.tiflow("executor", "list", "--json"))
     labels = next(one["labels"] for one in listed if one["name"] == executor.name)
-    log(f"{executor.name}: sandbox={labels['sandbox']}, sandbox.kernel={labels['sandbox.kernel']}")
+    if (labels["sandbox"], labels["sandbox.users"]) != (executor.sandbox, executor.users):
+        raise Failed(f"expected sandbox={executor.sandbox} and sandbox.users={executor.users}, got {labels}")
+    if executor.sandbox == "off":
+        return
+    log(f"{executor.name}: sandbox.kernel={labels['sandbox.kernel']}")
     if not HAS_LANDLOCK:
         log("SKIPPED: the sandbox of tasks in a container needs Linux 6.12 or newer with Landlock")
         return
-    if labels["sandbox"] != executor.sandbox:
-        raise Failed(f"{executor.name} has the label sandbox={labels['sandbox']}, expected: {executor.sandbox}")
 
     # small results are not kept in files
     ended = executor.job("ended", "echo x >own; seq 50000", 'result = "stdout"', OUTPUTS)
@@ -88,7 +106,7 @@ def check_tasks_are_apart(cluster: Cluster, executor: Executor) -> None:
     if {path.partition("/")[0] for path in left} < {"results", "files", "logs"}:
         raise Failed(f"expected a result, an output file and a log in {executor.data_dir}, got {left}")
 
-    own = "$PWD/own" if executor.sandbox == "basic" else "$PWD/own $TMPDIR/own"
+    own = "$PWD/own" if executor.users == "shared" else "$PWD/own $TMPDIR/own"
     script = f"echo x | tee {own} >/dev/null && echo $$ {own} $TIFLOW_TOKEN_FILE && exec sleep 600"
     cluster.tiflow("job", "run", "-d", "/dev/stdin", input=executor.job("victim", script, OUTPUTS))
     pid, *used = until("a running task", lambda: cluster.tiflow("job", "logs", "victim").split())
@@ -102,3 +120,90 @@ def check_tasks_are_apart(cluster: Cluster, executor: Executor) -> None:
     until("the end of the task", lambda: cluster.job("victim")["ended_at_ms"])
     for job in ("ended", "victim", "attack"):
         cluster.tiflow("job", "delete", job)
+
+
+class Neighbor(NamedTuple):
+    """The app in the directory `neighbor`, in one project."""
+
+    on_master: Shell
+    project: str
+
+    @property
+    def secret(self) -> str:
+        return f"password-of-{self.project}"
+
+    def deploy(self, group: str) -> None:
+        """Deploy the app with its secret to a group of executors, or to all executors if `group` is empty."""
+        source = (Path(__file__).parent / "neighbor/tasks.py").read_text()
+        pyproject = PYPROJECT.format(selectors=[f"group={group}"] if group else [])
+        self.on_master(f"""
+            cd "$(mktemp -d)"
+            printf %s {shlex.quote(source)} >tasks.py
+            printf %s {shlex.quote(pyproject)} >pyproject.toml
+            tiflow project set {self.project}
+            printf {self.secret} | tiflow secret put {self.project}/password
+            TIFLOW_PROJECT={self.project} tiflow deploy
+        """)
+
+    def call(self, function: str, *arguments: str) -> Any:
+        return json.loads(self._tiflow("job", "run", f"neighbor/{function}", *arguments, "--output=-"))["value"]
+
+    def settle_in_fork(self) -> Any:
+        """Call `settle`. Raises Failed unless a fork ran it. The check of a deploy may take the first calls."""
+        worker = self.call("settle")
+        if not worker["is_fork"]:
+            raise Failed(f"a worker of the project {self.project} has imported the app itself")
+        return worker
+
+    def uid(self) -> int:
+        """Return the uid that the tasks of the project must have."""
+        if self.project == "default":
+            return TASK_UID
+        (listed,) = json.loads(self._tiflow("project", "list", self.project, "--json"))
+        return int(listed["uid"])
+
+    def delete(self) -> None:
+        self._tiflow("app", "delete", "neighbor")
+
+    def _tiflow(self, *argv: str) -> str:
+        return self.on_master(f"TIFLOW_PROJECT={self.project} tiflow {shlex.join(argv)}")
+
+
+def check_projects_are_apart(on_master: Shell, group: str = "") -> None:
+    """Two projects run forked apps as different users, and cannot use each other's files or environments.
+
+    The group, or the whole cluster if `group` is empty, must have exactly one executor."""
+    apps = [Neighbor(on_master, "default"), Neighbor(on_master, OTHER_PROJECT)]
+    for app in apps:
+        app.deploy(group)
+    workers = {app: until("a forked worker", app.settle_in_fork) for app in apps}
+    host = workers[apps[0]]["host"]
+    for app, worker in workers.items():
+        uid = app.uid()
+        expected = {"host": host, "uid": uid, "groups": [uid], "secret": app.secret[::-1]}
+        if {key: worker[key] for key in expected} != expected:
+            raise Failed(f"expected a worker of the project {app.project} with {expected}, got {worker}")
+        log(f"{host}: the project {app.project} has the uid {uid} and the home {worker['home']}")
+    for attacker, victim in permutations(apps):
+        if workers[attacker]["uid"] == workers[victim]["uid"]:
+            raise Failed(f"the projects {attacker.project} and {victim.project} have the same uid")
+        if allowed := attacker.call("attack", workers[victim]["home"], *workers[victim]["private"]):
+            raise Failed(f"these attacks of {attacker.project} on {victim.project} were not refused: {allowed}")
+    for app in apps:
+        app.delete()
+
+
+def check_projects_use_the_store(on_master: Shell, group: str, store: Path) -> None:
+    """The large results of two projects go to the shared store, which is the directory `store` on this machine."""
+    times = 100_000
+    for project in ("default", OTHER_PROJECT):
+        app = Neighbor(on_master, project)
+        app.deploy(group)
+        result = app.call("repeat", project, str(times))
+        if result != project * times:
+            raise Failed(f"the project {project} got a wrong result: {result!r:.200}")
+        files = [path for path in store.rglob("[!.]*") if path.is_file()]  # temporary files begin with a dot
+        owners = [path.stat().st_uid for path in files if result.encode() in path.read_bytes()]
+        if owners != [app.uid()]:
+            raise Failed(f"expected one result that {project} owns among {files}, got results of the uids {owners}")
+        app.delete()

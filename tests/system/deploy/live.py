@@ -21,6 +21,8 @@ from tests.system.deploy.closed import (
     HAS_LANDLOCK,
     Executor,
     check_keys_are_private,
+    check_projects_are_apart,
+    check_projects_use_the_store,
     check_strangers_are_refused,
     check_tasks_are_apart,
 )
@@ -51,14 +53,19 @@ EXECUTOR: Final = Executor("executor-0", "/var/lib/tiflow/executor")
 #: the groups of the chart, and their values
 GROUPS: Final[Mapping[Executor, Mapping[str, str]]] = {
     Executor("test-executor-0", "/data", group="default"): {},
-    Executor("test-executor-plain-0", "/data", "basic", "tiflow", "plain"): {
+    Executor("test-executor-plain-0", "/data", "shared", "tiflow", "plain"): {
         "taskUser": "",
         "config": f"[sandbox]\nrequire = {json.dumps(HAS_LANDLOCK)}",
     },
-    Executor("test-executor-uids-0", "/data", "user-without-tmp", "", "uids"): {
-        "config": '[sandbox]\nlevel = "user"\ntask-uids = "70000-99999"'
-    },
+    # here, only their Unix users separate the projects
+    Executor("test-executor-bare-0", "/data", group="bare", sandbox="off"): {"config": '[sandbox]\nlevel = "off"'},
 }
+#: the values for a shared store in docs/operate/kubernetes.md
+STORE: Final = (
+    "--set=results.store=file:///results",
+    '--set-json=executor.extraVolumes=[{"name": "results", "persistentVolumeClaim": {"claimName": "results"}}]',
+    '--set-json=executor.extraVolumeMounts=[{"name": "results", "mountPath": "/results"}]',
+)
 OVER_BASE_BYTES_MAX: Final = 200_000_000
 #: parts of error messages of pip and apt that mean that the network is not available
 NETWORK: Final = ("Could not connect", "Failed to fetch", "Max retries", "Read timed out", "Temporary failure")
@@ -221,6 +228,10 @@ def keep_tasks_apart(cluster: Cluster) -> None:
     check_tasks_are_apart(cluster, EXECUTOR)
 
 
+def keep_projects_apart(cluster: Cluster) -> None:
+    check_projects_are_apart(cluster.shell_on_master)
+
+
 def run_a_django_app(cluster: Cluster) -> None:
     container = cluster.container(EXECUTOR.name)
     list_data = f"docker cp {container}:{EXECUTOR.data_dir}/. - | tar -t"  # root in the container cannot list all
@@ -337,14 +348,16 @@ def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
     _check_old_data_is_refused(cluster, "3m1e.yaml")
 
 
-def run_the_pods_of_the_chart(cluster: Cluster) -> None:
+def _install_the_chart(cluster: Cluster, *options: str) -> None:
+    """Replace the cluster with a new release of the chart. `options` are for helm."""
     cluster.stop()
+    shutil.rmtree(PODS, ignore_errors=True)
     values = (
         "executor.replicas=1,executor.slots=2,metadata.mysql.enabled=false,"
         "chaosTestCase.enabled=true,chaosTestCase.duration=1s,chaosTestCase.jobs=1"
     )
     groups = json.dumps({executor.group: group for executor, group in GROUPS.items() if group})
-    options = ("--set", values, "--set-json", f"executorGroups={groups}")
+    options += ("--set", values, "--set-json", f"executorGroups={groups}")
     rendered = run(str(TOOLS / "helm4"), "template", "test", str(ENGINE / "helm/tiflow"), *options)
     if rendered.returncode != 0:
         raise Failed(rendered.stderr)
@@ -352,6 +365,10 @@ def run_the_pods_of_the_chart(cluster: Cluster) -> None:
     (PODS / "pods.yaml").write_text(json.dumps(services))
     cluster.start(PODS / "pods.yaml", [f"test-server-master-{number}" for number in range(3)])
     until("all executors", lambda: len(cluster.executors()) == len(GROUPS))
+
+
+def run_the_pods_of_the_chart(cluster: Cluster) -> None:
+    _install_the_chart(cluster)
     for pod in ("test-test", "test-chaos-test-case"):
         cluster.compose("run", "--rm", "-T", "--use-aliases", pod)
 
@@ -364,15 +381,26 @@ def keep_the_chart_closed(cluster: Cluster) -> None:
         check_tasks_are_apart(cluster, executor)
 
 
+def keep_the_projects_of_the_chart_apart(cluster: Cluster) -> None:
+    for executor in GROUPS:
+        if executor.users == "per-project":
+            check_projects_are_apart(cluster.shell_on_master, executor.group)
+
+
 def replace_the_pods_of_the_chart(cluster: Cluster) -> None:
     """Like `helm uninstall` and `helm install`, with a lost volume of an executor."""
     token = cluster.tiflow("token", "create", "ada", "--role", "viewer").strip()
     cluster.compose("down")
-    for path in (PODS / "test-executor-uids-0/data").iterdir():
+    for path in (PODS / "test-executor-bare-0/data").iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     cluster.compose("up", "--detach", "--wait")  # an executor is healthy only with a certificate
     cluster.compose("run", "--rm", "-T", "test-test")
     cluster.compose("exec", "-T", "-e", f"TIFLOW_TOKEN={token}", cluster.masters[0], "/tiflow", "job", "list")
+
+
+def reinstall_the_chart_with_a_shared_store(cluster: Cluster) -> None:
+    _install_the_chart(cluster, *STORE)
+    check_projects_use_the_store(cluster.shell_on_master, "default", PODS / "results")
 
 
 #: "compose" continues with the cluster that "3m1e" has deployed.
@@ -382,6 +410,7 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         refuse_strangers,
         keep_keys_private,
         keep_tasks_apart,
+        keep_projects_apart,
         run_a_django_app,
         call_from_the_host,
         call_from_the_host_without_the_first_master,
@@ -400,7 +429,13 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         reinstall_with_the_old_data,
         reinstall_with_one_master_and_the_local_build,
     ),
-    "chart": (run_the_pods_of_the_chart, keep_the_chart_closed, replace_the_pods_of_the_chart),
+    "chart": (
+        run_the_pods_of_the_chart,
+        keep_the_chart_closed,
+        keep_the_projects_of_the_chart_apart,
+        replace_the_pods_of_the_chart,
+        reinstall_the_chart_with_a_shared_store,
+    ),
 }
 
 

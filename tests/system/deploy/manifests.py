@@ -84,8 +84,13 @@ class Manifests:
         # the variables without a value are the name and the address of the pod
         environment = {one["name"]: one.get("value", name) for one in container["env"]}
         volumes = {one["name"]: one for one in pod["volumes"]}
+        mounts = []
         for mount in container["volumeMounts"]:
-            self._write(volumes.get(mount["name"], {}), directory / mount["name"], user.get("fsGroup"))
+            volume, source = volumes.get(mount["name"], {}), directory / mount["name"]
+            if claim := volume.get("persistentVolumeClaim"):  # all pods share it
+                source = directory.parent / claim["claimName"]
+            self._write(volume, source, user.get("fsGroup"))
+            mounts.append(f"{source}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}")
         return {
             "image": container["image"],
             "hostname": name,
@@ -100,10 +105,7 @@ class Manifests:
             "cap_drop": container["securityContext"]["capabilities"]["drop"],
             "cap_add": container["securityContext"]["capabilities"].get("add", []),
             "security_opt": ["no-new-privileges:true"],
-            "volumes": [
-                f"{directory / one['name']}:{one['mountPath']}:{'ro' if one.get('readOnly') else 'rw'}"
-                for one in container["volumeMounts"]
-            ],
+            "volumes": mounts,
         }
 
     def _write(self, volume: Object, directory: Path, group: int | None) -> None:

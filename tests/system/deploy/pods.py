@@ -108,6 +108,10 @@ class Cluster:
         peers = "TIFLOW_MASTER_ADDRS=" + ",".join(f"{name}:10240" for name in self.masters)
         return self.compose("exec", "-T", "-e", peers, service, "/tiflow", *argv, input=input)
 
+    def shell_on_master(self, script: str) -> str:
+        """Run a script in the container of the first master, and return its stdout. Raises Failed."""
+        return self.compose("exec", "-T", self.masters[0], "sh", "-ec", script)
+
     def status(self) -> list[dict[str, Any]]:
         masters: list[dict[str, Any]] = json.loads(self.tiflow("raft", "status", "--json"))["masters"]
         return masters

@@ -64,6 +64,10 @@ class Release:
         command = ("exec", "--stdin", f"{MASTERS}-0", "--", "/tiflow", *argv, "--json")
         return json.loads(self.kubectl(*command, input=input))
 
+    def shell_on_master(self, script: str) -> str:
+        """Run a script in the pod of the first master, and return its stdout. Raises Failed."""
+        return self.kubectl("exec", f"{MASTERS}-0", "--", "sh", "-ec", script)
+
     def leader(self) -> str:
         """Return the name of the pod of the leader."""
 

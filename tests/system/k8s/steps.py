@@ -5,6 +5,7 @@ from typing import Final
 
 import yaml
 
+from tests.system.deploy.closed import check_projects_are_apart
 from tests.system.deploy.engine import Failed, log
 from tests.system.deploy.pods import until
 from tests.system.deploy.tools import REPOSITORY
@@ -39,6 +40,10 @@ def connect_a_client(release: Release) -> None:
     curl = ("curl", "-sS", "--cacert", "ca.pem", "--output", "/dev/null", "--write-out", "%{http_code}", url)
     if (status := release.kubectl("exec", WITNESS, "--", *curl)) != "401":
         raise Failed(f"GET {url} without a token: expected 401, got {status}")
+
+
+def keep_projects_apart(release: Release) -> None:
+    check_projects_are_apart(release.shell_on_master, "single")
 
 
 def delete_the_pod_of_the_leader(release: Release) -> None:
@@ -142,6 +147,7 @@ STEPS: Final = (
     install,
     run_helm_test,
     connect_a_client,
+    keep_projects_apart,
     delete_the_pod_of_the_leader,
     upgrade,
     scale_a_group_to_zero_and_back,

@@ -4,6 +4,9 @@ serverMaster:
 executor:
   slots: 2
   resources: {requests: {cpu: 100m}}
+executorGroups:
+  # for tasks that must meet in one pod
+  single: {replicas: 1, dedicated: {label: group}}
 metadata:
   mysql:
     resources: {requests: {cpu: 100m}}

@@ -123,9 +123,10 @@ executor:
   replicas: 4
   # How many tasks an executor runs at once. 0 means the container's number of cores.
   slots: 0
-  # The user in the image that runs tasks. The executor then runs as root with four capabilities, which the Pod Security
-  # Standard "baseline" allows. For "restricted", use "": tasks run as the user of the executor, in the weaker sandbox
-  # "basic". Tasks also need "" to read the tokens of a service account, as for AWS or Azure.
+  # The account in the image that runs the project `default`. Each other project runs with its own uid. The executor
+  # then runs as root with four capabilities, which the Pod Security Standard "baseline" allows.
+  # Use "" for "restricted", or if tasks read the tokens of a service account, as for AWS or Azure. All projects then
+  # run as the executor's user and can take each other's secrets, so dedicate such a group to one project.
   taskUser: tiflow-task
   # Labels that jobs use to select executors. Values are strings without commas; quote numbers.
   # The chart adds group=NAME.
@@ -139,7 +140,7 @@ executor:
   # nvidia.com/gpu becomes gpu.
   taskResources: {}
   # Tasks inherit the variables of extraEnv, those of envFrom with a prefix, and these names or patterns, such as AWS_*.
-  # For the AWS_* of a service account, see taskUser.
+  # All projects that run in the group get them. For the AWS_* of a service account, see taskUser.
   passEnv: []
   # Additional settings (TOML, see conf/executor.toml), such as [sandbox]. The chart sets addresses, join, data-dir,
   # slots, drain-timeout and [security].
@@ -147,6 +148,7 @@ executor:
   logLevel: info
   storage:
     # For logs, results, and the data that clients send with jobs, which is stored twice (docs/operate/backups.md).
+    # The volume also holds the home directories of the projects.
     # This size fits [retention] logs-size, 10 GiB, and two projects with the default [data] quota of 8 GiB.
     size: 40Gi
     storageClassName: ""
