@@ -50,8 +50,8 @@ PASS_ENV = (
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_*", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PYTHON*",
     "VIRTUAL_ENV", "SSL_CERT_*", "TIFLOW_MASTER_ADDRS",
 )  # fmt: skip
-#: Landlock forbids the use of new files beside a hidden path, and files come and go in these directories.
-UNHIDEABLE = ("/dev", "/etc", "/proc", "/sys", "/tmp")
+#: Landlock forbids the use of new files beside a hidden path, and the system creates files in these directories.
+UNHIDEABLE = ("/dev", "/etc", "/proc", "/sys")
 _OVERRIDES = SHARED_OVERRIDES | {
     "http_addr": "http-addr",
     "sandbox": "sandbox.level",

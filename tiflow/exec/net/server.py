@@ -197,7 +197,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         if not (store and is_expected) or request.size_bytes > self._config.result_size_max.bytes:
             raise FailedPrecondition("the result does not match results.store or result-size-max of this executor")
         try:
-            data = shared_store.get(shared_store.result_url(store, *place), request.size_bytes)
+            with task_user.file_access():
+                data = shared_store.get(shared_store.result_url(store, *place), request.size_bytes)
         except FileNotFoundError:
             data = b""
         except OSError as error:
