@@ -15,7 +15,7 @@ An unauthenticated caller is rejected, unless the process runs with the setting 
 
 `rights` defines who may call a method. Request classes in `tiflow.rpc.api` declare their own right, and a table
 lists the rights of HTTP routes and protobuf methods. `files` writes files that only their owner may read, and
-refuses files that another user could have planted.
+refuses files that another user could have planted. `service_users` lets root work safely in a service's directories.
 
 This package only defines the rules and verifies credentials. `tiflow.master.auth` enforces the rules on a master,
 and `tiflow.exec.net.gate` enforces them on an executor. Clients import these modules, so only `certificates` imports

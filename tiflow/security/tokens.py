@@ -16,6 +16,7 @@ from msgspec import Struct
 from tiflow.base.task_variables import CALL_TOKEN, task_variables
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import check_trusted, config_dir
+from tiflow.security.service_users import open_own_file
 
 ID = r"[A-Za-z0-9]{12}"
 CHARS_MAX = 512
@@ -85,7 +86,7 @@ def checked(token: str, key: str) -> str:
 def read_token(path: str, key: str) -> str:
     """Return the token in a file. Raises InvalidArgument."""
     try:
-        with open(path, "rb", buffering=0) as file:
+        with open(path, "rb", buffering=0, opener=open_own_file) as file:
             return checked(file.read(2 * CHARS_MAX).decode(errors="replace"), f"{key} = {path}")
     except OSError as error:
         raise InvalidArgument(

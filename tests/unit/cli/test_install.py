@@ -251,4 +251,4 @@ def test_the_copied_keys_include_those_that_a_rotation_has_retired(tmp_path: Pat
     for path in (*shared, tmp_path / "tls/master.pem"):
         write_file(path, b"")
 
-    assert set(services.key_files(tmp_path)) == shared
+    assert {tmp_path / path for path in services.shared_keys(tmp_path)} == shared

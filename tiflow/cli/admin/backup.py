@@ -15,6 +15,7 @@ from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, print_data, print_fields
 from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
+from tiflow.security.service_users import as_user_of, each_as_user_of
 
 if TYPE_CHECKING:
     from tiflow.master.archive.backup import BackupFindings
@@ -83,7 +84,8 @@ def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], ver
         return _verify(file, keys)
     if data_dir:
         return save(offline_parts(data_dir, executor_dir), Path(file))
-    return save(connect().admin.backup(), Path(file))
+    # The client needs root's credentials, even while the file is written as a service's user.
+    return save(each_as_user_of("/", connect().admin.backup()), Path(file))
 
 
 def offline_parts(data_dir: Path, executor_dirs: Iterable[Path]) -> Iterable[bytes]:
@@ -91,12 +93,14 @@ def offline_parts(data_dir: Path, executor_dirs: Iterable[Path]) -> Iterable[byt
     from tiflow.master.archive import backup as backup_file
     from tiflow.master.archive.backup_blobs import ExecutorAccess
 
+    with as_user_of(data_dir):
+        credentials = _credentials(data_dir, given().ca_path, given().cert_path, given().key_path)
     executors = ExecutorAccess(
-        _credentials(data_dir, given().ca_path, given().cert_path, given().key_path),
+        credentials,
         [Path(public_dir(str(directory)), "blobs") for directory in executor_dirs],
         warn=lambda text: echo(f"warning: {text}", err=True),
     )
-    return backup_file.parts_of_member(data_dir, executors)
+    return each_as_user_of(data_dir, backup_file.parts_of_member(data_dir, executors))
 
 
 def _credentials(data_dir: Path, ca_path: str, cert_path: str, key_path: str) -> "Credentials":
@@ -125,9 +129,9 @@ def save(parts: Iterable[bytes], file: Path) -> int:
     """Write a backup, and show what it contains and what is missing. Return the exit code."""
     from tiflow.master.archive import backup as backup_file
 
-    with disk_errors(file):
+    with disk_errors(file), as_user_of(file):
         backup_file.save(parts, file)
-    with closing(backup_file.BackupReader(file)) as made:
+    with as_user_of(file), closing(backup_file.BackupReader(file)) as made:
         found = {"file": str(file), "size": file.stat().st_size} | facts(made.backup, made.machine.state)
         findings = backup_file.inspect(made)
     if findings.lacks:
@@ -143,7 +147,8 @@ def _verify(source: str, keys: Path | None) -> int:
 
     with local_file(source) as file, TemporaryDirectory(prefix="tiflow-verify-") as scratch, disk_errors(scratch):
         restored, archived = backup_file.verify(file, Path(scratch), keys)
-        found = {"file": file.name, "size": file.stat().st_size} | facts(restored.backup, restored.state)
+        with as_user_of(file):
+            found = {"file": file.name, "size": file.stat().st_size} | facts(restored.backup, restored.state)
     show_facts(found | {"archived_jobs": archived}, restored.findings)
     return 0 if restored.findings.is_complete else 1
 
@@ -157,8 +162,9 @@ def local_file(source: str) -> Iterator[Path]:
         try:
             place = Destination(source)
             path = place.path
-            if place.files.isdir(path):
-                path = _newest_in(place)
+            with as_user_of(path if place.is_local else "/"):
+                if place.files.isdir(path):
+                    path = _newest_in(place)
             file = Path(path) if place.is_local else Path(scratch, Path(path).name)
             if not place.is_local:
                 place.files.get_file(path, str(file))

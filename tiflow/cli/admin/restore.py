@@ -5,7 +5,6 @@ exists, so one command serves the old machine, the new machines, and a second at
 """
 
 import os
-import shutil
 from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,6 +18,7 @@ from tiflow.cli.common.command import command, only_on_linux
 from tiflow.cli.common.output import echo, note, print_data
 from tiflow.errors import AlreadyExists, FailedPrecondition
 from tiflow.security.files import write_file
+from tiflow.security.service_users import as_user_of, controlling_user
 
 if TYPE_CHECKING:
     from tiflow.raft.backup import Backup
@@ -129,7 +129,8 @@ def _restore(
     from tiflow.master.archive import backup as backup_file
     from tiflow.security.files import check_trusted
 
-    check_trusted(data_dir, "--data-dir")  # before any keys are written to it
+    with as_user_of(data_dir):
+        check_trusted(data_dir, "--data-dir")  # before any keys are written to it
     # this validates the arguments
     config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)
     itself, members = config.roster_entries()
@@ -166,7 +167,10 @@ def _grow(
     name, members = config.roster_entries()
     if len(members) == 1:
         raise click.UsageError(f"--peers = {','.join(peers)}: must list 3, 5 or 7 masters")
-    identity = read_identity(data_dir / "raft")
+    if user := controlling_user(move) or controlling_user(data_dir.parent):
+        raise FailedPrecondition(f"--grow: {user.pw_name} controls {move} or {data_dir.parent}; run it as that user")
+    with as_user_of(data_dir):
+        identity = read_identity(data_dir / "raft")
     is_single = identity is not None and len(identity.members) == 1
     file = move / BACKUP_NAME
     if is_single and not file.exists():
@@ -202,16 +206,14 @@ def _grow(
 
 def _pack(data_dir: Path, executor_dirs: tuple[Path, ...], move: Path) -> None:
     """Create `move` with the backup and the keys of a stopped master. After an error, `move` does not exist."""
-    from tiflow.config.security import OWN_TLS
     from tiflow.master.archive import backup as backup_file
 
     with disk_errors(move), TemporaryDirectory(prefix=".tiflow-grow-", dir=move.parent) as scratch:
         packed = Path(scratch, "move")
         packed.mkdir(0o700)
         backup_file.save(offline_parts(data_dir, executor_dirs), packed / BACKUP_NAME)
-        for keys in (OWN_TLS, backup_file.SECRET_KEYS):
-            if (data_dir / keys).exists():
-                shutil.copytree(data_dir / keys, packed / keys)
+        for path, content in backup_file.read_keys(data_dir).items():
+            write_file(packed / path, content)
         with closing(backup_file.BackupReader(packed / BACKUP_NAME)) as reader:
             findings = backup_file.inspect(reader, keys=[packed])
         if not findings.is_complete:
@@ -232,13 +234,14 @@ def _keep_admin_token(data_dir: Path, address: str, owners: dict[str, str]) -> N
     from tiflow.security.tokens import parse
 
     old = Path(f"{data_dir}.old", ADMIN_TOKEN)
-    if not old.exists():
-        return
-    token = old.read_text()
+    with as_user_of(old):
+        if not old.exists():
+            return
+        token = old.read_text()
     if owners.get(parse(token.strip())[0], address) != address:
         note(f"warning: this master has a new address, so it will write a new {ADMIN_TOKEN}; replace your copies")
         return
-    with disk_errors(data_dir):
+    with disk_errors(data_dir), as_user_of(data_dir):
         write_file(data_dir / ADMIN_TOKEN, token.encode(), replaces=False)
 
 
@@ -250,7 +253,9 @@ def _set_aside(data_dir: Path, backup: "Backup", move: Path) -> None:
     old = Path(f"{data_dir}.old")
     if os.path.lexists(old):
         raise AlreadyExists(f"{old}: already exists; move it away, and run this command again")
-    if read_member(data_dir / "raft", Machine()).last_entry != backup.last_entry:
+    with as_user_of(data_dir):
+        member = read_member(data_dir / "raft", Machine())
+    if member.last_entry != backup.last_entry:
         raise FailedPrecondition(
             f"{move}: is outdated, because the master has run since then; delete {move} and everything that was "
             "made from it on other machines, and run this command again"

@@ -4,6 +4,9 @@ software, and documents its options. Decision 136 has the reasons for the design
 The installer keeps no state of its own. It looks at the machine, plans only the missing steps, and then prints each
 step and runs it. A dry run only prints the steps, and a second run continues where the first one has stopped.
 
+In a service's directories, the installer works only as that service's user (`tiflow.security.service_users`). A data
+directory that root has created stays root's until systemd starts the service, and gives the directory to its user.
+
     __main__   parses the options, and runs or prints the plan
     plan       decides which steps the machine needs, and refuses what cannot work
     summary    the text that tells the operator what to do next

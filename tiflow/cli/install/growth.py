@@ -20,10 +20,10 @@ from tiflow.client.client import Client
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.master.archive.backup import BackupReader
-from tiflow.raft.storage.identity import read_identity
 from tiflow.security import certificates
 from tiflow.security.files import write_file
 from tiflow.security.principal import ADMIN, USER, Principal
+from tiflow.security.service_users import as_user_of
 from tiflow.views.records import MasterInfo
 
 _SETTINGS, _VARIABLES = "master.toml", "master.env"
@@ -32,7 +32,7 @@ PROBE_S = 10.0
 
 def count_members(host: Host) -> int:
     """Return the number of masters that the data directory belongs to; 0 if it has no data."""
-    identity = read_identity(host.master_data / "raft")
+    identity = host.master_identity()
     return 0 if identity is None else len(identity.members)
 
 
@@ -49,10 +49,8 @@ def convert(host: Host, peers: Sequence[str], services: Sequence[str]) -> None:
     except TiflowError:
         if count_members(host) == 1:
             shutil.rmtree(host.move, ignore_errors=True)
-            host.give(host.master_data, MASTER)
             host.run("systemctl", "start", *services)
         raise
-    host.give(host.master_data, MASTER)
 
 
 def _grow(host: Host, move: Path, own: str, peers: Sequence[str], *options: str) -> None:
@@ -72,7 +70,7 @@ def write_join_file(host: Host) -> None:
         for path in (host.master_settings, host.master_variables, *host.move.iterdir()):
             if path.exists():
                 archive.add(path.resolve(), path.name)
-    host.give(host.join_file, host.operator.pw_name)
+    host.give_to_operator(host.join_file)
     shutil.rmtree(host.move)
 
 
@@ -98,7 +96,6 @@ def join(host: Host, join_file: Path, own: str) -> None:
         _unpack(join_file, move)
         if not count_members(host):
             _create_data(host, move, own, peers_in(join_file))
-        host.give(host.master_data, MASTER)
         host.master_settings.parent.mkdir(parents=True, exist_ok=True)
         if (move / _VARIABLES).exists():
             write_file(host.master_variables, (move / _VARIABLES).read_bytes(), replaces=False)
@@ -130,12 +127,12 @@ def _create_data(host: Host, move: Path, own: str, peers: Sequence[str]) -> None
     others = _ask_masters(move, [peer for peer in peers if peer != own])
     if host.master_data.exists():
         host.run("systemctl", "stop", MASTER)
-        host.give(host.master_data, "root")
     if all(one.last_index <= last_index for one in others):
         _grow(host, move, own, peers)
         return
-    for path in services.key_files(move):
-        write_file(host.master_data / path.relative_to(move), path.read_bytes(), replaces=False)
+    for path, content in services.shared_keys(move).items():
+        with as_user_of(host.master_data):
+            write_file(host.master_data / path, content, replaces=False)
 
 
 def _ask_masters(move: Path, addresses: Sequence[str]) -> list[MasterInfo]:

@@ -10,10 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from tiflow.errors import FailedPrecondition
+from tiflow.raft.storage.identity import Identity, read_identity
+from tiflow.security.service_users import SERVICE_USERS, as_user_of
 
-MASTER, EXECUTOR = "tiflow-master", "tiflow-executor"  #: each is the name of a service, and of its user and group
+MASTER, EXECUTOR, TASK_USER = SERVICE_USERS  #: each also names a group, and the first two name their services
 SHUTDOWN = "tiflow-shutdown"  #: the unit that makes a machine stop its executor before its other services
-TASK_USER = "tiflow-task"
 MASTER_PORT, EXECUTOR_PORT, RAFT_PORT, HTTP_PORT = 10240, 10241, 10242, 10250
 PROGRAM = "/opt/tiflow/current/bin/tiflow"
 BACKUPS = "/var/backups/tiflow"
@@ -56,9 +57,16 @@ class Host:
     def tiflow(self, *argv: str | Path) -> str:
         return self.run(sys.executable, "-P", "-m", "tiflow", *argv)
 
-    def give(self, path: Path, user: str) -> None:
-        """Make a user the owner of a path and of everything below it."""
-        self.run("chown", "--recursive", "--no-dereference", f"{user}:", path)
+    def give_to_operator(self, path: Path) -> None:
+        self.run("chown", "--recursive", "--no-dereference", f"{self.operator.pw_name}:", path)
+
+    def master_identity(self) -> Identity | None:
+        with as_user_of(self.master_data):
+            return read_identity(self.master_data / "raft")
+
+    def has_executor_certificate(self) -> bool:
+        with as_user_of(self.executor_data):
+            return self.executor_certificate.exists()
 
     def has_user(self, name: str) -> bool:
         try:

@@ -28,7 +28,7 @@ from tiflow.config.master import load_master
 from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.archive.backup import SECRET_KEYS
-from tiflow.raft.storage.identity import read_identity
+from tiflow.security.service_users import as_user_of, controlling_user
 
 SINGLE, MASTERS, JOIN, EXECUTOR_ONLY, UPGRADE = "--single", "--masters", "--join", "--executor", "--upgrade"
 
@@ -53,6 +53,7 @@ class Plan:
 
     def __init__(self, request: Request, host: Host) -> None:
         self._request, self._host = request, host
+        _check_directories(host)
         self.steps: list[Step] = []
         self.warnings: list[str] = []
         self._present = [one for one in (MASTER, EXECUTOR) if host.is_enabled(one) or host.is_active(one)]
@@ -104,6 +105,10 @@ class Plan:
         if self._config is None:  # the data may come from `tiflow cluster restore`
             return self._members > 1
         return len(self._config.raft.peers) > 1
+
+    def _has_authority(self) -> bool:
+        with as_user_of(self._host.master_data):
+            return has_own_authority(str(self._host.master_data))
 
     def _needs_join_file(self) -> bool:
         return self._request.role == JOIN and not (self._members and self._config)
@@ -185,7 +190,7 @@ class Plan:
                 f"{path}: has the masters {', '.join(existing)}, and not {', '.join(self.masters)}; to change the "
                 'masters of a cluster, follow "Move the cluster" in the runbooks'
             )
-        has_keys = config.security.ca_path or has_own_authority(str(self._host.master_data))
+        has_keys = config.security.ca_path or self._has_authority()
         if request.role == MASTERS and self._has_peers() and not (has_keys or config.security.insecure):
             raise FailedPrecondition(
                 f"{self._host.master_data}: lacks the cluster's CA; copy your tiflow-keys directory to this path"
@@ -195,7 +200,7 @@ class Plan:
                 f"--address = {request.address}: {path} has advertise-addr = {config.advertise_addr}, and existing "
                 "settings are kept; omit the option"
             )
-        identity = read_identity(self._host.master_data / "raft")
+        identity = self._host.master_identity()
         if identity is not None and self._members == 1 and identity.name != config.name:
             raise FailedPrecondition(
                 f"{path}: the master could not start again, because its data belongs to {identity.name}; restore the "
@@ -222,7 +227,7 @@ class Plan:
         old = Path(f"{self._host.master_data}.old")
         if os.path.lexists(old):
             raise FailedPrecondition(f"{old}: already exists; move it away")
-        lacks_authority = self._members and not has_own_authority(str(self._host.master_data))
+        lacks_authority = self._members and not self._has_authority()
         if config.security.ca_path or config.security.insecure or lacks_authority:
             raise FailedPrecondition(
                 '--masters: needs a master that has created its own CA; follow "Move the cluster" in the runbooks'
@@ -325,14 +330,15 @@ class Plan:
         # Only a new cluster gets a key, so that an upgrade changes no data.
         is_new = not self._members or self._executor_joins()
         if self._request.role in (SINGLE, MASTERS) and is_new and not self._has_peers():
-            if not any(host.master_data.glob(f"{SECRET_KEYS}/*")):
+            keys = services.shared_keys(host.master_data)
+            if not any(path.is_relative_to(SECRET_KEYS) for path in keys):
                 self._add("create the key that encrypts secrets", services.create_secret_key)
-            self._add_saving_keys()
+            self._add_saving_keys(keys)
 
-    def _add_saving_keys(self) -> None:
+    def _add_saving_keys(self, keys: dict[Path, bytes]) -> None:
         path = self._host.saved_keys
-        saved, own = (directory / OWN_TLS / "ca.pem" for directory in (path, self._host.master_data))
-        if saved.exists() and not (own.exists() and own.read_bytes() == saved.read_bytes()):
+        authority = Path(OWN_TLS, "ca.pem")
+        if (path / authority).exists() and (path / authority).read_bytes() != keys.get(authority):
             raise FailedPrecondition(f"{path}: has the keys of an earlier cluster; move it away")
         self._add(f"copy the keys to {path}", services.save_keys)
 
@@ -362,6 +368,13 @@ class Plan:
         self._add(f"start {MASTER}", partial(services.start_master, needs_leader=False))
         if EXECUTOR in self.services:
             self._add(f"start {EXECUTOR}", services.restart, EXECUTOR)
+
+
+def _check_directories(host: Host) -> None:
+    """Check the places in which the installer works as root."""
+    for path in (host.master_settings, host.executor_settings, host.move):
+        if user := controlling_user(path):
+            raise FailedPrecondition(f"{path}: {user.pw_name} could replace this path; give its directory to root")
 
 
 def _create_users(host: Host, users: Sequence[str]) -> None:

@@ -1,6 +1,7 @@
 """Starts the master and the executor, and waits until they work."""
 
-import shutil
+import os
+import pwd
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -12,8 +13,9 @@ from tiflow.client.client import Client
 from tiflow.client.connecting.contexts import edit_config, read_config
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, TiflowError
-from tiflow.master.archive.backup import SECRET_KEYS
+from tiflow.master.archive.backup import SECRET_KEYS, read_keys
 from tiflow.security.files import write_file
+from tiflow.security.service_users import as_user_of
 from tiflow.security.tokens import read_token
 from tiflow.views.health import can_vote, diagnose
 
@@ -83,18 +85,17 @@ def create_secret_key(host: Host) -> None:
         client.secrets.delete(name)
 
 
-def key_files(directory: Path) -> list[Path]:
+def shared_keys(directory: Path) -> dict[Path, bytes]:
     """Return the keys that all masters share. These include the retired keys, which older backups need."""
-    secret_keys = filter(Path.is_file, (directory / SECRET_KEYS).rglob("*"))
-    return [*directory.glob(f"{OWN_TLS}/ca*.pem"), *secret_keys]
+    keys = read_keys(directory)
+    return {path: keys[path] for path in keys if path.is_relative_to(SECRET_KEYS) or path.match(f"{OWN_TLS}/ca*.pem")}
 
 
 def save_keys(host: Host) -> None:
     """Copy the keys that a restore needs, in the form that `tiflow cluster restore --keys` takes."""
-    data = host.master_data
-    for path in key_files(data):
-        write_file(host.saved_keys / path.relative_to(data), path.read_bytes())
-    host.give(host.saved_keys, host.operator.pw_name)
+    for path, content in shared_keys(host.master_data).items():
+        write_file(host.saved_keys / path, content)
+    host.give_to_operator(host.saved_keys)
 
 
 def has_context(masters: Sequence[str], host: Host) -> bool:
@@ -116,7 +117,7 @@ def save_context(host: Host) -> None:
 
 def has_joined(host: Host) -> bool:
     """Whether the executor has a certificate, or needs no token to get one."""
-    if host.executor_certificate.exists():
+    if host.has_executor_certificate():
         return True
     return host.executor_settings.exists() and not settings.read_executor(host).security.token_file
 
@@ -132,18 +133,21 @@ def join(host: Host, token: str) -> None:
     """Start the executor, and wait until it has exchanged the token for a certificate."""
 
     def problem() -> str:
-        return "" if host.executor_certificate.exists() else "the executor has not received a certificate"
+        return "" if host.has_executor_certificate() else "the executor has not received a certificate"
 
     path = Path(settings.read_executor(host).security.token_file)
-    write_file(path, f"{token}\n".encode())
-    shutil.chown(path, EXECUTOR, EXECUTOR)
+    user = pwd.getpwnam(EXECUTOR)
+    with as_user_of(path):
+        write_file(path, f"{token}\n".encode())
+        os.lchown(path, user.pw_uid, user.pw_gid)
     restart(host, EXECUTOR)
     try:
         _wait(host, EXECUTOR, problem)
     except FailedPrecondition:
         host.run("systemctl", "stop", EXECUTOR)  # systemd would try a wrong token every second
         raise
-    path.unlink()
+    with as_user_of(path):
+        path.unlink()
     _wait_for_session(host)
 
 

@@ -48,6 +48,7 @@ from tiflow.sched.machine import ArchiveUpdate
 from tiflow.sched.state.cluster import History
 from tiflow.sched.state.state import State
 from tiflow.security.files import write_file
+from tiflow.security.service_users import as_user_of
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.store.files import BlobFiles, Incoming
 
@@ -164,7 +165,7 @@ class BackupReader:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        with self._reading(), path.open("rb") as file:
+        with self._reading(), as_user_of(path), path.open("rb") as file:
             self._zip = zipfile.ZipFile(path) if file.read(2) == b"PK" else None
             self._names = set(self._zip.namelist() if self._zip else ())
             if self._zip and not self._names.issuperset(self._zip.read("contents").decode().splitlines()):
@@ -271,8 +272,12 @@ def inspect(newest: BackupReader, others: Sequence[BackupReader] = (), keys: Seq
         lacks = f"up to {newest.missing_changes} archived jobs"
     key_ids, authority = None, None
     if keys:
-        key_ids = {id for one in keys for id in ids_in(one / SECRET_KEYS)}
-        authority = next(filter(None, map(_authority_in, keys)), b"")
+        key_ids = set[str]()
+        for directory in keys:
+            with as_user_of(directory / SECRET_KEYS):
+                key_ids |= ids_in(directory / SECRET_KEYS)
+            with as_user_of(directory / OWN_TLS):
+                authority = authority or _authority_in(directory)
     blobs = {key for reader in readers for key in reader.blobs}
     available = Available(blobs, key_ids)
     problems = [
@@ -315,7 +320,9 @@ def restore(
         findings = inspect(newest, readers, [keys or data_dir, data_dir])
         if not allow_loss:
             _check_no_loss(newest.path, backups, findings)
-        key_files = _key_files(keys, data_dir) if keys else {}
+        key_files = read_keys(keys) if keys else {}
+        stack.enter_context(as_user_of(data_dir))
+        _check_keeps_keys(data_dir, key_files)
         state = newest.machine.state
         lacks_writes = chosen.online or not _have_stopped_majority(backups)
         _begin_history(state, chosen.cluster_id, lacks_jobs=newest.missing_changes > 0, lacks_writes=lacks_writes)
@@ -324,7 +331,7 @@ def restore(
         def add_files() -> None:
             _write_blobs(readers, data_dir)  # first, so that a failure leaves `directory` empty
             for path, content in key_files.items():
-                write_file(path, content)
+                write_file(data_dir / path, content)
             _write_archive(newest, directory)
 
         identity = backup.restore(chosen, backups, directory, name=name, members=members, add_files=add_files)
@@ -361,16 +368,26 @@ def _check_no_loss(path: Path, backups: Sequence[Backup], findings: BackupFindin
         raise refusal
 
 
-def _key_files(keys: Path, data_dir: Path) -> dict[Path, bytes]:
-    """Return the files to copy, by their new path. Raises AlreadyExists, because a key is never overwritten."""
+def read_keys(directory: Path) -> dict[Path, bytes]:
+    """Return the files in secret-keys/ and tls/, by their relative paths. Raises FailedPrecondition, OSError."""
     files = {}
     for name in (SECRET_KEYS, OWN_TLS):
-        for path in filter(Path.is_file, (keys / name).rglob("*")):
-            target = data_dir / path.relative_to(keys)
-            files[target] = path.read_bytes()
-            if target.exists() and target.read_bytes() != files[target]:
-                raise AlreadyExists(f"{target}: differs from {path}; move {data_dir / name} away, or omit --keys")
+        with as_user_of(directory / name):
+            for path in filter(Path.is_file, (directory / name).rglob("*")):
+                # In root's copy of a master's directory, the links that the master has planted belong to root.
+                if os.geteuid() == 0 and not path.resolve().is_relative_to(directory.resolve()):
+                    raise FailedPrecondition(f"{path}: a link leads out of {directory}; remove that link")
+                files[path.relative_to(directory)] = path.read_bytes()
     return files
+
+
+def _check_keeps_keys(data_dir: Path, keys: dict[Path, bytes]) -> None:
+    for path, content in keys.items():
+        target = data_dir / path
+        if target.exists() and target.read_bytes() != content:
+            raise AlreadyExists(
+                f"{target}: differs from the given key; move {data_dir / path.parts[0]} away, or omit --keys"
+            )
 
 
 def _write_archive(newest: BackupReader, directory: Path) -> None:

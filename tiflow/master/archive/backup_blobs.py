@@ -16,6 +16,7 @@ from tiflow.master.archive.backup_check import needs_of
 from tiflow.rpc.api.blobs import ReadBlobs
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.state.state import State
+from tiflow.security.service_users import each_as_user_of
 from tiflow.security.tls import Credentials
 from tiflow.spec.data.blobs import PART_BYTES, Key, Route, Use
 from tiflow.store.files import BlobFiles
@@ -64,7 +65,8 @@ def from_stopped_master(
     has the blobs of the ended jobs. Raises OSError."""
     needed = ended | {key: Use.ACTIVE for needs in needs_of(state) for key in needs.blobs}
     lineage, own, found = [history.id for history in state.lineage(cluster_id)], data_dir / "blobs", set[Key]()
-    for store in (own, *executors.stores):
+
+    def parts_in(store: Path) -> Iterator[tuple[Key, bytes]]:
         for key, path in BlobFiles(str(store), 0).intact_files(lineage):
             if key in found or (store != own and key not in needed):
                 continue
@@ -72,6 +74,9 @@ def from_stopped_master(
             with open(path, "rb") as file:
                 for _ in range(0, max(1, key.blob.size_bytes), PART_BYTES):
                     yield key, file.read(PART_BYTES)
+
+    for store in (own, *executors.stores):
+        yield from each_as_user_of(store, parts_in(store))
     missing = {key: use for key, use in sorted(needed.items()) if key not in found}
     if missing:
         yield from _from_running_executors(missing, state, executors)
