@@ -33,6 +33,7 @@ repeat, and keeps your data and settings. To upgrade a machine, repeat the comma
   --upgrade           the services that this machine already runs
 
   --address HOST      permanent address of this machine (default: the address of its default route)
+  --task-user NAME    run the tasks of the project "default" as this account; without a role, implies --upgrade
   --dry-run           only show the steps
 
 Without a role, manage only the software. Running processes keep their version until they are restarted.
@@ -374,12 +375,12 @@ words=()
 while [ $# -gt 0 ]; do
     case $1 in
     --*=*) set -- "${1%%=*}" "${1#*=}" "${@:2}" && continue ;;
-    --prefix | --python | --masters | --join | --executor | --address | --token-file)
+    --prefix | --python | --masters | --join | --executor | --address | --token-file | --task-user)
         [[ ${2:--} != -* ]] || fail "$1 needs a value; see --help"
         case $1 in
         --prefix) PREFIX=$2 ;;
         --python) PYTHON=$2 ;;
-        --address | --token-file) SETUP+=("$1=$2") ;;
+        --address | --token-file | --task-user) SETUP+=("$1=$2") ;;
         *) set_role "$1" && SETUP+=("--value=$2") ;;
         esac
         shift
@@ -395,6 +396,7 @@ done
 PREFIX=$(readlink -m "$PREFIX")
 [[ $PREFIX != *[:\']* ]] || fail "--prefix = $PREFIX: must not contain : or '"
 [[ $ROLE = --executor || ${SETUP[*]} != *--token-file=* ]] || fail "--token-file needs --executor; see --help"
+[[ ${SETUP[*]} != *--task-user=* ]] || ROLE=${ROLE:---upgrade}
 if [ -n "$ROLE" ]; then
     check_machine
 elif [ -n "${SETUP[*]}" ]; then

@@ -30,12 +30,16 @@ class FakeHost(Host):
         self.address = "10.0.0.10"
         self.running: dict[str, str] = {}  #: the version of each service: "this" or "old"
         self.busy_port = 0
+        self.unit: dict[str, str] = {}  #: what `systemctl show` prints
 
     def run(self, *argv: str | Path) -> str:
         raise AssertionError(f"planning must not run {argv}")
 
     def has_user(self, name: str) -> bool:
-        return bool(self.running)
+        return bool(self.running) if name.startswith("tiflow-") else super().has_user(name)
+
+    def property(self, service: str, name: str) -> str:
+        return self.unit.get(name, "")
 
     def is_enabled(self, service: str) -> bool:
         return service in self.running
@@ -94,7 +98,7 @@ def test_a_dry_run_prints_the_steps_and_changes_nothing(bare: FakeHost, capsys: 
 
     heading, *lines = capsys.readouterr().out.splitlines()
     assert "would" in heading
-    verbs = "create link create install write write enable start create copy start run connect"
+    verbs = "create make link create install write write enable start create copy start run connect"
     assert [line.split()[0] for line in lines] == verbs.split()
     assert list(bare.root.iterdir()) == []
 
@@ -114,6 +118,48 @@ def test_an_upgrade_does_not_stop_an_executor_whose_settings_are_invalid(server:
     write(server.executor_settings, "colour = 2\n" + server.executor_settings.read_text())
     with pytest.raises(TiflowError, match="colour"):
         steps(server, "--upgrade")
+
+
+@pytest.mark.parametrize("options", ["--sandbox=strict", "--sandbox ${LEVEL}", "$OPTIONS", "--config=${OTHER}"])
+def test_an_upgrade_finds_a_removed_protection_in_the_overrides_of_the_unit(server: FakeHost, options: str):
+    write(server.root / "other.toml", '[sandbox]\nlevel = "strict"\n')
+    write(server.root / "executor.env", '# mine\nOPTIONS="--slots 2 --sandbox strict"\n')
+    server.unit = {
+        "ExecStart": f"{{ path={PROGRAM} ; argv[]={PROGRAM} executor {options} ; ignore_errors=no }}",
+        "Environment": f"LEVEL=strict OTHER={server.root}/other.toml",
+        "EnvironmentFiles": f"/missing (ignore_errors=yes)\n{server.root}/executor.env (ignore_errors=yes)",
+    }
+    with pytest.raises(TiflowError, match="strict"):
+        steps(server, "--upgrade")
+
+
+def test_a_new_task_user_restarts_the_executor_once(server: FakeHost):
+    planned = steps(server, "--upgrade", task_user="nobody")
+    assert [line.split()[0] for line in planned.splitlines()] == ["stop", "start"]
+    write(server.executor_settings, settings.with_task_user(server.executor_settings.read_text(), "nobody"))
+    assert steps(server, "--upgrade", task_user="nobody") == steps(server, "--upgrade") == ""
+
+    del server.running[EXECUTOR]
+    with pytest.raises(TiflowError, match="runs no executor"):
+        steps(server, "--upgrade", task_user="nobody")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        'sandbox.hide = ["/a"]\nslots = 2\nsandbox.user = "u"\n',
+        'sandbox = { user = "u" }\n',
+        '[sandbox]\nusers = { other = "o" }\n',
+        '[sandbox.users]\ndefault = "old"\nother = "o"\n',
+        (ROOT / "conf/executor.toml").read_text(),
+    ],
+    ids=["empty", "dotted", "inline", "other", "table", "sample"],
+)
+def test_a_task_user_changes_only_the_account_of_the_default_project(text: str):
+    expected = tomllib.loads(text)
+    expected.setdefault("sandbox", {}).setdefault("users", {})["default"] = "app"
+    assert tomllib.loads(settings.with_task_user(text, "app")) == expected
 
 
 def test_an_edited_address_that_does_not_fit_the_data_is_refused(server: FakeHost):
@@ -157,6 +203,8 @@ def test_growing_continues_after_an_interruption_without_starting_the_single_mas
     ("role", "options", "message"),
     [
         ("--upgrade", {}, "use --single"),
+        ("--single", {"task_user": "root"}, "is root or"),
+        ("--single", {"task_user": "no-such-user"}, "no such account"),
         ("--single", {"address": "10.0.0.99"}, "does not arrive at this machine"),
         ("--masters", {"masters": PEERS[:2]}, "must list 1, 3, 5 or 7 masters"),
         ("--masters", {"masters": PEERS[:1]}, "use --single"),

@@ -12,7 +12,8 @@ directory that root has created stays root's until systemd starts the service, a
     summary    the text that tells the operator what to do next
     growth     turns a single master into several, and writes and reads the file with which the others join
     services   starts the master and the executor, and waits until they work
-    settings   creates the settings files, and changes the few keys that growing needs
+    settings   creates the settings files, and changes the few keys that growing and --task-user need
+    accounts   creates the users, and keeps other services from running the code of tasks
     units      installs the systemd units
     host       the paths, users, addresses and programs of the machine
 """

@@ -24,8 +24,9 @@ from tiflow.security.tokens import CHARS_MAX, checked, read_token
 @click.option("--value", default="", help="The value of the role's option.")
 @click.option("--address", default="")
 @click.option("--token-file", default="")
+@click.option("--task-user", default="")
 @click.option("--dry-run", is_flag=True)
-def main(units: Path, role: str, value: str, address: str, token_file: str, *, dry_run: bool) -> None:
+def main(units: Path, role: str, value: str, address: str, token_file: str, task_user: str, *, dry_run: bool) -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     for name in (*CLUSTER_VARIABLES, *CREDENTIAL_VARIABLES, "TIFLOW_PROJECT"):  # they may name another cluster
         os.environ.pop(name, None)
@@ -36,6 +37,7 @@ def main(units: Path, role: str, value: str, address: str, token_file: str, *, d
             masters=parse_masters(value, role) if role in (MASTERS, EXECUTOR_ONLY) else (),
             join_file=Path(value if role == JOIN else ""),
             address=_checked_host(address),
+            task_user=task_user,
             read_token=str if dry_run else partial(_read_token, token_file),
         )
         install(request, Host(), dry_run=dry_run)

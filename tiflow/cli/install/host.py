@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import re
 import shlex
 import socket
 import subprocess
@@ -37,6 +38,8 @@ class Host:
         self.executor_data = root / "var/lib/tiflow/executor"
         self.executor_certificate = self.executor_data / "tls/executor.pem"
         self.move = root / "var/lib/tiflow/move"  #: exists only while a single master is being converted
+        self.task_home = root / "var/lib" / TASK_USER
+        self.mail_aliases = root / "etc/aliases"
         self.backups = root / BACKUPS.lstrip("/")
         # The operator copies these files with scp, which rarely logs in as root if the operator uses sudo.
         self.operator = pwd.getpwuid(int(os.environ.get("SUDO_UID") or os.getuid()))
@@ -89,6 +92,16 @@ class Host:
             command = Path("/proc", self.property(service, "MainPID"), "cmdline").read_bytes()
             return os.fsencode(f"{sys.prefix}/bin/") in command
         return False
+
+    def command_line(self, service: str) -> str:
+        """Return the command line of a service's unit, with its overrides and variables. Quoting is lost."""
+        assignments = shlex.split(self.property(service, "Environment"))
+        for file in re.findall(r"(?m)^/\S+", self.property(service, "EnvironmentFiles")):
+            with suppress(OSError), as_user_of(file):
+                assignments += Path(file).read_text(errors="replace").splitlines()
+        variables = {name: value.strip("'\" ") for name, _, value in (one.partition("=") for one in assignments)}
+        command = self.property(service, "ExecStart").partition("argv[]=")[2].partition(" ; ")[0]
+        return re.sub(r"\$\{?(\w+)}?", lambda found: variables.get(found[1], ""), command)
 
     def failure(self, service: str, problem: str) -> FailedPrecondition:
         """Return an error that shows the service's latest warnings and errors."""

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tiflow import __version__
 from tiflow.base.values import address_host, address_port, format_address, is_loopback, is_wildcard
-from tiflow.cli.install import growth, services, settings
+from tiflow.cli.install import accounts, growth, services, settings
 from tiflow.cli.install.host import (
     BACKUPS,
     EXECUTOR,
@@ -40,6 +40,7 @@ class Request:
     masters: tuple[str, ...] = ()  #: with --masters and --executor, as HOST:PORT
     join_file: Path = Path()
     address: str = ""  #: the host name or IP address of this machine; "": find it
+    task_user: str = ""  #: the account for the tasks of the project `default`; "": keep it
     read_token: Callable[[], str] = str  #: returns the token of an executor; may prompt for it
 
 
@@ -68,6 +69,7 @@ class Plan:
         #: whether this master becomes the first of several, so that the cluster then waits for the others
         self.grows = request.role == MASTERS and (self._is_converted or not self._has_peers())
         self._check_role()
+        self._check_task_user()
         self._check_ports()
         self._check_address()
 
@@ -171,8 +173,16 @@ class Plan:
         if EXECUTOR in self.services and host.executor_settings.exists():
             self._check_executor_settings()
 
+    def _check_task_user(self) -> None:
+        if not self._request.task_user:
+            return
+        accounts.check_task_user(self._host, self._request.task_user)
+        if EXECUTOR not in self.services or self._is_converted:
+            raise FailedPrecondition("--task-user: this machine runs no executor now; omit the option")
+
     def _check_executor_settings(self) -> None:
         join = settings.read_executor(self._host).join  # invalid settings must not surface only after a restart
+        settings.check_executor_unit(self._host)
         is_new_role = self._request.role == EXECUTOR_ONLY or self.services != self._present
         if is_new_role and set(join).isdisjoint(self.masters):
             raise FailedPrecondition(
@@ -264,7 +274,9 @@ class Plan:
         host = self._host
         missing = [user for user in (MASTER, EXECUTOR, TASK_USER) if not host.has_user(user)]
         if missing:
-            self._add(f"create the users {', '.join(missing)}", _create_users, missing)
+            self._add(f"create the users {', '.join(missing)}", accounts.create, missing)
+        if accounts.is_task_user_open(host):
+            self._add(f"make the home of {TASK_USER} private, and block its logins and mail", accounts.close_task_user)
         if not os.path.lexists(host.link):
             self._add(f"link {host.link} to the current version", _link_program)
         elif not host.link.is_symlink() or os.readlink(host.link) != PROGRAM:
@@ -345,9 +357,20 @@ class Plan:
     def _executor_joins(self) -> bool:
         return EXECUTOR in self.services and not services.has_joined(self._host)
 
+    def _changes_task_user(self) -> bool:
+        name = self._request.task_user
+        if name and self._host.executor_settings.exists():
+            return settings.read_executor(self._host).sandbox.users.get("default") != name
+        return bool(name)
+
     def _add_executor(self) -> None:
+        text = self._start_text(EXECUTOR)
+        if self._changes_task_user():
+            name = self._request.task_user
+            self._add(f"stop {EXECUTOR}, and let the project default run as {name}", settings.set_task_user, name)
+            text = f"start {EXECUTOR}"
         if not self._executor_joins():
-            if text := self._start_text(EXECUTOR):
+            if text:
                 self._add(text, partial(services.start_executor, has_master=MASTER in self.services))
             return
         text = f"start {EXECUTOR}, and get its certificate"
@@ -375,12 +398,6 @@ def _check_directories(host: Host) -> None:
     for path in (host.master_settings, host.executor_settings, host.move):
         if user := controlling_user(path):
             raise FailedPrecondition(f"{path}: {user.pw_name} could replace this path; give its directory to root")
-
-
-def _create_users(host: Host, users: Sequence[str]) -> None:
-    for user in users:
-        home = ["--create-home", f"--home-dir=/var/lib/{user}"] if user == TASK_USER else []
-        host.run("useradd", "--system", "--user-group", "--shell=/usr/sbin/nologin", *home, user)
 
 
 def _link_program(host: Host) -> None:

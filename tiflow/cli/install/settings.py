@@ -1,6 +1,7 @@
 """The settings files in /etc/tiflow. An existing file is never replaced, and a change keeps its other lines."""
 
 import json
+import re
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -26,6 +27,17 @@ def read_master(host: Host) -> MasterConfig:
 
 def read_executor(host: Host) -> ExecutorConfig:
     return load_executor(str(host.executor_settings), data_dir=str(host.executor_data))
+
+
+def check_executor_unit(host: Host) -> None:
+    """Raise the error with which this version's executor would refuse the sandbox that its unit asks for."""
+    options = dict(re.findall(r" --(config|sandbox|sandbox-user)[= ](\S+)", host.command_line(EXECUTOR)))
+    load_executor(
+        options.get("config"),
+        join=read_executor(host).join,
+        sandbox=options.get("sandbox"),
+        sandbox_user=options.get("sandbox-user"),
+    )
 
 
 def masters_of(config: MasterConfig) -> tuple[str, ...]:
@@ -65,6 +77,18 @@ def with_masters(text: str, masters: Sequence[str]) -> str:
     document = tomlkit.parse(text)
     document["join"] = list(masters)
     return tomlkit.dumps(document)
+
+
+def with_task_user(text: str, name: str) -> str:
+    document = tomlkit.parse(text)
+    sandbox = document.setdefault("sandbox", tomlkit.table())
+    sandbox.setdefault("users", tomlkit.inline_table())["default"] = name
+    return tomlkit.dumps(document)
+
+
+def set_task_user(host: Host, name: str) -> None:
+    host.run("systemctl", "stop", EXECUTOR)  # first, so that the next run after an interruption starts the executor
+    write(host.executor_settings, with_task_user(host.executor_settings.read_text(), name), EXECUTOR)
 
 
 def for_another_master(text: str, address: str) -> str:
