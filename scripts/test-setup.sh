@@ -57,6 +57,7 @@ if [ "$tier" -ge 3 ]; then
     need dockerd docker.io
     need tini tini
     need systemd-analyze systemd
+    need pkaction polkitd dbus libpam-systemd # a task tries to leave its sandbox through them
     /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv) # for install.sh
     need wine wine wine64
     need x86_64-w64-mingw32-ld binutils-mingw-w64-x86-64

@@ -5,10 +5,12 @@ The machines use /usr/bin/python3, which must have the same minor version as the
 
 import json
 import re
+import shlex
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from importlib.metadata import version
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -96,6 +98,31 @@ NEIGHBOURS = {
     "cloud-final": "[Service]\nType=oneshot\nUser=root\nExecStart=/shared/this/install.sh --single\n"
     "ExecStart=touch /marks/installed",
 }
+#: starts the services that let users log in
+LOGINS = """
+    cd /lib/systemd/system
+    cp dbus.{socket,service} {polkit,systemd-logind,user@,user-runtime-dir@}.service /etc/systemd/system
+    systemctl daemon-reload
+    systemctl start dbus polkit systemd-logind
+"""
+#: Each call waits for a second call, so two workers run. Forks have not imported the module themselves.
+FORKED_APP = """
+import os, pathlib, tempfile, time
+
+import tiflow
+
+IMPORTER = os.getpid()
+
+
+@tiflow.task(timeout=120)
+def meet():
+    place = pathlib.Path(tempfile.gettempdir())
+    (place / f"worker-{os.getpid()}").touch()
+    while len(list(place.glob("worker-*"))) < 2:
+        time.sleep(0.05)
+    (pathlib.Path.home() / "own").touch()
+    return f"uid={os.getuid()} forked={os.getpid() != IMPORTER}"
+"""
 
 
 @pytest.fixture(scope="module")
@@ -229,6 +256,19 @@ def check_secrets_are_private(machine: Machine) -> None:
     assert not re.search(r"\bt[fj]_\w{12}_\w{43}", machine.shell("journalctl"))
 
 
+def run_task(machine: Machine, project: str, script: str) -> str:
+    """Return the stdout and stderr of a task, even if its script fails."""
+    script = shlex.quote(f"({script}) 2>&1; true")
+    return machine.shell(f"TIFLOW_PROJECT={project} tiflow job run -- sh -c {script} 2>/dev/null").strip()
+
+
+def new_server(network: Network, source: str = "this") -> Machine:
+    machine = network.add()
+    copy_software(machine, source)
+    install(machine, "--single", source)
+    return machine
+
+
 def test_the_page_takes_an_app_from_a_bare_machine_to_production(network: Network):
     machine = network.add()
     machine.shell(BARE_DEBIAN)
@@ -256,7 +296,10 @@ def test_the_page_takes_an_app_from_a_bare_machine_to_production(network: Networ
     assert (machine.marks / "alert").exists()
     assert machine.attempt("tiflow --token-file /etc/shop.token job run -- true")[0] == 9
     assert "<html" in machine.shell("curl -s --cacert /root/tiflow-keys/tls/ca.pem https://10.0.0.10:10250/")
-    machine.shell("tiflow cluster backup --verify elsewhere/tiflow --keys elsewhere/tiflow-keys")
+    machine.shell(next(one.text for one in blocks(REPOSITORY / "docs/operate/backups.md") if "runuser" in one.text))
+    machine.shell(
+        "tar -xof backups.tar -C elsewhere; tiflow cluster backup --verify elsewhere/tiflow --keys saved-keys"
+    )
     machine.shell("tiflow cluster backup now.backup")
     machine.shell("tiflow cluster backup --verify now.backup --keys elsewhere/tiflow-keys")
     check_secrets_are_private(machine)
@@ -516,3 +559,171 @@ def test_three_masters_of_the_previous_release_are_upgraded_one_by_one(network: 
     assert "9999" in second.shell("systemctl cat tiflow-master")
     first.shell("tiflow cluster finalize-upgrade")
     finish_work(first)
+
+
+def test_a_task_cannot_make_another_service_run_its_code(network: Network):
+    machine = new_server(network)
+    machine.shell("systemctl stop tiflow-executor; rm -rf /run/dbus /run/user; systemctl start tiflow-executor")
+    assert run_task(machine, "default", "id -un") == "tiflow-task"
+    machine.shell(LOGINS)  # their sockets appear after the executor has started
+    linger = "loginctl enable-linger $(id -u tiflow-task)"
+    start = "env XDG_RUNTIME_DIR=/run/user/$(id -u tiflow-task) systemd-run --user --wait touch /marks/escaped"
+
+    assert "Failed to connect" in run_task(machine, "default", linger)
+    assert "expired" in machine.attempt("su -s /bin/true tiflow-task")[1], "su asks PAM, as sshd and cron do"
+    machine.shell("usermod --expiredate= tiflow-task")  # like the account of an app, which may be logged in
+    machine.shell(f"runuser -u tiflow-task -- {linger}; systemctl start user@$(id -u tiflow-task)")
+    assert "Failed to connect" in run_task(machine, "default", start)
+    machine.shell("systemctl restart tiflow-executor")
+    for attack in (linger, start):
+        assert "Failed to connect" in run_task(machine, "default", attack)
+    assert "denied" in run_task(machine, "default", "stat /run/tiflow-executor/dbus/system_bus_socket")
+    assert run_task(machine, "default", "ls /run/user") == ""
+
+    machine.write("/etc/aliases", "postmaster: root")
+    install(machine, "--upgrade")
+    repeat(machine, "--upgrade")
+    assert machine.shell("cat /etc/aliases") == "postmaster: root\ntiflow-task: /dev/null\n"
+
+    # the executor itself can still ask systemd how much time it has
+    machine.write("/etc/systemd/system/tiflow-executor.service.d/short.conf", "[Service]\nTimeoutStopSec=30\n")
+    machine.shell("tiflow job run --detach --set at-most-once=true -- sh -c 'touch /marks/began; sleep infinity'")
+    eventually((machine.marks / "began").exists, WITHIN_S)
+    machine.shell("systemctl daemon-reload; systemctl stop tiflow-executor; journalctl --sync")
+    assert "shutdown_timeout_shortened" in machine.shell("journalctl -u tiflow-executor")
+
+
+def test_root_follows_no_link_that_a_service_has_planted(network: Network):
+    machine = new_server(network)
+    start_work(machine)
+    data, backups = "/var/lib/tiflow/master", "/var/backups/tiflow"
+    machine.shell("mkdir -m 700 /private; tiflow cluster backup /private/backup; cp -p /private/backup /private/file")
+    private = "stat -c '%n %U %a %s %y' /private/*"
+    before = machine.shell(private)
+    offline = f"tiflow cluster backup --offline {data} --executor-dir /var/lib/tiflow/executor offline.backup"
+    restore = "tiflow cluster restore --advertise-addr 10.0.0.10:10240"
+    grow = f"/shared/this/install.sh --masters {MASTERS}"
+
+    def check(link: str, place: str, command: str) -> None:
+        machine.shell(f"systemctl stop tiflow-executor tiflow-master; {link} {place}")
+        code, output = machine.attempt(command)
+        assert (code != 0, "only as tiflow-" in output, "Traceback" in output) == (True, True, False), output
+        assert machine.shell(private) == before
+        machine.shell(f"rm {place}")
+
+    blobs = machine.shell("echo /var/lib/tiflow/executor/public/blobs/default.*").strip()
+    for link in ("ln -s /private/file", "ln /private/file"):
+        check(link, f"{data}/tls/planted", f"{restore} /private/backup --keys {data} --data-dir /root/new")
+        check(link, f"{data}/tls/planted", grow)
+        check(link, f"{blobs}/{'0' * 64}", offline)
+        check(link, f"{backups}/planted", f"tiflow cluster backup --verify {backups}/planted")
+    check("ln -s /private", f"{backups}/daily", offline.replace("offline.backup", f"{backups}/daily/new"))
+
+    machine.shell(f"{offline}; find {data} -mindepth 1 -delete")
+    restore += f" offline.backup --keys /root/tiflow-keys --data-dir {data}"
+    check("ln -s /private", f"{data}/blobs", restore)
+    machine.shell(restore)
+    assert machine.shell(f"find {data} ! -user tiflow-master") == ""
+    install(machine, "--single")
+    finish_work(machine)
+    machine.shell(
+        f"tiflow cluster backup {backups}/mine; tiflow cluster backup --verify {backups}/mine --keys {data}"
+    )
+
+
+def test_two_projects_run_forked_apps_as_different_users(network: Network):
+    machine = new_server(network)
+    machine.shell("sed -i '1i slots = 2' /etc/tiflow/executor.toml; systemctl restart tiflow-executor")
+    machine.write("/marks/app/forked.py", FORKED_APP)
+    machine.write("/marks/app/pyproject.toml", '[tool.tiflow]\napp = "forked"\nmodules = ["forked"]\n')
+    machine.shell("tiflow project set staging; tiflow project set production")
+    projects, uids = ("default", "staging", "production"), []
+    for project in projects:
+        results = machine.shell(f"""
+            export TIFLOW_PROJECT={project}
+            tiflow deploy app
+            for id in one two; do tiflow job run forked/meet --detach --id $id; done
+            for id in one two; do tiflow job wait $id; tiflow job results $id; done
+        """)
+        assert "forked=True" in results
+        (uid,) = set(re.findall(r"uid=(\d+)", results))
+        uids.append(uid)
+    assert len(set(uids)) == len(projects)
+    assert uids[0] == machine.shell("id -u tiflow-task").strip()
+
+    for owner, other in permutations(projects, 2):
+        file = run_task(machine, owner, "ls ~/own")
+        assert "denied" in run_task(machine, other, f"cat {file}")
+
+
+def test_only_the_default_project_runs_as_the_task_user(network: Network):
+    machine = network.add()
+    machine.shell("""
+        groupadd scanners
+        useradd --create-home --groups scanners paperless
+        useradd --system homeless
+        install -d -m 0700 -o paperless /srv/uploads
+        install -d -m 0770 -g scanners /srv/scans
+    """)
+    copy_software(machine, "this")
+    install(machine, "--single --task-user paperless")
+    repeat(machine, "--single --task-user paperless")
+    repeat(machine, "--upgrade")
+    machine.shell("tiflow project set other")
+
+    write = "touch /srv/uploads/new /srv/scans/new /home/paperless/new"
+    assert run_task(machine, "default", f"{write}; id -un") == "paperless"
+    assert run_task(machine, "other", write).count("denied") == 3
+    assert run_task(machine, "other", "id -G") == run_task(machine, "other", "id -u")
+
+    machine.shell("useradd --non-unique --uid 0 toor")
+    before = machine.shell(FINGERPRINT)
+    for name in ("root", "toor", "unknown", "tiflow-master", "tiflow-executor", "tiflow-task"):
+        assert f"--task-user = {name}" in refusal(machine, f"--task-user {name}")
+    assert machine.shell(FINGERPRINT) == before
+    machine.shell("/opt/tiflow/current/install.sh --task-user homeless")
+    assert run_task(machine, "default", "id -un") == "homeless"
+
+
+def test_projects_of_the_previous_release_keep_their_files_until_they_are_separated(network: Network):
+    machine = new_server(network, source="previous")
+    machine.shell("tiflow project set staging; install -d -m 0700 -o tiflow-task /srv/files")
+
+    def write_files() -> None:
+        for project in ("default", "staging"):
+            script = f"umask 077; echo | tee -a ~/{project} /srv/files/{project}; echo ~"
+            assert run_task(machine, project, script) == "/var/lib/tiflow-task"
+
+    write_files()
+    copy_software(machine, "this")
+    machine.shell(f"/opt/tiflow/current/install.sh use {PREVIOUS}")  # `copy_software` may have switched
+
+    def check_refusal(word: str) -> None:
+        before = machine.shell(FINGERPRINT)
+        assert word in refusal(machine, "--upgrade")
+        assert machine.shell(FINGERPRINT) == before
+
+    for setting in ('level = "strict"', 'task-uids = "70000-99999"', 'network = "none"'):
+        machine.shell(f"sed -i '1i sandbox.{setting}' /etc/tiflow/executor.toml")
+        check_refusal(setting.split()[0])
+        machine.shell("sed -i 1d /etc/tiflow/executor.toml")
+    command = machine.shell("systemctl cat tiflow-executor | grep ^ExecStart=").strip()
+    machine.write("/etc/systemd/system/tiflow-executor.service.d/own.conf", f"[Service]\nExecStart=\n{command} $MORE")
+    machine.shell("echo MORE=--sandbox=strict >/etc/tiflow/executor.env; systemctl daemon-reload")
+    check_refusal("strict")
+    machine.shell("rm /etc/tiflow/executor.env")
+
+    install(machine, "--upgrade")
+    assert machine.shell("stat -c %a /var/lib/tiflow-task") == "700\n"
+    write_files()
+    machine.shell("tiflow cluster finalize-upgrade")
+    write_files()
+
+    status = machine.attempt("tiflow status")[1]
+    print(status)
+    (advice,) = re.findall(r"tiflow project set \S+ --own-user", " ".join(status.split()))
+    print(machine.shell(advice.replace("NAME", "staging")))
+    files = "/var/lib/tiflow-task/default /srv/files/default"
+    assert run_task(machine, "staging", f"touch ~/new && cat {files}").count("denied") == 2
+    assert run_task(machine, "default", f"touch {files}") == ""
+    assert "--own-user" not in machine.attempt("tiflow status")[1]

@@ -276,7 +276,9 @@ class Plan:
         if missing:
             self._add(f"create the users {', '.join(missing)}", accounts.create, missing)
         if accounts.is_task_user_open(host):
-            self._add(f"make the home of {TASK_USER} private, and block its logins and mail", accounts.close_task_user)
+            self._add(
+                f"make the home of {TASK_USER} private, and block its logins and mail", accounts.close_task_user
+            )
         if not os.path.lexists(host.link):
             self._add(f"link {host.link} to the current version", _link_program)
         elif not host.link.is_symlink() or os.readlink(host.link) != PROGRAM:
