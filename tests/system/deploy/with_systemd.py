@@ -676,9 +676,9 @@ def test_only_the_default_project_runs_as_the_task_user(network: Network):
     assert run_task(machine, "other", write).count("denied") == 3
     assert run_task(machine, "other", "id -G") == run_task(machine, "other", "id -u")
 
-    machine.shell("useradd --non-unique --uid 0 toor")
+    machine.shell("useradd --non-unique --uid 0 toor; useradd --groups tiflow-executor member")
     before = machine.shell(FINGERPRINT)
-    for name in ("root", "toor", "unknown", "tiflow-master", "tiflow-executor", "tiflow-task"):
+    for name in ("root", "toor", "member", "unknown", "tiflow-master", "tiflow-executor", "tiflow-task"):
         assert f"--task-user = {name}" in refusal(machine, f"--task-user {name}")
     assert machine.shell(FINGERPRINT) == before
     machine.shell("/opt/tiflow/current/install.sh --task-user homeless")

@@ -139,9 +139,12 @@ def test_a_new_task_user_restarts_the_executor_once(server: FakeHost):
     write(server.executor_settings, settings.with_task_user(server.executor_settings.read_text(), "nobody"))
     assert steps(server, "--upgrade", task_user="nobody") == steps(server, "--upgrade") == ""
 
+    write(server.executor_settings, server.executor_settings.read_text().replace("default =", "other ="))
+    with pytest.raises(TiflowError, match="the uid or the group of nobody"):
+        steps(server, "--upgrade", task_user="nobody")
     del server.running[EXECUTOR]
     with pytest.raises(TiflowError, match="runs no executor"):
-        steps(server, "--upgrade", task_user="nobody")
+        steps(server, "--upgrade", task_user="daemon")
 
 
 @pytest.mark.parametrize(
@@ -203,7 +206,7 @@ def test_growing_continues_after_an_interruption_without_starting_the_single_mas
     ("role", "options", "message"),
     [
         ("--upgrade", {}, "use --single"),
-        ("--single", {"task_user": "root"}, "is root or"),
+        ("--single", {"task_user": "root"}, "the group of root"),
         ("--single", {"task_user": "no-such-user"}, "no such account"),
         ("--single", {"address": "10.0.0.99"}, "does not arrive at this machine"),
         ("--masters", {"masters": PEERS[:2]}, "must list 1, 3, 5 or 7 masters"),

@@ -1,12 +1,14 @@
 """The accounts of the services and the tasks."""
 
+import os
 import pwd
 import re
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from tiflow.cli.install.host import TASK_USER, Host
+from tiflow.cli.install import settings
+from tiflow.cli.install.host import EXECUTOR, MASTER, TASK_USER, Host
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.service_users import SERVICE_USERS, as_user_of
 
@@ -20,9 +22,21 @@ def create(host: Host, users: Sequence[str]) -> None:
 def check_task_user(host: Host, name: str) -> None:
     if not host.has_user(name):
         raise InvalidArgument(f"--task-user = {name}: no such account; name the account that owns your app's files")
-    reserved = {0, *(user.pw_uid for user in pwd.getpwall() if user.pw_name in SERVICE_USERS)}
-    if pwd.getpwnam(name).pw_uid in reserved:
-        raise InvalidArgument(f"--task-user = {name}: is root or one of tiflow's accounts; name your app's account")
+    user = pwd.getpwnam(name)
+    groups = os.getgrouplist(name, user.pw_gid)
+    taken = ["root", *SERVICE_USERS]
+    if host.executor_settings.exists():
+        by_project = settings.read_executor(host).sandbox.users
+        taken += [account for project, account in by_project.items() if project != "default"]
+    for other_name in taken:
+        with suppress(KeyError):
+            other = pwd.getpwnam(other_name)
+            is_in_service_group = other_name in (MASTER, EXECUTOR) and other.pw_gid in groups
+            if user.pw_uid == other.pw_uid or user.pw_gid == other.pw_gid or is_in_service_group:
+                raise InvalidArgument(
+                    f"--task-user = {name}: has the uid or the group of {other_name}; name an account that is "
+                    "separate from root, from tiflow's own accounts and from other projects"
+                )
 
 
 def is_task_user_open(host: Host) -> bool:

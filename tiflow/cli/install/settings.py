@@ -9,7 +9,7 @@ from pathlib import Path
 import tomlkit
 
 from tiflow.base.values import address_host, address_port, format_address
-from tiflow.cli.install.host import BACKUPS, EXECUTOR, EXECUTOR_PORT, HTTP_PORT, MASTER, RAFT_PORT, Host
+from tiflow.cli.install.host import BACKUPS, EXECUTOR, EXECUTOR_PORT, HTTP_PORT, MASTER, RAFT_PORT, TASK_USER, Host
 from tiflow.config.executor import ExecutorConfig, load_executor
 from tiflow.config.master import MasterConfig, load_master
 from tiflow.security.files import write_file
@@ -26,7 +26,7 @@ def read_master(host: Host) -> MasterConfig:
 
 
 def read_executor(host: Host) -> ExecutorConfig:
-    return load_executor(str(host.executor_settings), data_dir=str(host.executor_data))
+    return load_executor(str(host.executor_settings), data_dir=str(host.executor_data), sandbox_user=TASK_USER)
 
 
 def check_executor_unit(host: Host) -> None:
