@@ -583,7 +583,7 @@ def test_a_task_cannot_make_another_service_run_its_code(network: Network):
     machine.write("/etc/aliases", "postmaster: root")
     install(machine, "--upgrade")
     repeat(machine, "--upgrade")
-    assert machine.shell("cat /etc/aliases") == "postmaster: root\ntiflow-task: /dev/null\n"
+    assert machine.shell("cat /etc/aliases") == "postmaster: root\ntiflow-task: root\n"
 
     # the executor itself can still ask systemd how much time it has
     machine.write("/etc/systemd/system/tiflow-executor.service.d/short.conf", "[Service]\nTimeoutStopSec=30\n")

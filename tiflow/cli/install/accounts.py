@@ -52,7 +52,7 @@ def close_task_user(host: Host) -> None:
         host.run("usermod", "--expiredate=1970-01-02", TASK_USER)
     if _receives_mail(host):  # a mail server runs the commands in ~/.forward
         with host.mail_aliases.open("a") as file:
-            file.write(f"\n{TASK_USER}: /dev/null\n")
+            file.write(f"\n{TASK_USER}: root\n")
         with suppress(OSError, FailedPrecondition):  # the file may be left from a mail server that no longer works
             host.run("newaliases")
 
