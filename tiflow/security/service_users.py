@@ -45,7 +45,7 @@ def as_user_of(path: str | Path) -> Iterator[None]:
 
     This affects all threads, so only commands may use it. Raises FailedPrecondition.
     """
-    if os.getuid() != 0:
+    if sys.platform != "linux" or os.getuid() != 0:
         yield
         return
     with _as(0, os.getgid(), os.getgroups()):

@@ -3,6 +3,7 @@
 import os
 import shutil
 import tempfile
+import venv
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -192,6 +193,13 @@ def test_each_kind_of_user_has_its_own_groups_and_all_features(top: Path):
         for owner in ("default", "documents"):
             with pytest.raises(FailedPrecondition, match="Permission denied"):
                 client.schedules.trigger(f"shop:{owner}")
+
+
+def test_an_environment_whose_packages_a_project_cannot_read_is_refused(top: Path):
+    venv.create(top / "venv", symlinks=True)
+    next(top.glob("venv/lib/*/site-packages")).chmod(0o750)
+    with Server(top) as server, pytest.raises(tiflow.TaskFailed, match=r"Permission denied: .*site-packages"):
+        server.shell("default", "true", packages=str(top / "venv"))
 
 
 def test_a_project_does_not_run_with_the_uid_of_an_account_or_in_the_home_of_a_forgotten_project(top: Path):

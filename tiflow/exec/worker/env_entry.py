@@ -46,6 +46,13 @@ def check(directory: str, for_python: bool) -> list[str]:
             f"packages = {directory}: has no lib/python{PYTHON}/site-packages; create it with Python {PYTHON}, "
             "which this executor runs"
         )
+    for path in (f"{directory}/pyvenv.cfg", _site_packages(directory)):  # Python would silently skip them
+        try:
+            os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+        except FileNotFoundError:  # conda's environments have no pyvenv.cfg
+            continue
+        except OSError as error:
+            raise InvalidArgument(f"packages = {directory}: {error}; let the user of the tasks read it") from None
     return []
 
 
