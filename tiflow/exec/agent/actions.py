@@ -13,7 +13,7 @@ from tiflow.spec.model import KeptResult, Result, TaskSpec
 
 
 class Mount(Struct, frozen=True):
-    """A file or directory of the host that is mounted in a container, unless it is missing or hidden from tasks."""
+    """A file or directory of the host that is mounted in a container, unless it is missing."""
 
     source: str
     target: str
