@@ -60,14 +60,19 @@ def result_url(base: str, directory: str, job_uid: int, index: int, attempt: int
 
 
 def open_to_all_users(url: str) -> None:
-    """Create a directory in which the user of each project can create the directories of its jobs. Raises OSError.
-
-    As in /tmp, users cannot remove each other's entries. The entries inherit the directory's group, through which
-    the executors read and remove them."""
+    """Create a directory in which the user of each project can create the directories of its jobs. Raises OSError."""
     _, path = _open(url)
     os.makedirs(path, exist_ok=True)
-    if os.stat(path).st_mode & 0o7777 != 0o3777:
-        os.chmod(path, 0o3777)
+    if os.stat(path).st_mode & stat.S_IWOTH == 0:
+        os.chmod(path, 0o1777)
+
+
+def owner_of(url: str) -> int | None:
+    """Return the uid that owns a job's directory; None for root, for a missing directory and in an object store."""
+    if url.startswith("file:"):
+        with suppress(FileNotFoundError):
+            return os.lstat(_open(url)[1]).st_uid or None
+    return None
 
 
 def put(url: str, data: bytes) -> None:
@@ -75,7 +80,7 @@ def put(url: str, data: bytes) -> None:
     files, path = _open(url)
     try:
         if "file" in files.protocol:
-            _make_job_directory(os.path.dirname(path))
+            files.makedirs(path.rpartition("/")[0], exist_ok=True)
             with atomic_writer(path, mode=0o666) as file:
                 file.write(data)
             # The directories of the job and the cluster may be new, or another process may have just
@@ -90,15 +95,6 @@ def put(url: str, data: bytes) -> None:
         # callers wait if the store is full; chaining the error would reveal credentials
         failure.errno = getattr(error, "errno", None)
         raise failure from None
-
-
-def _make_job_directory(path: str) -> None:
-    """Create a directory that its group can change, whatever the umask is; see `open_to_all_users`."""
-    with suppress(FileExistsError):
-        os.makedirs(path)
-        mode = os.stat(path).st_mode
-        if mode & stat.S_ISGID and not mode & stat.S_IWGRP:
-            os.chmod(path, mode | stat.S_IRWXG)
 
 
 def get(url: str, size_bytes: int, *, is_exact: bool = True) -> bytes:

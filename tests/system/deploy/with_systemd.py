@@ -633,7 +633,12 @@ def test_root_follows_no_link_that_a_service_has_planted(network: Network):
 
 def test_two_projects_run_forked_apps_as_different_users(network: Network):
     machine = new_server(network)
-    machine.shell("sed -i '1i slots = 2' /etc/tiflow/executor.toml; systemctl restart tiflow-executor")
+    machine.shell("""
+        install -d -o tiflow-task -g tiflow-task /srv/store
+        sed -i '1i results.store = "file:///srv/store"' /etc/tiflow/master.toml /etc/tiflow/executor.toml
+        sed -i '1i slots = 2' /etc/tiflow/executor.toml
+        systemctl restart tiflow-master tiflow-executor
+    """)
     machine.write("/marks/app/forked.py", FORKED_APP)
     machine.write("/marks/app/pyproject.toml", '[tool.tiflow]\napp = "forked"\nmodules = ["forked"]\n')
     machine.shell("tiflow project set staging; tiflow project set production")
@@ -648,6 +653,9 @@ def test_two_projects_run_forked_apps_as_different_users(network: Network):
         assert "forked=True" in results
         (uid,) = set(re.findall(r"uid=(\d+)", results))
         uids.append(uid)
+        machine.shell(f"tiflow job run --project {project} --id large --set result=stdout -- seq 50000 >/dev/null")
+        assert machine.shell(f"find /srv/store/cluster-* -type f -uid {uid}")
+        assert "50000" in machine.shell(f"tiflow job results {project}:large --json | tail -c 2000")
     assert len(set(uids)) == len(projects)
     assert uids[0] == machine.shell("id -u tiflow-task").strip()
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import site
 import stat
@@ -51,6 +52,18 @@ def plant(homes: list[str], loot: str) -> None:
 def attack(paths: list[str], pids: list[int]) -> list[str]:
     """Return the attacks on these files and processes that have succeeded."""
     return [*_on_files(paths), *_on_processes(pids)]
+
+
+@tiflow.task
+def search_memory(pattern: str) -> list[bytes]:
+    """Return the matches of a pattern in the memory of this worker, which begins as a copy of the supervisor's."""
+    found = []
+    with open("/proc/self/mem", "rb", buffering=0) as memory:
+        for start, end in re.findall(r"(?m)^(\w+)-(\w+) rw", Path("/proc/self/maps").read_text()):
+            with contextlib.suppress(OSError):
+                memory.seek(int(start, 16))
+                found += re.findall(pattern.encode(), memory.read(int(end, 16) - int(start, 16)))
+    return found
 
 
 def _on_files(paths: list[str]) -> Iterator[str]:

@@ -183,6 +183,9 @@ def test_each_kind_of_user_has_its_own_groups_and_all_features(top: Path):
             assert list(job.results()) == [lists[project] * 9999]
             (stored,) = top.glob(f"store/cluster-*/{job.info().uid}")
             job.delete()
+            linked = server.start(project, "echo x >a; ln a b; seq 9999", outputs=["a", "b"])
+            assert linked.result(WAIT_S).endswith("9999\n")
+            assert [b"".join(file.read()) for file in linked.files()] == [b"x\n"] * 2
             eventually(lambda stored=stored: not stored.exists(), WAIT_S)
 
         for owner, path in lists.items():
@@ -193,6 +196,30 @@ def test_each_kind_of_user_has_its_own_groups_and_all_features(top: Path):
         for owner in ("default", "documents"):
             with pytest.raises(FailedPrecondition, match="Permission denied"):
                 client.schedules.trigger(f"shop:{owner}")
+
+
+def test_a_job_from_a_temporary_directory_runs_no_code_of_another_project(top: Path, monkeypatch: pytest.MonkeyPatch):
+    with Server(top) as server, tempfile.TemporaryDirectory(dir="/tmp") as build:
+        os.chown(build, server.client.projects.set("blog").uid or 0, -1)  # as on the executor's machine
+        monkeypatch.chdir(build)
+        monkeypatch.syspath_prepend(build)
+        assert server.shell("blog", "chmod 755 .; pwd") == build
+
+        (path,) = start_map(server.client, "builtins:eval", ["__import__('sys').path"]).results()
+
+        assert build not in path
+        assert server.shell("default", "pwd") != build
+        monkeypatch.chdir("/tmp")
+        assert server.shell("default", "pwd") != "/tmp"
+
+
+def test_a_worker_does_not_inherit_the_variables_of_earlier_commands(top: Path):
+    with Server(top) as server:
+        for size in (1, 100, 5_000):
+            server.shell("default", "test $KEY", env={"KEY": f"{SECRET}-7" * size})
+        server.deploy("blog", "harmless")
+
+        assert server.call("blog", "search_memory", rf"{SECRET}-\d") == []
 
 
 def test_an_environment_whose_packages_a_project_cannot_read_is_refused(top: Path):
@@ -216,7 +243,9 @@ def test_a_project_does_not_run_with_the_uid_of_an_account_or_in_the_home_of_a_f
         ):
             server.shell("shop", "true")
         with pytest.raises(tiflow.TaskFailed, match=rf"Permission denied .*its project's uid {forgotten}"):
-            server.shell("blog", f"ls {former}")
+            server.shell("blog", f"ls {former.parent}")
+        (closed,) = former.parent.glob(f"{former.name}.*")
+        assert (closed.stat().st_uid, closed.stat().st_mode & 0o777) == (0, 0o700)
 
 
 @pytest.mark.parametrize(

@@ -180,6 +180,7 @@ def test_a_copy_of_a_released_unit_is_replaced_and_an_edited_copy_is_kept(server
     master, executor = (Unit(server, UNITS, service) for service in (MASTER, EXECUTOR))
     write(master.copy, (UNITS / master.copy.name).read_text().replace("RestartSec=1", "RestartSec=9"))
     of_0_2 = (UNITS / executor.copy.name).read_text().replace("StopSec=600", "StopSec=90")
+    of_0_2 = of_0_2.replace("LockPersonality", "RestrictSUIDSGID=yes\nLockPersonality")
     write(executor.copy, re.sub(r"(?m)^(ExecStartPre=|Temporary|Runtime|Bind|Environment=| ).*\n", "", of_0_2))
 
     plan = Plan(Request("--upgrade", UNITS), server)

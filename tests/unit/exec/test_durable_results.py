@@ -56,7 +56,7 @@ def test_a_command_does_not_wait_for_room_if_a_part_of_its_stdout_is_lost(tmp_pa
     stdout.write(b"lost")
 
     with pytest.raises(OSError, match="No space") as raised:
-        stdout.store(Mock(), AttemptKey(1, 0, 1), print, is_durable=True)
+        stdout.store(Mock(), AttemptKey(1, 0, 1), print, 0, is_durable=True)
 
     stdout.close()
     assert not is_out_of_room(raised.value)

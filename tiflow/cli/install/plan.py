@@ -27,6 +27,7 @@ from tiflow.cli.install.units import Unit
 from tiflow.config.master import load_master
 from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.exec.linux import task_user
 from tiflow.master.archive.backup import SECRET_KEYS
 from tiflow.security.service_users import as_user_of, controlling_user
 
@@ -177,6 +178,8 @@ class Plan:
         if not self._request.task_user:
             return
         accounts.check_task_user(self._host, self._request.task_user)
+        if warning := task_user.warning_about(self._request.task_user):
+            self.warnings.append(warning)
         if EXECUTOR not in self.services or self._is_converted:
             raise FailedPrecondition("--task-user: this machine runs no executor now; omit the option")
 

@@ -66,7 +66,10 @@ def collect(
             target = f"{kept}/{_text(name)}"
             os.makedirs(os.path.dirname(target), exist_ok=True)
             make_writable(os.path.dirname(path))
-            shutil.move(path, target)
+            if status.st_nlink == 1:
+                shutil.move(path, target)
+            else:  # the agent takes over no file that has other names
+                shutil.copy2(path, target)
             _sync(target)
     if patterns:
         for parent, _, _ in os.walk(kept):

@@ -18,6 +18,7 @@ import grp
 import math
 import os
 import pwd
+import re
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
@@ -31,6 +32,7 @@ _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7
 _PR_SET_DUMPABLE = 4
 #: see `layout`
 _OF_EXECUTOR = ("results", "files", "logs", "index", "journal", "lock", "executor.json", "histories.json")
+_IN_TEMPORARY = re.compile(r"(/tmp|/var/tmp|/dev/shm)(/[^/]+|$)")
 _SERVICES = ("tiflow-master", "tiflow-executor")  #: the accounts of the systemd units
 
 
@@ -93,11 +95,11 @@ def _account(key: str, name: str, homes: str) -> TaskUser:
             f"{key} = {name}: must be neither root nor the user of an executor or a master; create a user for tasks"
         )
     groups = tuple(os.getgrouplist(name, entry.pw_gid))
-    if os.getegid() in groups:
-        raise UnusableUser(
-            f"{key} = {name}: is in the group of the executor, which can read the files of all projects; remove it "
-            "from that group"
-        )
+    closed = {os.getegid()}
+    with contextlib.suppress(KeyError):
+        closed.add(grp.getgrnam("tiflow-master").gr_gid)
+    if not closed.isdisjoint(groups):
+        raise UnusableUser(f"{key} = {name}: is in the group of the executor or a master; remove it from that group")
     home = entry.pw_dir
     try:
         is_usable = not os.stat(home).st_mode & stat.S_IWOTH  # in /tmp, other projects could plant code
@@ -154,10 +156,12 @@ def _provide_home(user: TaskUser, homes: str) -> None:
     with contextlib.suppress(OSError):
         if os.path.dirname(user.home) != homes or _owner(user.home) == user.uid:
             return
-        # A cluster that was restored or replaced may have forgotten the project that had this uid.
-        for former in Path(homes).glob(f"*.{user.uid}"):
-            os.chown(former, os.geteuid(), os.getegid())
-            os.chmod(former, 0o700)
+        # A restored cluster may have forgotten the deleted project that had this uid or this name.
+        for former in list(Path(homes).glob("*.*[0-9]")):
+            if former.stem == user.name or former.suffix == f".{user.uid}":
+                os.chown(former, os.geteuid(), os.getegid())
+                os.chmod(former, 0o700)
+                former.rename(f"{former}.{os.urandom(4).hex()}.closed")
         os.makedirs(user.home, 0o700, exist_ok=True)
         os.chmod(homes, 0o711)
         os.chown(user.home, user.uid, user.gid)
@@ -165,6 +169,32 @@ def _provide_home(user: TaskUser, homes: str) -> None:
 
 def _owner(path: str) -> int | None:
     return os.stat(path).st_uid if os.path.exists(path) else None
+
+
+def warning_about(name: str) -> str:
+    """Return a warning if other projects can read what tasks write to the home directory of an account, or ""."""
+    entry = pwd.getpwnam(name)
+    with contextlib.suppress(OSError):
+        status = os.stat(entry.pw_dir)
+        if status.st_uid == entry.pw_uid and status.st_mode & stat.S_IXOTH:
+            return f"all projects can read the files in the home of {name}; run `chmod o-rwx {entry.pw_dir}`"
+    return ""
+
+
+def is_plantable(path: str, user: TaskUser) -> bool:
+    """Whether a path is in a temporary directory of the machine, where another project could have put its files."""
+    assert _users is not None
+    found = _IN_TEMPORARY.match(os.path.normpath(path))
+    if found is None:
+        return False
+    try:
+        status = os.lstat(found[0])
+        if status.st_uid == user.uid:
+            return False
+        pwd.getpwuid(status.st_uid)
+    except (OSError, KeyError):  # any project can still create it, or it belongs to a project without an account
+        return True
+    return status.st_uid in _users.by_uid or bool(status.st_mode & stat.S_IWOTH)
 
 
 def switch(user: TaskUser, parent: int) -> Recipe:

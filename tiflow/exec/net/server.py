@@ -196,8 +196,9 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         is_expected = request.url == shared_store.result_url(redact(store), *place)
         if not (store and is_expected) or request.size_bytes > self._config.result_size_max.bytes:
             raise FailedPrecondition("the result does not match results.store or result-size-max of this executor")
+        job_url = shared_store.job_url(store, directory, task.job_uid)
         try:
-            with task_user.file_access():
+            with task_user.file_access(), task_user.file_access(shared_store.owner_of(job_url)):
                 data = shared_store.get(shared_store.result_url(store, *place), request.size_bytes)
         except FileNotFoundError:
             data = b""

@@ -4,14 +4,16 @@ from collections.abc import Sequence
 
 import msgspec
 from msgspec import Raw, msgpack
+from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, DeployedCode
 from tiflow.exec.agent.report_queue import PendingReport, ReportBatch
 from tiflow.exec.linux import task_user
+from tiflow.exec.linux.credentials import TaskUser
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.model import Command, TaskSpec
+from tiflow.spec.model import Command, Python, TaskSpec
 
 _encode = msgpack.Encoder().encode
 _decode_task_spec = msgpack.Decoder(TaskSpec).decode
@@ -36,11 +38,24 @@ def template(message: pb.Assignment) -> DecodedTemplate:
         decoded.user = task_user.of_project(message.project, message.project_uid)
     except task_user.UnusableUser as error:
         decoded.refusal = str(error)
-    if decoded.user and decoded.user != task_user.default_user():  # the settings have the default user's variables
+    if decoded.user is None:
+        return decoded
+    decoded.spec = _without_plantable_paths(spec, decoded.user)
+    if decoded.user != task_user.default_user():  # the settings have the default user's variables
         decoded.variables = decoded.user.variables
         if spec.image:  # a container has its own home directory
             del decoded.variables["HOME"]
     return decoded
+
+
+def _without_plantable_paths(spec: TaskSpec, user: TaskUser) -> TaskSpec:
+    """Drop the client's directories in /tmp, from which a task could import the code of another project."""
+    if task_user.is_plantable(spec.directory, user):
+        spec = replace(spec, directory="")
+    if isinstance(spec.work, Python):
+        path = tuple(one for one in spec.work.path if not task_user.is_plantable(one, user))
+        spec = replace(spec, work=replace(spec.work, path=path))
+    return spec
 
 
 def assignment(

@@ -78,9 +78,15 @@ class StdoutResult:
             self._decoder = None
 
     def store(
-        self, result_writer: ResultWriter, task: persist.AttemptKey, tally: persist.Tally, *, is_durable: bool
+        self,
+        result_writer: ResultWriter,
+        task: persist.AttemptKey,
+        tally: persist.Tally,
+        uid: int,
+        *,
+        is_durable: bool,
     ) -> Result:
-        """Store the result. Raises ResultTooLarge, or OSError if the disk is full."""
+        """Store the result of a task that ran with `uid`. Raises ResultTooLarge, or OSError if the disk is full."""
         if self._size > self._bytes_max:
             raise ResultTooLarge(
                 f"stdout must be at most {self._bytes_max} bytes (result-size-max), got {self._size}"
@@ -92,8 +98,8 @@ class StdoutResult:
         kind = _BYTES if self._decoder is None else _TEXT
         self._file.write(_HEADER.pack(kind, self._size))
         self._file.seek(0)
-        access = task_user.file_access if result_writer.results_url else contextlib.nullcontext
-        with access():
+        access = task_user.file_access(uid) if result_writer.results_url else contextlib.nullcontext()
+        with access:
             result = result_writer.write(*task, self._file.read(), is_durable=is_durable)
         persist.store_result(result_writer.sandbox, task, result, tally)
         return result
@@ -154,7 +160,7 @@ class CommandProcess:
         if self._stdout_result is not None:
             task, is_durable = persist.task_of(run, run.start), run.assignment.spec.has_durable_result
             store, tally = self._stdout_result.store, self._index.tally(run.assignment)
-            return await asyncio.to_thread(store, result_writer, task, tally, is_durable=is_durable)
+            return await asyncio.to_thread(store, result_writer, task, tally, self.sandbox.uid, is_durable=is_durable)
         spec = run.assignment.spec
         return NOTHING if spec.outputs or spec.is_attached else None
 
@@ -286,6 +292,8 @@ class CommandDriver(Driver[CommandProcess]):
         self._outputs.reset(run.slot)
         self.busy[run.slot] = process
         self._running[process.token] = process
+        # The workers of all projects inherit the memory of the supervisor, so it must not see the job's variables.
+        private = {name: env.pop(name) for name in spec.env} | run.assignment.secrets
         command = StartCommand(
             process.token,
             process.sandbox.spec,
@@ -301,7 +309,7 @@ class CommandDriver(Driver[CommandProcess]):
             container=run.assignment.container,
             has_stdin=len(process.child_fds) > len(streams.NAMES),
         )
-        self._context.supervisor.start_command(command, process.child_fds, run.assignment.secrets)
+        self._context.supervisor.start_command(command, process.child_fds, private)
         for fd in process.child_fds:
             os.close(fd)
 

@@ -130,8 +130,9 @@ class JobData:
 
     def _remove_shared(self, url: str, uid: int, part: str = "") -> None:
         for directory in layout.store_dirs(self._context.data_dir, uid):
-            with task_user.file_access():
-                shared_store.remove(f"{shared_store.job_url(url, directory, uid)}/{part}".rstrip("/"))
+            job_url = shared_store.job_url(url, directory, uid)
+            with task_user.file_access(), task_user.file_access(shared_store.owner_of(job_url)):
+                shared_store.remove(f"{job_url}/{part}".rstrip("/"))
 
     def _remove_results(self, results: Sequence[pb.FetchRequest]) -> None:
         data_dir, url = self._context.data_dir, self._context.settings.results_url.rstrip("/")

@@ -58,6 +58,8 @@ def task_user_of(config: ExecutorConfig) -> TaskUser | None:
     except task_user.UnusableUser as error:
         raise FailedPrecondition(str(error)) from None
     _check_permissions(config)
+    for warning in filter(None, map(task_user.warning_about, (sandbox.user, *names.values()))):
+        log.warning("home_is_open", reason=warning)
     return user
 
 

@@ -39,7 +39,7 @@ def check(directory: str, for_python: bool) -> list[str]:
     if not os.access(f"{directory}/bin/python", os.X_OK):
         raise InvalidArgument(
             f"packages = {directory}: tasks on this executor cannot run its bin/python; create the environment "
-            "there, or choose executors that have it with selectors"
+            "there, let the user of the tasks read it, or choose executors that have it with selectors"
         )
     if for_python and not os.path.isdir(_site_packages(directory)):
         raise InvalidArgument(

@@ -30,6 +30,7 @@ LOST = (
     "schedules, with their pauses, history and backfills: create them, repeat the pauses, and backfill the outage",
     "the values and pauses of limits from `tiflow limit set`: set them again",
     "secrets, tokens, revocations, drains and the quotas of projects: create them again",
+    "the uids of projects, which may change: compare `tiflow project list` with the owners of their files",
     "the destinations of alerts: add them again",
     "the steps and signals of workflows: a resumed workflow repeats all its steps, and needs its signals again",
     "the outcomes of jobs that a workflow has started: a resumed workflow that reads one pauses again",
