@@ -18,6 +18,7 @@ import pytest
 from uv import find_uv_bin
 
 import tiflow
+from tests.support import production
 from tests.support.apps import write_workspace
 from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
@@ -72,6 +73,15 @@ def cluster(wheels: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.fixture
+def installed(new_cluster, tmp_path: Path) -> Cluster:
+    """A cluster with its wheels in `tmp_path`. With the mark `production`, its tasks run as other users."""
+    if not production.is_possible():
+        pytest.skip("needs root")
+    tmp_path.chmod(0o2775)
+    return new_cluster(masters=1, executors=1, slots=2, executor_config={"packages": {"wheels": str(tmp_path)}})
+
+
 def builds(cluster: Cluster, job_id: str, event: str = "environment_built") -> int:
     return sum(event in line and job_id in line for line in cluster.log("e1").splitlines())
 
@@ -106,7 +116,10 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
     assert rest == [["1", "0.1", "0.1", None, None], "0.1 0.1\n", "1", "1", "0.1"]
 
 
-def test_an_environment_is_built_once_for_each_project_and_survives_a_restart(cluster: Cluster):
+@pytest.mark.production
+def test_an_environment_is_built_once_for_each_project_and_survives_a_restart(installed: Cluster, tmp_path: Path):
+    make_wheel(tmp_path, "shop", "2")
+    cluster = installed
     client = cluster.client()
     client.projects.set("other")
 
@@ -274,7 +287,9 @@ def test_a_failed_build_names_the_package_and_is_not_repeated_for_each_task(clus
     assert eventually(lambda: builds(cluster, job.id, "environment_failed")) == 1
 
 
-def test_a_build_is_shown_runs_in_a_sandbox_and_ends_with_its_job(cluster: Cluster, wheels: Path, tmp_path: Path):
+@pytest.mark.production
+def test_a_build_is_shown_runs_in_a_sandbox_and_ends_with_its_job(installed: Cluster, tmp_path: Path):
+    cluster = installed
     code = f"""
 import fcntl, os, time
 lock = open("{tmp_path}/lock", "w")
@@ -285,7 +300,7 @@ except OSError:
     print("refused", file=lock, flush=True)
 time.sleep(600)
 """
-    make_source(wheels, "slow", code)
+    make_source(tmp_path, "slow", code)
     client = cluster.client()
     job = start_map(client, "builtins:abs", [1], packages=["slow"])
 

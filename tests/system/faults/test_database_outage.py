@@ -13,12 +13,14 @@ from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
+from msgspec.structs import replace
 
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.mysql import Server
 from tiflow.client.client import Client
 from tiflow.errors import TiflowError
+from tiflow.master.archive.erasure import erase_arguments
 from tiflow.master.archive.rows import job_row, state_of, unpack
 from tiflow.master.views.history import job_events
 from tiflow.meta.connection import PlainConnection
@@ -94,8 +96,10 @@ def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:
     assert set(ids) <= {record.job.id for record in records}
     for record in records:
         job, stored = state.calls[record.uid], state_of(unpack(record))
-        assert record.job == job_row(state, job, code=record.code.digest)
-        assert (stored.calls[job.uid].request, stored.maps.get(job.uid)) == (job.request, state.maps.get(job.uid))
+        (expected,) = erase_arguments([replace(record, job=job_row(state, job, code=record.code.digest))])
+        assert record.job == expected.job
+        request = replace(job.request, arguments=b"", preview="", digest=job.request.digest_of_bytes())
+        assert (stored.calls[job.uid].request, stored.maps.get(job.uid)) == (request, state.maps.get(job.uid))
         if record.job.id in ids:
             kinds = [event.kind for event in job_events(stored, stored.calls[job.uid])]
             assert kinds == ["submitted", "started", "ended"], record.job.id
