@@ -31,7 +31,7 @@ from tiflow.base.bitsets import runs
 from tiflow.base.ids import new_uid
 from tiflow.daemon.connections import raise_file_limit
 from tiflow.exec.net import session as real
-from tiflow.exec.net.pace import BACKOFF, Pace
+from tiflow.exec.net.timing import BACKOFF, SessionTiming
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
@@ -59,7 +59,7 @@ class SimulatedExecutor:
         self._key = LocalKey.load("executor", name)
         self._search = LeaderSearch(masters, BACKOFF, RNG)
         self._leader = ""
-        self._pace = Pace()
+        self._timing = SessionTiming()
         self._received_at = 0.0
         self._seq = 0
         self._sent: dict[int, float] = {}  #: heartbeat → time when it was sent
@@ -81,17 +81,17 @@ class SimulatedExecutor:
                 async with open_aio_channel(address, self._key, OPTIONS) as channel:
                     await self._run_stream(SessionsStub(channel).Session())
             except TimeoutError:
-                self._pace.take_timeout()
+                self._timing.take_timeout()
             except (grpc.RpcError, asyncio.InvalidStateError, ConnectionError):
                 pass
-            spread_s = self._pace.spread_s(self._lease_until - monotonic())
+            spread_s = self._timing.spread_s(self._lease_until - monotonic())
             await asyncio.sleep(self._search.failed(address, self._leader, spread_s=spread_s))
 
     async def _run_stream(self, stream: Any) -> None:
         self._hello.held[:] = self._held()
-        async with asyncio.timeout(self._pace.connect_s_max):
+        async with asyncio.timeout(self._timing.connect_s_max):
             await stream.write(pb.ExecutorMessage(hello=self._hello))
-        async with asyncio.timeout(self._pace.welcome_s_max):
+        async with asyncio.timeout(self._timing.welcome_s_max):
             self._handle(await stream.read())
         tasks = [asyncio.create_task(self._send(stream)), asyncio.create_task(self._receive(stream))]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -114,8 +114,8 @@ class SimulatedExecutor:
         for batch in list(self._in_flight.values()):
             await stream.write(pb.ExecutorMessage(events=batch))
         beats, last_beat_at, kept_at = 0, float("-inf"), 0.0
-        while monotonic() <= self._received_at + self._pace.silence_s_max:
-            if monotonic() >= last_beat_at + self._pace.interval_s:
+        while monotonic() <= self._received_at + self._timing.silence_s_max:
+            if monotonic() >= last_beat_at + self._timing.interval_s:
                 beats, last_beat_at = beats + 1, monotonic()
                 if beats % real.HELD_BEATS == 0:
                     await stream.write(pb.ExecutorMessage(held=pb.Held(fences=self._held())))
@@ -131,7 +131,7 @@ class SimulatedExecutor:
                 batch = self._in_flight[self._seq] = pb.Events(seq=self._seq, events=self._events[:EVENTS_MAX])
                 del self._events[:EVENTS_MAX]
                 await stream.write(pb.ExecutorMessage(events=batch))
-            wake_at = min(last_beat_at + self._pace.interval_s, self._received_at + self._pace.silence_s_max)
+            wake_at = min(last_beat_at + self._timing.interval_s, self._received_at + self._timing.silence_s_max)
             await self._wake.wait(max(0.0, wake_at - monotonic()))
 
     async def _receive(self, stream: Any) -> None:
@@ -168,14 +168,14 @@ class SimulatedExecutor:
 
     def _welcome(self, welcome: pb.Welcome) -> None:
         self._hello.cluster_id, self._hello.incarnation = welcome.cluster_id, welcome.incarnation
-        self._pace = Pace.of(welcome)
+        self._timing = SessionTiming.of(welcome)
         self._search.reset()
         for fence in welcome.unknown:
             self._running.pop(fence, None)
 
     def _renew(self, grant: pb.LeaseGrant) -> None:
         self._check_lease()
-        ttl_s = self._pace.take_grant(grant)
+        ttl_s = self._timing.take_grant(grant)
         self._lease_until = max(self._lease_until, self._sent.pop(grant.seq) + ttl_s)
         self.has_lease.set()
 

@@ -16,9 +16,9 @@ from tiflow.config.executor import ExecutorConfig
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.exec.net.gate import Gate
-from tiflow.exec.net.pace import Pace
 from tiflow.exec.net.session import BUSY_FLUSH_S, COMMANDS_FLUSH_S, LeaderSession
 from tiflow.exec.net.stream import connect
+from tiflow.exec.net.timing import SessionTiming
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.version_trials import VersionTrials
 from tiflow.rpc import tiflow_pb2 as pb
@@ -97,8 +97,8 @@ async def test_a_silent_leader_gets_more_time_if_its_process_is_alive(
         await session._watch_leader(silent)
 
     assert (clock.now_s, silent.ping.call_count) == (silence_s, 1)
-    lease_left_s = Pace().ttl_s - silence_s
-    assert lease_left_s - Pace().welcome_within_s(lease_left_s) > 0.5, "the next master may be the same one"
+    lease_left_s = SessionTiming().ttl_s - silence_s
+    assert lease_left_s - SessionTiming().welcome_within_s(lease_left_s) > 0.5, "the next master may be the same one"
 
 
 async def test_a_stretch_makes_heartbeats_rarer_and_the_lease_longer(lead: Any, tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ async def test_executors_on_one_machine_send_heartbeats_together_only_in_a_small
     for began_s in (600.125, 600.25):
         clock.return_value = began_s
         session = session_with(Mock(address="127.0.0.1:1"), idle_runner(), tmp_path)
-        session._pace.stretch_s = stretch_s
+        session._timing.stretch_s = stretch_s
         wait = AsyncMock(side_effect=EOFError)
         session._wake = Mock(wait=wait)
         with pytest.raises(EOFError):

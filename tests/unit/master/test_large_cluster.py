@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tests.support.leader import Stage
-from tiflow.exec.net.pace import BACKOFF, Pace
+from tiflow.exec.net.timing import BACKOFF, SessionTiming
 from tiflow.master.sessions.lease_deadlines import Leases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
@@ -28,11 +28,11 @@ async def stage() -> AsyncIterator[Stage]:
 
 
 async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has_shrunk(stage: Stage):
-    state, pace = stage.machine.state, Pace()
+    state, timing = stage.machine.state, SessionTiming()
     stage.heartbeat(1)
     await stage.until(stage.leases)
-    ttl_s = pace.take_grant(stage.received[-1].lease_grant)
-    assert 1_000 / pace.interval_s < 200
+    ttl_s = timing.take_grant(stage.received[-1].lease_grant)
+    assert 1_000 / timing.interval_s < 200
     assert not any(uid == "u1" for uid, _ in stage.leader.leases.table.expired(stage.session.beat_at_s + 55 + ttl_s))
     others = [one for one in state.executors.values() if one.uid != "u1"]
     await asyncio.gather(*(stage.proposer.propose(executors.expire, one.uid, one.incarnation) for one in others))
@@ -41,7 +41,7 @@ async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has
     )
 
     def expired(at_s: float, left_s: float | None = None) -> set[str]:
-        leases = Leases(pace.ttl_s, stretch_s_max=6)
+        leases = Leases(timing.ttl_s, stretch_s_max=6)
         leases.begin_term(state, 0)
         if left_s is not None:
             leases.confirm("u1", left_s, 0)
@@ -69,10 +69,10 @@ async def test_few_sessions_write_in_one_iteration(stage: Stage):
 
 
 def test_reconnections_are_spread_unless_the_lease_is_about_to_end():
-    def longest_s(pace: Pace, left_s: float) -> float:
+    def longest_s(timing: SessionTiming, left_s: float) -> float:
         search = LeaderSearch(["m:1"], BACKOFF, Random(0))
-        return max(search.failed("m:1", spread_s=pace.spread_s(left_s)) for _ in range(100))
+        return max(search.failed("m:1", spread_s=timing.spread_s(left_s)) for _ in range(100))
 
-    assert longest_s(Pace(), 5) <= 0.25
-    assert longest_s(Pace(stretch_s=5.4), 20) > 2
-    assert longest_s(Pace(stretch_s=5.4), 1) <= 0.5
+    assert longest_s(SessionTiming(), 5) <= 0.25
+    assert longest_s(SessionTiming(stretch_s=5.4), 20) > 2
+    assert longest_s(SessionTiming(stretch_s=5.4), 1) <= 0.5

@@ -10,7 +10,7 @@ and other executors fetch blobs.
     session      finds the leader, renews the lease, passes the leader's messages to the runner, and sends reports
     stream       the gRPC stream of a session, which the event loop reads and writes without a thread
     templates    the code and the options that the leader has sent in this session
-    pace         the intervals and timeouts of a session
+    timing       the intervals and timeouts of a session
     server       the gRPC service of the executor
     gate         admits masters, and callers with a ticket from the leader, to that service
     joining      obtains and renews the executor's certificate with a join token

@@ -25,9 +25,9 @@ from tiflow.exec.agent.report_queue import ReportBatch
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
-from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.exec.net.stream import SessionStream, connect
 from tiflow.exec.net.templates import ReceivedTemplates
+from tiflow.exec.net.timing import BACKOFF, SessionTiming
 from tiflow.exec.reports import convert, reporter, spool
 from tiflow.exec.run.job_data import JobData
 from tiflow.exec.run.runner import AgentRunner
@@ -113,7 +113,7 @@ class LeaderSession:
         self._incarnation = 0
         self._cluster_id = ""
         self._term = 0  #: highest known term
-        self._pace = Pace()
+        self._timing = SessionTiming()
         self._templates = ReceivedTemplates()
         self._logged: dict[str, str] = {}  #: master → last logged reason of a failed connection
         self._explained: dict[str, tuple[str, str]] = {}  #: master → gRPC's error details, and their explanation
@@ -152,7 +152,7 @@ class LeaderSession:
                     self._unreachable[address] = now()
             if not self._closing:
                 self._search.masters = list(dict.fromkeys([*self._masters, *self._hold.masters]))
-                spread_s = self._pace.spread_s(self._lease_left_s())
+                spread_s = self._timing.spread_s(self._lease_left_s())
                 await asyncio.sleep(self._search.failed(address, leader, spread_s=spread_s))
 
     def _log_failure(self, address: str, reason: str) -> None:
@@ -208,11 +208,11 @@ class LeaderSession:
 
     async def _connect(self, address: str) -> None:
         try:
-            async with connect(address, self._credentials, self._pace.connect_s_max) as stream:
+            async with connect(address, self._credentials, self._timing.connect_s_max) as stream:
                 stream.begin(address, self._credentials)
                 await self._run_stream(address, stream)
         except TimeoutError:
-            self._pace.take_timeout()
+            self._timing.take_timeout()
             raise _Unreachable("no connection") from None
         except CallError as error:
             if is_ours(error):  # for example the certificate has expired, and the next stream has a new one
@@ -239,7 +239,7 @@ class LeaderSession:
         hello.unreachable[:] = self._hello().unreachable
         for message in reporter.final_report(hello, batches):
             stream.send(message)
-        async with asyncio.timeout(self._pace.welcome_s_max):
+        async with asyncio.timeout(self._timing.welcome_s_max):
             while (answer := await stream.read()) is not None:
                 match answer.WhichOneof("body"):
                     case "events_ack":
@@ -261,7 +261,7 @@ class LeaderSession:
         self._sent.clear()
         stream.send(pb.ExecutorMessage(hello=self._hello()))
         needed_lease_s = self._lease_left_s() if self._agent.slots.busy else 0.0
-        async with asyncio.timeout(self._pace.welcome_within_s(needed_lease_s)):
+        async with asyncio.timeout(self._timing.welcome_within_s(needed_lease_s)):
             welcome = await self._read_welcome(stream)
         self._check_cluster(address, welcome)
         await self._job_data.join_cluster(welcome)
@@ -340,7 +340,7 @@ class LeaderSession:
             self._unreachable.clear()
         self._cluster_id = welcome.cluster_id
         self._incarnation = welcome.incarnation
-        self._pace = Pace.of(welcome)
+        self._timing = SessionTiming.of(welcome)
         self._templates = ReceivedTemplates()  # their preparations also depend on the addresses of the masters
         self._take_access(welcome.access)
         # if the cluster has moved, attempts to reach its former masters would use up the lease in each election
@@ -390,7 +390,7 @@ class LeaderSession:
             self._send_now(stream, batch)
         self._stream = stream
         progress_at = now()
-        held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has just listed the fences
+        held_at = now() + HELD_BEATS * self._timing.interval_s  # the hello has just listed the fences
         last_beat_at = float("-inf")
         sent_awaited = None
         while True:
@@ -400,10 +400,10 @@ class LeaderSession:
                     sent_awaited = awaited
                     stream.send(pb.ExecutorMessage(draining=pb.Draining(awaited=awaited)))
             if now() >= held_at:
-                held_at = now() + HELD_BEATS * self._pace.interval_s
+                held_at = now() + HELD_BEATS * self._timing.interval_s
                 stream.send(pb.ExecutorMessage(held=pb.Held(fences=self._agent.leases.held())))
             has_news = self._sent_unhealthy != self._agent.intake.problem or self._runner.trials.is_unreported
-            if has_news or now() >= last_beat_at + self._pace.interval_s:
+            if has_news or now() >= last_beat_at + self._timing.interval_s:
                 last_beat_at = self._beat_time()
                 self._sent_unhealthy = self._agent.intake.problem
                 self._send_heartbeat(stream)
@@ -414,7 +414,7 @@ class LeaderSession:
                     worker.pass_on_told()
             self._send_progress(stream)
             self._send_reports(stream)
-            wake_at = min(last_beat_at + self._pace.interval_s, self._reports_due_at)
+            wake_at = min(last_beat_at + self._timing.interval_s, self._reports_due_at)
             if self._agent.slots.busy:
                 wake_at = min(wake_at, progress_at)
             if self._closing:
@@ -480,9 +480,9 @@ class LeaderSession:
         In a small cluster, heartbeats are in step with `next_round`. In a large cluster they must stay spread over
         the interval, but all executors and containers of a machine have the same rounds.
         """
-        if self._pace.stretch_s:
+        if self._timing.stretch_s:
             return now()
-        return now() - time.monotonic() % self._pace.interval_s
+        return now() - time.monotonic() % self._timing.interval_s
 
     def _flush_at(self) -> float:
         """Return when to send the pending reports. Each batch costs a commit, so a busy executor collects them."""
@@ -532,17 +532,17 @@ class LeaderSession:
         A leader that is alive but short of CPU gets more time, because a new session would cost it far more than
         the renewal of a lease.
         """
-        pace = self._pace
+        timing = self._timing
         while True:
-            await next_round(pace.keepalive_s)
+            await next_round(timing.keepalive_s)
             heard_at = self._received_at
-            if now() - heard_at <= pace.silence_s_max - pace.keepalive_s:
+            if now() - heard_at <= timing.silence_s_max - timing.keepalive_s:
                 continue
             has_answered = stream.ping()  # only once, because servers punish repeated pings
             while self._received_at == heard_at:
-                if now() - heard_at > (pace.patience_s if has_answered() else pace.silence_s_max):
+                if now() - heard_at > (timing.patience_s if has_answered() else timing.silence_s_max):
                     raise _Unreachable("the leader does not respond")
-                await next_round(pace.keepalive_s / 4)
+                await next_round(timing.keepalive_s / 4)
 
     async def _leave_relay(self, leader: str) -> None:
         """End a relayed stream as soon as the leader can be reached."""
@@ -550,7 +550,7 @@ class LeaderSession:
             await asyncio.sleep(PROBE_S)
             self._unreachable[leader] = now()
             with contextlib.suppress(TimeoutError, CallError):
-                async with connect(leader, self._credentials, self._pace.connect_s_max):
+                async with connect(leader, self._credentials, self._timing.connect_s_max):
                     raise _Redirect(leader)
 
     # ---- messages from the leader
@@ -579,7 +579,7 @@ class LeaderSession:
                     self._wake.set()  # the interval may have become shorter
                     self._compare_clock(message.lease_grant.wall_ms, sent)
                     self._gate.take_time(message.lease_grant.wall_ms)
-                    self._agent.contact.note_grant(now(), self._pace.interval_s)
+                    self._agent.contact.note_grant(now(), self._timing.interval_s)
             case "long_leases":
                 self._runner.add_long_leases(message.long_leases.ttls_ms)
             case "access":
@@ -632,7 +632,7 @@ class LeaderSession:
                 raise _Disconnect("unexpected message")
 
     def _renew_leases(self, grant: pb.LeaseGrant, sent: float) -> None:
-        until, long_until = sent + self._pace.take_grant(grant), sent + grant.long_ttl_ms / 1_000
+        until, long_until = sent + self._timing.take_grant(grant), sent + grant.long_ttl_ms / 1_000
         actions = self._agent.grant(until, now(), long_until)
         self._agent.executor_lease.long.renew(sent)
         self._runner.perform(actions)
@@ -684,6 +684,6 @@ class LeaderSession:
             if self._refused_since is None:
                 self._refused_since = now()
                 log.warning("executor_name_taken", name=self._identity.name, reason=refused.reason)
-            if now() - self._refused_since < self._pace.ttl_s * GIVE_UP_TTLS + GIVE_UP_EXTRA_S:
+            if now() - self._refused_since < self._timing.ttl_s * GIVE_UP_TTLS + GIVE_UP_EXTRA_S:
                 raise _Disconnect(refused.reason)
         raise error_type(refused.reason)

@@ -10,7 +10,7 @@ from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker.current import CurrentTask
 from tiflow.exec.worker.process import Worker
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.stops import exit_within
 from tiflow.exec.worker.surroundings import environment
 from tiflow.exec.worker.tasks import WITHDRAWN, TaskRunner
@@ -57,7 +57,7 @@ class BatchRunner:
             return False
         return boot_ns() - began_ns < BATCH_S * 1e9  # slower calls are worth spreading over the slots
 
-    def _run_batch(self, batch: Batch, *, ends_message: bool) -> End | None:
+    def _run_batch(self, batch: WorkerBatch, *, ends_message: bool) -> End | None:
         """Run the tasks of a batch in order. Return the End of the last one, or None if some must run later."""
         worker = self._worker
         for index in range(batch.start, batch.stop):
@@ -78,7 +78,7 @@ class BatchRunner:
                 worker.connection.notify()
         return end
 
-    def _begin_task(self, batch: Batch, index: int) -> bool:
+    def _begin_task(self, batch: WorkerBatch, index: int) -> bool:
         """Give the process the identity of a task. Return False if the task must not run in this message."""
         worker = self._worker
         if worker.workspace.sent is not None:
@@ -119,7 +119,7 @@ class BatchRunner:
         worker.streams.prepare_next()
         return end
 
-    def _finish_files(self, batch: Batch, index: int, end: End, *, is_intact: bool, search: bool) -> End:
+    def _finish_files(self, batch: WorkerBatch, index: int, end: End, *, is_intact: bool, search: bool) -> End:
         """Flush the open files of a task, store its outputs, and remove the rest. A failure changes the End."""
         worker, workspace = self._worker, self._worker.workspace
         directory = workspace.directory
@@ -141,7 +141,7 @@ class BatchRunner:
         return end
 
 
-def _switch_token(batch: Batch) -> bool:
+def _switch_token(batch: WorkerBatch) -> bool:
     """Put the token of a prefetched call into the token file. Return False if only the agent can still write it."""
     try:
         fd = os.open(batch.variables["TIFLOW_TOKEN_FILE"], os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -153,7 +153,7 @@ def _switch_token(batch: Batch) -> bool:
         return False
 
 
-def _is_stopped_or_retried(batch: Batch, end: End) -> bool:
+def _is_stopped_or_retried(batch: WorkerBatch, end: End) -> bool:
     """Whether a task without a result was stopped, or will be retried automatically."""
     if end.stopped or end.is_fault:
         return True

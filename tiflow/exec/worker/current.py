@@ -3,7 +3,7 @@
 import time
 
 from tiflow.exec.worker.protocol.memory import SharedMemory
-from tiflow.exec.worker.protocol.messages import Batch, BatchTasks, Template, decode_batches
+from tiflow.exec.worker.protocol.messages import BatchTasks, Template, WorkerBatch, decode_batches
 
 
 class CurrentTask:
@@ -13,7 +13,7 @@ class CurrentTask:
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory
         self.template: Template  #: the last template that the agent has sent; the first message always has one
-        self.batch: Batch
+        self.batch: WorkerBatch
         self.began_ns = 0  #: when the task began (monotonic), plus the time for which it has yielded its slot
 
     def begin_message(self, body: bytes) -> tuple[list[BatchTasks], bool]:

@@ -13,7 +13,7 @@ import tiflow
 from tiflow.base.task_variables import DEV_VENV
 from tiflow.errors import InvalidArgument
 from tiflow.exec.worker import env_imports
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.surroundings import task_paths
 from tiflow.python import running
 from tiflow.python.pickling.versions import PYTHON
@@ -56,7 +56,7 @@ def check(directory: str, for_python: bool) -> list[str]:
     return []
 
 
-def enter_for_batch(batch: Batch, work_dir: str, *, has_packages: bool = False) -> dict[str, str]:
+def enter_for_batch(batch: WorkerBatch, work_dir: str, *, has_packages: bool = False) -> dict[str, str]:
     """Set the variables of a batch, and switch to its packages unless the process has them already.
 
     Return the search paths among the variables; see `task_paths`."""

@@ -30,7 +30,7 @@ from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.process import Loaded
 from tiflow.exec.worker.protocol.forks import ADOPTED, FDS_MAX, Handover, LoadReport
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings import integrations, unfinished
 from tiflow.exec.worker.surroundings.resources import Meter, WorkDirectory, apply_ulimits
@@ -58,7 +58,7 @@ class ForkServer:
         self._agent, self._orders = socket.socket(fileno=fds[0]), socket.socket(fileno=fds[1])
         with open(fds[2], "rb") as file:
             file.seek(0)
-            self._batch = msgpack.decode(file.read(), type=Batch)
+            self._batch = msgpack.decode(file.read(), type=WorkerBatch)
         self._settings = settings
         self._functions = Functions(has_shared_copy=settings.shares_work_dir)
         self._directory: SharedDirectory | None = None

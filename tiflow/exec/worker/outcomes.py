@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, ResultTooLarge, is_out_of_room
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.protocol.memory import SharedMemory
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings.streams import Streams
 from tiflow.exec.worker.surroundings.workspace import CannotCopyFiles
@@ -36,7 +36,7 @@ class Outcomes:
         self._streams = streams
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
 
-    def result_of(self, batch: Batch, index: int, value: bytes) -> Result:
+    def result_of(self, batch: WorkerBatch, index: int, value: bytes) -> Result:
         """Store a result if it is large.
 
         A durable result waits for disk space, because its task must not run again. Stopping the task ends the
@@ -69,7 +69,7 @@ class Outcomes:
 
     def failure(
         self,
-        batch: Batch,
+        batch: WorkerBatch,
         index: int,
         loaded: tuple[Any, ...],
         error: BaseException,
@@ -109,7 +109,7 @@ class Outcomes:
         return self._failure_of_function(batch, index, loaded, error, run_us)
 
     def _failure_of_function(
-        self, batch: Batch, index: int, loaded: tuple[Any, ...], error: BaseException, run_us: int
+        self, batch: WorkerBatch, index: int, loaded: tuple[Any, ...], error: BaseException, run_us: int
     ) -> End:
         """Decide whether an exception of the user's code may be retried, and keep it for the caller."""
         name, retry = functions.name_in(batch), batch.spec.retry
@@ -130,7 +130,7 @@ class Outcomes:
         end = End(None, run_us, raised.description, final, exception=exception, trace=raised.trace)
         return replace(end, retry_after_ms=raised.retry_after_ms)
 
-    def _write_exception(self, batch: Batch, index: int, raised: Raised) -> Result:
+    def _write_exception(self, batch: WorkerBatch, index: int, raised: Raised) -> Result:
         data = raised.encode()
         logged_bytes = self._logged[1] if self._logged[0] == batch.job_uid else 0
         may_log = logged_bytes < LOGGED_EXCEPTIONS_BYTES or batch.spec.has_durable_result  # a replay needs it

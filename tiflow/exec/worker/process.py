@@ -13,7 +13,7 @@ from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.outcomes import NotLoaded, Outcomes
 from tiflow.exec.worker.protocol.memory import SharedMemory
-from tiflow.exec.worker.protocol.messages import IS_FIRST, Batch
+from tiflow.exec.worker.protocol.messages import IS_FIRST, WorkerBatch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.recycling import Lifetime
 from tiflow.exec.worker.stops import StopHandler
@@ -70,7 +70,7 @@ class Worker:
             self.functions = loaded.functions
             self.workspace.inherit(loaded.directory, loaded.written_files)
 
-    def start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
+    def start_batch(self, batch: WorkerBatch, *, is_new_template: bool) -> None:
         """Give the process the global state that the tasks of a batch expect."""
         running.task_spec = batch.spec
         previews.mask_secrets = batch.mask if batch.spec.secrets else None
@@ -79,7 +79,7 @@ class Worker:
             self._adopt_program(batch)
         self.variables.apply(batch, is_new_template=is_new_template)
 
-    def _adopt_program(self, batch: Batch) -> None:
+    def _adopt_program(self, batch: WorkerBatch) -> None:
         """Make the changes that cannot be undone. The agent sends only batches that agree in them."""
         spec, settings = batch.spec, self._settings
         assert type(spec.work) is Python
@@ -103,7 +103,7 @@ class Worker:
             running.fork_warning = ForkCheck(spec, self.functions).warning
 
     def load(
-        self, batch: Batch, index: int, host: running.WorkflowHost
+        self, batch: WorkerBatch, index: int, host: running.WorkflowHost
     ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Provide the files of a task, and return its function and arguments as `Functions.find` does.
 
@@ -178,7 +178,7 @@ class Worker:
         reserved_bytes = spec.resources.get("memory", 0)
         return self.lifetime.measure(spec.work.function, resident_bytes, reserved_bytes, room_bytes, is_idle=is_idle)
 
-    def become_idle(self, last: Batch) -> None:
+    def become_idle(self, last: WorkerBatch) -> None:
         """Tell the agent what this process can do after the batch that it has run last."""
         if self.functions.modules is not None:
             self.functions.modules.note_imports()

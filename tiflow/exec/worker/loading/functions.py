@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.exec.worker.loading.modules import Modules, shadowed
 from tiflow.exec.worker.loading.pages import MemoryPages
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.python import code, error_hints, middleware, previews
 from tiflow.python.encoding import ARGUMENTS, CALL, EVENT, JSON, SCALARS, call_parts, encode_plain, json_text_of
 from tiflow.python.pickling import packing
@@ -81,7 +81,7 @@ class Functions:
         self._found: dict[str, Callable[[Any], Any]] = {}
         self._calls: Calls | None = None  # created for the first pickle, because it imports cloudpickle
 
-    def check_code(self, batch: Batch) -> None:
+    def check_code(self, batch: WorkerBatch) -> None:
         """Clear `is_reusable` if a batch needs a different version of a module than this process has imported."""
         work = batch.spec.work
         assert type(work) is Python
@@ -102,7 +102,7 @@ class Functions:
         self.is_reusable = self.modules.are_current(sources)
         self.modules.use(sources)
 
-    def _set_up(self, batch: Batch, work: Python) -> None:
+    def _set_up(self, batch: WorkerBatch, work: Python) -> None:
         """Prepare the import path, and call `setup`. If that fails, the process may be half set up, so it ends."""
         self.is_reusable = False
         python_path = batch.spec.env.get("PYTHONPATH", "")
@@ -130,7 +130,7 @@ class Functions:
                 importlib.import_module(name)
         self.is_reusable = self._is_set_up = True
 
-    def lacks_deployed_code(self, batch: Batch) -> bool:
+    def lacks_deployed_code(self, batch: WorkerBatch) -> bool:
         """After `find` has failed, return whether it did so before the deployed code of the task was loaded."""
         work = batch.spec.work
         assert type(work) is Python
@@ -139,7 +139,7 @@ class Functions:
         module, _, _ = _BUILT_IN.get(work.function, work.function).partition(":")
         return not self._is_set_up or module not in sys.modules or work.function == TRY_VERSION
 
-    def preload(self, batch: Batch) -> None:
+    def preload(self, batch: WorkerBatch) -> None:
         """Load the function of a batch and the other modules of its app, in a fork server. Raises any exception."""
         work = batch.spec.work
         assert type(work) is Python
@@ -153,7 +153,7 @@ class Functions:
                 importlib.import_module(name)
         self.modules.note_imports()
 
-    def _preload_script(self, batch: Batch, work: Python) -> None:
+    def _preload_script(self, batch: WorkerBatch, work: Python) -> None:
         sent = _code_of(batch)[0]
         if work.runs_as != "task" and sent.pickled:
             self._load(work, sent.pickled, sent.main)
@@ -168,7 +168,9 @@ class Functions:
             sys.stderr.write(PAUSED)
         self._examined.add(name)
 
-    def find(self, batch: Batch, index: int, process: WorkflowHost) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
+    def find(
+        self, batch: WorkerBatch, index: int, process: WorkflowHost
+    ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Return the function of a task, which returns an encoded result, and its arguments. Raises CannotRun."""
         work = batch.spec.work
         assert type(work) is Python  # isinstance takes longer than a short task
@@ -232,7 +234,7 @@ class Functions:
         return {"args": list(args), "kwargs": kwargs}
 
     def _durable(
-        self, batch: Batch, work: Python, item: Any, process: WorkflowHost
+        self, batch: WorkerBatch, work: Python, item: Any, process: WorkflowHost
     ) -> tuple[Callable[..., bytes], Any]:
         """Return the client's replay function and its arguments. It is called like a user's function."""
         sent = _code_of(batch)[0]
@@ -329,7 +331,7 @@ def _import(name: str) -> ModuleType:
         raise CannotRun(f"module {name!r} cannot be imported: {reason}") from None
 
 
-def _code_of(batch: Batch) -> tuple[code.WorkflowCode, code.Sources]:
+def _code_of(batch: WorkerBatch) -> tuple[code.WorkflowCode, code.Sources]:
     return _unpack(getattr(batch.spec.work, "code", b""), batch.blob_dir)
 
 
@@ -340,7 +342,7 @@ def _unpack(data: bytes | Blob, blob_dir: str) -> tuple[code.WorkflowCode, code.
     return code.unpack(data or code.encode("", b"", b"", b""))
 
 
-def warm_up(example: Batch) -> None:
+def warm_up(example: WorkerBatch) -> None:
     """Import a module and call its function like a task, and leave no trace of that."""
     directory = os.path.dirname(__file__) + "/warm_up"
     sys.path.insert(0, directory)
@@ -353,7 +355,9 @@ def warm_up(example: Batch) -> None:
         sys.modules.pop("tiflow_warm_up", None)
 
 
-def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], batch: Batch) -> bytes:
+def _result(
+    function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], batch: WorkerBatch
+) -> bytes:
     """Call the function and encode its return value; see `calls.encode`. Raises CallFailed, too."""
     function = undecorated(function)
     if middleware.installed and getattr(batch.spec.work, "function", "") != DESCRIBE_APP:
@@ -361,7 +365,7 @@ def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[s
     return encode_result(run(function, *args, **kwargs), batch)
 
 
-def encode_result(value: object, batch: Batch) -> bytes:
+def encode_result(value: object, batch: WorkerBatch) -> bytes:
     if (type(value) in SCALARS or not batch.spec.is_attached) and not batch.spec.secrets:
         data = encode_plain(value)
         if data is not None:
@@ -376,7 +380,7 @@ def encode_result(value: object, batch: Batch) -> bytes:
         raise CallFailed(Raised.capture(error, batch.mask if batch.spec.secrets else None), final=True) from None
 
 
-def long_preview(batch: Batch, loaded: tuple[Any, ...]) -> str:
+def long_preview(batch: WorkerBatch, loaded: tuple[Any, ...]) -> str:
     """Return `Raised.arguments` for a call that has failed, given the arguments from `Functions.find`."""
     spec, work = batch.spec, batch.spec.work
     assert type(work) is Python
@@ -394,6 +398,6 @@ def long_preview(batch: Batch, loaded: tuple[Any, ...]) -> str:
     return previews.long_arguments_text(function, args, kwargs)
 
 
-def name_in(batch: Batch) -> str:
+def name_in(batch: WorkerBatch) -> str:
     """Return the name of the function of a batch, without its module."""
     return str(getattr(batch.spec.work, "function", "")).rpartition(":")[2]

@@ -30,7 +30,7 @@ START_UP, IS_FIRST, IS_OVER = b"!", b"1", b"0"
 #: it cannot kill a worker that is still starting, or the programs that a task runs.
 STACK_SIGNAL = signal.SIGURG
 
-#: the fields that `Batch` adds to `BatchTasks`, up to `reserve_bytes`
+#: the fields that `WorkerBatch` adds to `BatchTasks`, up to `reserve_bytes`
 Template: TypeAlias = tuple[TaskSpec, str, dict[str, str], tuple[Pack, ...], str, int]
 
 
@@ -49,12 +49,12 @@ class BatchTasks(Struct, array_like=True, frozen=True):
     own_variables: dict[str, str]  #: the environment variables that identify the tasks
     token: str  #: of a prefetched call, for which the process writes the token file itself; otherwise ""
 
-    def batch(self, template: Template, *, is_shared: bool = False) -> "Batch":
+    def batch(self, template: Template, *, is_shared: bool = False) -> "WorkerBatch":
         fields: tuple[Any, ...] = (*astuple(self), *template, is_shared)
-        return Batch(*fields)
+        return WorkerBatch(*fields)
 
 
-class Batch(BatchTasks, frozen=True):
+class WorkerBatch(BatchTasks, frozen=True):
     """Tasks with their template, for a worker process."""
 
     spec: TaskSpec  #: `spec.work` is a Python

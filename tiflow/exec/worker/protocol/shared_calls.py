@@ -10,7 +10,7 @@ from typing import TypeAlias
 from msgspec import Struct, msgpack
 
 from tiflow.exec.data.results import DurableEnd
-from tiflow.exec.worker.protocol.messages import LENGTH, Batch
+from tiflow.exec.worker.protocol.messages import LENGTH, WorkerBatch
 
 OUTPUT_BYTES_MAX = 1 << 16  #: maximum size of one `Output`
 
@@ -24,7 +24,7 @@ class WorkerMessage(Struct, array_like=True, tag=True):
 class Begin(WorkerMessage):
     """Begin all calls of a batch."""
 
-    batch: Batch
+    batch: WorkerBatch
     variables: dict[str, str]  #: the variables that differ between batches; see `tiflow.base.task_variables`
     sent_ns: int  #: CLOCK_BOOTTIME; the time limits count from here
 

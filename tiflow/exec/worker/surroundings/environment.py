@@ -9,7 +9,7 @@ import ctypes
 import os
 import time
 
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 
 #: what `os.environ` shows. Setting a variable through `os.environ` takes as long as the rest of a short task.
 current: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
@@ -26,10 +26,10 @@ class TemplateVariables:
         self._variables: dict[str, str] = {}
         self._encoded: dict[bytes, bytes] = {}  #: the same, as `os.environ` stores them
 
-    def match(self, batch: Batch) -> bool:
+    def match(self, batch: WorkerBatch) -> bool:
         return batch.variables | self.paths == self._variables
 
-    def apply(self, batch: Batch, *, is_new_template: bool) -> None:
+    def apply(self, batch: WorkerBatch, *, is_new_template: bool) -> None:
         """Set all variables for the first task of a batch."""
         if is_new_template:
             self._adopt(batch)
@@ -37,7 +37,7 @@ class TemplateVariables:
             set_lasting(self._variables)
         set_for_task(batch.own_variables)
 
-    def _adopt(self, batch: Batch) -> None:
+    def _adopt(self, batch: WorkerBatch) -> None:
         """Set the environment variables of a new template."""
         before, variables = self._variables, batch.variables | self.paths
         for name in before.keys() - variables.keys():  # variables of another job, such as TIFLOW_EVENT

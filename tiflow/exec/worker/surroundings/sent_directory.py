@@ -24,7 +24,7 @@ from tiflow.exec.data import unpacking
 from tiflow.exec.data.unpacking import Packed
 from tiflow.exec.linux.syscalls import libc
 from tiflow.exec.linux.trees import make_work_dir
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.surroundings.resources import remove
 from tiflow.python import running
 from tiflow.spec.data import packs
@@ -62,7 +62,7 @@ class SentDirectory:
         if self._state and self._watcher.has_events():
             self.clear()
 
-    def begin(self, batch: Batch, index: int) -> None:
+    def begin(self, batch: WorkerBatch, index: int) -> None:
         """Provide the files of a task, and enter the directory. Raises OSError."""
         self.is_spent = True  # until the copy is complete
         if not self._state:
@@ -155,7 +155,7 @@ class SentDirectory:
         """Whether the next task may have another file under this name."""
         return file.startswith(self._inside) and file.removeprefix(self._inside) not in self._state
 
-    def _inputs_of(self, batch: Batch, index: int) -> list[Packed]:
+    def _inputs_of(self, batch: WorkerBatch, index: int) -> list[Packed]:
         paths = [one.path for one in batch.packs if one.start <= index < one.stop]
         if not paths:
             return []

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from tiflow.exec.data import unpacking
 from tiflow.exec.linux.trees import make_work_dir
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.python import running
 
 
@@ -22,7 +22,7 @@ class SharedDirectory:
         self._start = os.path.join(root, start)
         self._cwd = ""  #: where the first imports have left the process; "" until they have ended
 
-    def begin(self, batch: Batch) -> None:
+    def begin(self, batch: WorkerBatch) -> None:
         """Enter the directory, and create it if no other process has. Raises OSError."""
         if self._cwd:
             try:
@@ -40,7 +40,7 @@ class SharedDirectory:
         if not self._cwd:
             self._cwd = os.getcwd()
 
-    def _unpack_once(self, batch: Batch) -> None:
+    def _unpack_once(self, batch: WorkerBatch) -> None:
         """A process that dies halfway leaves no mark, so the next process unpacks all files again."""
         with open(f"{self._root}.lock", "ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from tiflow.exec.data import layout, output_files
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings.resources import WorkDirectory
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
@@ -44,7 +44,7 @@ class Workspace:
         else:
             self.directory = WorkDirectory(work_dir, spec.directory)
 
-    def before_loading(self, batch: Batch, index: int) -> None:
+    def before_loading(self, batch: WorkerBatch, index: int) -> None:
         """Provide the files of a task. Raises CannotCopyFiles."""
         if self._is_in_use:
             return
@@ -56,7 +56,7 @@ class Workspace:
         except OSError as error:
             raise CannotCopyFiles(str(error)) from None
 
-    def after_loading(self, batch: Batch) -> None:
+    def after_loading(self, batch: WorkerBatch) -> None:
         """Keep the changes that the imports have made, because later tasks do not repeat the imports."""
         copy = self.shared or self.sent
         if copy is not None and not self._is_in_use:
@@ -70,7 +70,7 @@ class Workspace:
         before = os.stat(".")
         return self.directory.go_back() or not os.path.samestat(before, os.stat("."))
 
-    def collect_outputs(self, batch: Batch, index: int) -> Iterable[str]:
+    def collect_outputs(self, batch: WorkerBatch, index: int) -> Iterable[str]:
         """Store the output files of a task, and return lines for its log. Raises OSError."""
         spec = batch.spec
         kept = layout.new_files(self._settings.sandbox, index, batch.attempt)

@@ -10,10 +10,10 @@ BACKOFF = Backoff(first_s=0.1, max_s=0.2)  #: long enough for many executors, si
 CONNECT_S_MAX = 1.0
 WELCOME_S_MAX = 3.0  #: a new leader replies only after the first entry of its term is applied
 WELCOME_S_MIN = 0.5
-GUESS_S, GUESS_S_MAX = 2.0, 10.0  #: see `Pace.take_timeout`
+GUESS_S, GUESS_S_MAX = 2.0, 10.0  #: see `SessionTiming.take_timeout`
 
 
-class Pace(Struct):
+class SessionTiming(Struct):
     """The durations that the leader sent most recently. The defaults apply before the first session."""
 
     ttl_s: float = 5.0
@@ -22,7 +22,7 @@ class Pace(Struct):
     from_leader: bool = False
 
     @classmethod
-    def of(cls, welcome: pb.Welcome) -> "Pace":
+    def of(cls, welcome: pb.Welcome) -> "SessionTiming":
         return cls(welcome.ttl_ms / 1_000, welcome.keepalive_ms / 1_000, welcome.stretch_ms / 1_000, from_leader=True)
 
     def take_grant(self, grant: pb.LeaseGrant) -> float:
