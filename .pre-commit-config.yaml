@@ -1,5 +1,5 @@
 # The checks of `make check`, with the pinned tools in .venv. Run `make dev-setup` first, and then `pre-commit install`.
-# Each tool finds its files through pyproject.toml, so no file names are passed.
+# Each tool finds its files through its configuration, so no file names are passed.
 repos:
   - repo: local
     hooks:
@@ -23,5 +23,5 @@ repos:
         name: import directions (import-linter)
         entry: .venv/bin/lint-imports
         language: system
-        files: ^(tiflow/.*\.py|pyproject\.toml)$
+        files: ^(tiflow/.*\.py|\.importlinter)$
         pass_filenames: false

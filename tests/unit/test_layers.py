@@ -1,8 +1,8 @@
 """The dependencies between layers that import-linter cannot see, because they are not import statements."""
 
 import ast
+import configparser
 import re
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -23,8 +23,9 @@ ONLY_NAMED = {
 
 
 def layer_heights() -> dict[str, int]:
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    (layers,) = [contract["layers"] for contract in contracts if contract["name"] == "layers"]
+    contracts = configparser.ConfigParser()
+    contracts.read(ROOT / ".importlinter")
+    layers = contracts["importlinter:contract:tiflow"]["layers"].strip().splitlines()
     return {name: height for height, line in enumerate(reversed(layers)) for name in line.split(" | ")}
 
 
