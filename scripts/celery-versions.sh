@@ -35,7 +35,7 @@ run() { # END NAME ARGUMENT...
 }
 
 our_tests() { # END
-    run "$1" our-tests -m pytest -q --tiers=1,2,3 tests/unit/celery_apps tests/system/celery_apps
+    run "$1" our-tests -m pytest -q --tiers=1,2,3 tests/unit/celery tests/system/celery_apps
 }
 
 half() { # HALF END WORKER ARGUMENT...

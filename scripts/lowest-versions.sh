@@ -13,7 +13,7 @@ grep -oE '^(pytest|pytest-asyncio|hypothesis|pyyaml)==[^ ]+' requirements-dev.lo
 "$python" scripts/register-checkout.py
 
 "$python" -m pytest -q --tiers=1,2,3 "$@" </dev/null \
-    tests/unit/spec/test_encoding.py \
+    tests/unit/python/test_encoding.py \
     tests/unit/cli/test_cli.py::test_a_mistake_is_one_line_and_an_exit_code \
     tests/api/test_rest.py::test_a_job_is_submitted_read_retried_and_deleted \
     tests/system/security/test_tls.py::test_http_uses_tls \

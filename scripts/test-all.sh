@@ -16,7 +16,7 @@ background_parts=(seeds release pythons newest)
 part_long() { # the tests that are marked as tier 3: most pages of the docs and the dashboard, and long scenarios
     scripts/test-setup.sh 3
     scripts/deploy-tools.sh
-    scripts/pytest-parallel.sh --tiers=3 --ignore-glob='*/test_library_holes_*' -o faulthandler_timeout=0 "$@"
+    scripts/pytest-parallel.sh --tiers=3 --ignore-glob='*/test_pysyncobj_*' -o faulthandler_timeout=0 "$@"
 }
 
 part_production() { # the tests of apps, forks and Celery, with the executor settings and capabilities that we ship
@@ -24,7 +24,7 @@ part_production() { # the tests of apps, forks and Celery, with the executor set
     mapfile -t api_tests < <(grep -l 'deploy(' tests/api/test_*.py)
     scripts/test-setup.sh 2
     scripts/pytest-parallel.sh --tiers=1,2,3 --production "$@" \
-        tests/system/jobs/test_{*apps,app_setup,calls_by_name,deployed_jobs}.py \
+        tests/system/jobs/test_{*apps,app_setup,calls_by_name,deployed_workflows}.py \
         tests/system/{celery_apps,outbox,web_apps} "${api_tests[@]}"
 }
 
@@ -39,7 +39,7 @@ part_bench() { # a brief run of each benchmark, which checks that it works and i
 }
 
 part_pysyncobj() { # the defects of the unmodified pysyncobj; run it when its version changes
-    $python "${pytest[@]}" tests/unit/raft/test_library_holes_*.py "$@"
+    $python "${pytest[@]}" tests/unit/raft/*/test_pysyncobj_*.py "$@"
 }
 
 part_rest() { # generated requests to the REST API, with schemathesis
@@ -54,13 +54,13 @@ part_chaos() { # two minutes of partitions, full disks, power failures and wrong
 part_long-faults() { # a minute without MariaDB, three minutes of kills for workflows, and 20,000 orders in a shop
     scripts/test-setup.sh 1
     TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 TIFLOW_SHOP_SIZE=full $python "${pytest[@]}" -o faulthandler_timeout=0 \
-        tests/system/faults/test_{database_outage,durable_faults}.py tests/system/chaos/test_web_app.py "$@"
+        tests/system/faults/test_{database_outage,workflow_faults}.py tests/system/chaos/test_web_app.py "$@"
 }
 
 part_mysql() { # the metadata database with MySQL 9 instead of MariaDB
     scripts/mysql-server.sh
     TIFLOW_TEST_MYSQL=$PWD/.tools/mysql scripts/pytest-parallel.sh --tiers=1,2,3 tests/system/metadata \
-        tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention}.py "$@"
+        tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster_recovery,archived_jobs}.py "$@"
 }
 
 part_outbox() { # orders through the outbox on PostgreSQL and MySQL 9, with crashes and an outage

@@ -1,5 +1,5 @@
 """`async def` workflows. Most tests use eager mode, which runs the real replay code and replays at many waits. The
-simulator and `test_async_patterns.py` inject faults."""
+simulator and tests/system/faults/test_async_workflows.py inject faults."""
 
 import asyncio
 import concurrent.futures

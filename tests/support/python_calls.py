@@ -11,8 +11,8 @@ and the executor's processes. Each resumption of a coroutine or generator counts
 - Periodic work, such as heartbeats, writing audit records and releasing the results of submitted calls. Each
   operation is repeated, and the third cheapest repetition of each role counts.
 
-tests/system/clients/test_python_calls.py holds each operation to its budget, and `make bench NAME=calls` shows the
-counts.
+tests/system/clients/test_python_call_budgets.py holds each operation to its budget, and `make bench NAME=calls`
+shows the counts.
 """
 
 import mmap

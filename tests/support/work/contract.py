@@ -1,4 +1,4 @@
-"""The functions of tests/api/test_contract.py. Each attempt appends what it has seen to a file."""
+"""The functions of tests/api/test_same_outcome_everywhere.py. Each attempt appends what it has seen to a file."""
 
 import asyncio
 import contextvars

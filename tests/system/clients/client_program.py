@@ -1,4 +1,4 @@
-"""A user's program for test_small_client.py. It starts in the directory that `make_project` writes."""
+"""A user's program for test_client_only_package.py. It starts in the directory that `make_project` writes."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-# Most values of the chart, for test_chart.py.
+# Most values of the chart, for test_helm_chart.py.
 commonLabels: {team: data}
 commonAnnotations: {example.org/owner: data}
 clusterDomain: k8s.example.org

@@ -5,8 +5,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import REPOSITORY, Cluster
-from tests.system.clients.test_small_client import COMMANDS, OF_CLIENTS, OF_SERVERS, Run, check_commands, runner
-from tests.system.clients.test_small_client import cluster as cluster
+from tests.system.clients.test_client_only_package import (
+    COMMANDS,
+    OF_CLIENTS,
+    OF_SERVERS,
+    Run,
+    check_commands,
+    runner,
+)
+from tests.system.clients.test_client_only_package import cluster as cluster
 
 TOOLS = REPOSITORY / ".tools/windows"
 

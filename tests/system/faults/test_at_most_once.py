@@ -8,7 +8,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tests.system.faults.test_pool_faults import LONG_S, DelayedClient, NewCluster
+from tests.system.faults.test_submitted_calls import LONG_S, DelayedClient, NewCluster
 from tiflow.errors import TaskFailed
 
 

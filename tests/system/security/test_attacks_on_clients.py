@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.api.test_all_commands import COMMANDS, name_of
+from tests.api.test_every_cli_command import COMMANDS, name_of
 from tests.support import commands as examples
 from tests.support.apps import write_app
 from tests.support.calls import start_map

@@ -14,7 +14,7 @@ from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.mysql import Server
 from tests.support.rest import Http
-from tests.system.storage.test_expiry import FAST
+from tests.system.storage.test_archive_expiry import FAST
 from tests.system.upgrade import releases
 from tiflow.errors import FailedPrecondition
 from tiflow.rpc.api.jobs import CloneJob

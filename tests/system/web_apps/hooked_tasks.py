@@ -1,4 +1,4 @@
-"""An app with Django, Sentry, OpenTelemetry and middleware of its own, which `test_hooks.py` deploys.
+"""An app with Django, Sentry, OpenTelemetry and middleware of its own, for `test_middleware_sentry_opentelemetry.py`.
 
 Everything that the libraries would send away is appended to the file NOTES.
 """

@@ -136,7 +136,7 @@ class SharedMemory:
     A task can overwrite the memory with anything. The agent's methods therefore always return, and raise nothing but
     DamagedMemory. Each side keeps its counters in this object, and the agent checks positions against its batches.
 
-    tests/unit/exec/test_shared_memory.py tries every interleaving of the two sides, and a death after every access.
+    test_shared_memory.py tries every interleaving of the two sides, and a death after every access.
     """
 
     def __init__(self, fd: int) -> None:

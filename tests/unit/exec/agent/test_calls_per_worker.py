@@ -1,0 +1,220 @@
+"""The agent's decisions about calls that share a process."""
+
+from collections import Counter
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tests.unit.exec.agent.test_decisions import check_indexes
+from tiflow.exec.agent.actions import Assignment, CallEnd, Cancel, Kill, Run, call_id
+from tiflow.exec.agent.calls_per_worker import FINISH_S_MAX, Death
+from tiflow.exec.agent.core import Agent
+from tiflow.spec.model import HUNG, PROCESS_STOPPING, RUN_ALONE, TIMED_OUT, Python, TaskSpec
+
+
+def calls(fence, count, worker="a", timeout_ms=0, attempt=1, **fields):
+    spec = TaskSpec(Python("m:f"), count, timeout_ms=timeout_ms, grace_ms=1_000, calls_per_worker=9, **fields)
+    return Assignment(fence, "job", fence, spec, 0, count, attempt, worker=worker)
+
+
+def leased(slots):
+    agent = Agent(slots)
+    agent.grant(1e6, now=0.0)
+    return agent
+
+
+def ends(agent):
+    return {one.fence: (one.kind, one.exit_code) for one in agent.report_queue.unacknowledged()}
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_a_call_that_times_out_while_the_loop_is_blocked_fails_instead_of_running_twice(is_killed):
+    agent = leased(1)
+    victim, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1)], now=0.0)
+    call = call_id(victim.number, 0)
+    assert agent.tick({}, now=1.0) == [Cancel(victim.slot, call, "timeout")]
+
+    if is_killed:
+        assert agent.tick({}, now=2.0) == [Kill(victim.slot)]
+        agent.shared_worker_died(victim.slot, Death("killed"), now=2.1)
+    else:
+        agent.calls_ended(victim.slot, [CallEnd(call, b"\xc0", 1)], now=1.9)
+
+    assert ends(agent)[1] == ("failed", HUNG if is_killed else TIMED_OUT)
+
+
+@pytest.mark.parametrize(("ends_at", "kind"), [(0.4, "succeeded"), (0.6, "released")])
+def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at, kind):
+    agent = leased(1)
+    (run,) = agent.assign([calls(1, 1, timeout_ms=500)], now=0.0)
+    call = call_id(run.number, 0)
+    agent.mark_threads(run.slot)
+    assert agent.release(now=0.1) == [Cancel(run.slot, call, "shutdown")]
+
+    second_stops = agent.tick({}, now=ends_at)
+    agent.calls_ended(run.slot, [CallEnd(call, b"\xc0", 1)], now=ends_at)
+
+    assert second_stops == ([] if kind == "succeeded" else [Cancel(run.slot, call, "timeout")])
+    assert ends(agent)[1] == (kind, 0)
+
+
+def test_a_transfer_protects_only_its_own_call_and_only_while_it_lasts():
+    agent = leased(1)
+    runs = agent.assign([calls(1, 1, timeout_ms=500), calls(2, 1, timeout_ms=500)], now=0.0)
+    step, other = (call_id(run.number, 0) for run in runs)
+    slot = runs[0].slot
+
+    agent.mark_transfer(slot, step, is_active=True)
+    assert agent.tick({}, now=60.0) == [Cancel(slot, other, "timeout")]
+    agent.mark_transfer(slot, step, is_active=False)
+    assert agent.tick({}, now=60.5) == [Cancel(slot, step, "timeout")]
+
+
+def test_a_call_that_outlasts_its_grace_is_charged_and_repeats_no_other_call_forever():
+    agent = leased(1)
+    run, *_ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1), calls(3, 1, attempt=3)], now=0.0)
+    agent.tick({}, now=1.0)
+
+    assert agent.tick({}, now=2.0) == [Kill(run.slot)]
+    agent.shared_worker_died(run.slot, Death("killed"), now=2.1)
+    assert ends(agent) == {1: ("failed", HUNG), 2: ("released", 0), 3: ("released", RUN_ALONE)}
+
+
+@pytest.mark.parametrize(
+    ("has_threads", "neighbor", "kill_at"),
+    [
+        (True, {}, 2 + FINISH_S_MAX),
+        (True, {"timeout_ms": 500_000}, 501),
+        (False, {"timeout_ms": 500_000, "at_most_once": True}, 501),
+        (True, {"at_most_once": True}, None),
+    ],
+)
+def test_how_long_a_kill_waits_for_another_call(has_threads, neighbor, kill_at):
+    agent = leased(1)
+    run, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1, **neighbor)], now=0.0)
+    if has_threads:
+        agent.mark_threads(run.slot)
+
+    kills = (now for now in range(600) if Kill(run.slot) in agent.tick({}, now=now))
+
+    assert next(kills, None) == kill_at
+    assert agent.assign([calls(3, 1)], now=600.0) == []
+
+
+def test_a_process_takes_no_calls_until_its_stopped_thread_has_ended():
+    agent = leased(1)
+    run, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1)], now=0.0)
+    agent.mark_threads(run.slot)
+    agent.tick({}, now=1.0)
+    assert agent.assign([calls(3, 1)], now=1.1) == []
+    agent.tick({}, now=3.0)
+
+    agent.calls_ended(run.slot, [CallEnd(call_id(run.number, 0), b"late", 1)], now=4.0)
+    (started,) = agent.assign([calls(4, 1)], now=4.0)
+
+    assert (started.slot, started.assignment.fence) == (run.slot, 4)
+    assert ends(agent).items() >= {1: ("failed", TIMED_OUT), 3: ("released", PROCESS_STOPPING)}.items()
+    assert agent.tick({}, now=600.0) == []
+
+
+def test_no_call_outlives_the_lease():
+    agent = leased(1)
+    agent.assign([calls(1, 3)], now=0.0)
+    agent.tick({}, now=1.0)
+
+    assert agent.next_tick() == agent.executor_lease.until
+    agent.tick({}, now=agent.executor_lease.until)
+    assert (agent.executor_lease.is_killing, agent.slots.busy) == (True, 0)
+
+
+EVENTS = ("assign", "assign", "end", "fail", "refuse", "die", "revoke", "revoke one", "tick", "drain")
+
+
+@settings(max_examples=80, deadline=None)
+@given(st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 99)), max_size=40))
+def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events):
+    agent, now = leased(2), 0.0
+    sizes: dict[int, int] = {}
+    running: dict[int, list[int]] = {}
+    stopped: set[int] = set()
+    failures: dict[int, CallEnd] = {}  # as in the driver, a call that has failed ends with that failure
+
+    def perform(actions):
+        for action in actions:
+            if isinstance(action, Cancel):
+                stopped.add(action.call)
+            if isinstance(action, Run):
+                ids = [call_id(action.number, index) for index in range(action.start, action.stop)]
+                running.setdefault(action.slot, []).extend(ids)
+        assert agent.slots.busy == len(running) <= 2
+        check_indexes(agent)
+
+    def take(number):
+        slot = sorted(running)[number % len(running)]
+        call = running[slot].pop(number % len(running[slot]))
+        if not running[slot]:
+            del running[slot]
+        return slot, call
+
+    def end(number):
+        slot, call = take(number)
+        returned = CallEnd(call, b"partial" if call in stopped else b"x", 1)
+        perform(agent.calls_ended(slot, [failures.get(call, returned)], now))
+
+    for event, number in events:
+        now += 0.3
+        if event == "assign":
+            sizes[len(sizes) + 1] = 1 + number % 4
+            perform(agent.assign([calls(len(sizes), 1 + number % 4, "abc"[number % 3], number % 2 * 500)], now))
+        elif event == "revoke":
+            perform(agent.revoke([number % 5], now))
+        elif event == "revoke one":
+            perform(agent.revoke_tasks(number % 5, [number % 3], now))
+        elif event == "tick":
+            perform(agent.tick({}, now))
+        elif event == "drain" and number < 20:
+            perform(agent.drain(now))
+        elif event == "end" and running:
+            end(number)
+        elif event == "fail" and running:
+            slot = min(running)
+            failure = failures[running[slot][0]] = CallEnd(running[slot][0], None, 1, "E")
+            perform(agent.calls_ended(slot, [], now, failures=[failure]))
+        elif event == "refuse" and running:
+            slot, call = take(number)
+            perform(agent.calls_ended(slot, [], now, refused=[call]))
+        elif event == "die" and running:
+            slot, _ = running.popitem()
+            perform(agent.shared_worker_died(slot, Death("worker ended"), now))
+    while running:
+        end(0)
+
+    reports = agent.report_queue.unacknowledged()
+    reported = Counter((one.fence, index) for one in reports for index in range(one.start, one.stop))
+    assert reported == {(fence, index): 1 for fence, size in sizes.items() for index in range(size)}
+    assert not agent.leases.assignments()
+    assert not any(b"partial" in (one.results or ()) for one in reports), "a call has succeeded after its stop"
+
+
+def test_the_threads_of_a_failed_call_get_its_grace_period():
+    agent = leased(1)
+    failed, _ = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
+    agent.calls_ended(failed.slot, [], now=0.5, failures=[CallEnd(call_id(failed.number, 0), None, 1, "E")])
+
+    assert agent.tick({}, now=1.4) == []
+    assert agent.tick({}, now=1.5) == [Kill(failed.slot)]
+    agent.shared_worker_died(failed.slot, Death("killed"), now=1.6)
+    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
+
+
+def test_a_call_that_had_failed_before_its_stop_keeps_its_failure():
+    agent = leased(1)
+    runs = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
+    early, late = (CallEnd(call_id(run.number, 0), None, 1, "E") for run in runs)
+    agent.calls_ended(runs[0].slot, [], now=0.5, failures=[early])
+
+    agent.release(now=1.0)
+    agent.calls_ended(runs[0].slot, [early, late], now=1.1, failures=[late])
+
+    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
