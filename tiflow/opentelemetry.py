@@ -24,7 +24,7 @@ class Tracing(tiflow.Middleware):
     """Records a span for sending each call, and a span for each attempt of a task or a step.
 
     The spans follow OpenTelemetry's semantic conventions for messaging, in which a function is a destination. The
-    steps of a workflow, and those of its children, belong to the span that has started the workflow.
+    steps of a workflow and of its children belong to the span that has started the workflow.
 
     Args:
         tracer_provider: By default, the global provider.

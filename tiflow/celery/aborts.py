@@ -42,7 +42,7 @@ def record_abort(worker: CeleryWorker, event: dict[str, Any]) -> None:
 
 
 def _was_retried(worker: CeleryWorker, event: dict[str, Any]) -> bool:
-    """If somebody has retried the job in the meantime, the outcome of the newer attempt counts."""
+    """Whether the job was retried after this event, so that the outcome of the newer attempt counts."""
     try:
         job = worker.broker.client.job(event["job_id"]).info()
     except NotFound:

@@ -43,7 +43,7 @@ class Message(Struct, frozen=True):
 
     @staticmethod
     def decode(data: bytes) -> "Message":
-        """Raises InvalidArgument if somebody has called the function of a Celery task with other arguments."""
+        """Decode a Celery message. Raises InvalidArgument if the function was called with other arguments."""
         try:
             message, text = _decode(data)
         except (TypeError, ValueError):

@@ -344,7 +344,7 @@ def _popped(stack: Sequence[_Entry], connection: Connection) -> tuple[_Entry, ..
 
 
 def with_inherited(named: dict[str, Any]) -> dict[str, Any]:
-    """Complete the arguments of `connect` with those of the current connection, if there is one."""
+    """Fill in the missing arguments of `connect` from the current connection, if there is one."""
     outer = current_connection(is_for_call=False)
     if outer is None:
         return named

@@ -341,7 +341,7 @@ class _Attempt:
         self._result = _result_in_worker(task, self._current.job_id, args, kwargs)
         _set(self._result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
         self._result.worker_ids.extend([""] * (self._current.attempt - 1) + [socket.gethostname()])
-        self.context = []  #: the arguments that precede those of the call
+        self.context = []  #: the arguments that precede the call's own arguments
         if task.takes_context:
             self.context.append(tasks_api.TaskContext(task_result=self._result))
 

@@ -74,7 +74,7 @@ class Context:
 
     @property
     def reading_leader(self) -> Leader | None:
-        """Like `leader`, but None on a follower that answers a stale read."""
+        """The current `Leader`, or None on a follower that answers a stale read. Otherwise raises NotLeader."""
         return self._leader if reads_stale.get() else self.leader
 
     @property
@@ -92,7 +92,7 @@ class Context:
         return {session.name: session.clock_offset_ms for session in sessions.values()}
 
     def executor_certificates_due_ms(self) -> dict[str, int]:
-        """See `MasterInfo.executor_certificates_due_ms`."""
+        """Return when the most overdue certificates of connected executors were due for renewal, by name."""
         sessions = self._leader.sessions if self._leader is not None else {}
         overdue = sorted((one.certificate_due_ms, one.name) for one in sessions.values() if one.certificate_due_ms)
         return {name: due_ms for due_ms, name in overdue[:CERTIFICATES_SHOWN_MAX]}
@@ -117,18 +117,19 @@ class Context:
             self.leader.waits.record_wait(task, job_uid)
 
     def progress_of(self, uid: int) -> Progress | None:
-        """Return `JobInfo.progress`; None on a follower."""
+        """Return the progress that a job's task has reported; None if there is none, or on a follower."""
         job = self.machine.state.calls.get(uid)
         if self._leader is None or job is None:
             return None
         return self._leader.progress.of_job(job)
 
     def begin_read(self) -> ReadStart:
-        """See `RaftNode.begin_read`."""
+        """Mark the start of a consistent read, to be passed to `read` later. Raises NotLeader."""
         return self.raft.begin_read()
 
     async def read(self, start: ReadStart | None = None) -> State:
-        """Return a state that is no older than the call, or than `start`. Raises NotLeader, Unavailable."""
+        """Return the state with all writes before now or `start`, unless the request allows a stale read. Raises
+        NotLeader, Unavailable."""
         if reads_stale.get():
             return self.machine.state
         _ = self.leader

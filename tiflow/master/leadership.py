@@ -39,8 +39,8 @@ class Leadership:
         self._roles: asyncio.Queue[tuple[str, int]] = asyncio.Queue()  #: changes of the role, with their terms
 
     async def run(self) -> None:
-        """Runs until it is canceled. An error in the leader stops this master, because a leader that does nothing
-        would block the whole cluster."""
+        """Run a `Leader` whenever this master leads, until canceled. An error in the leader stops this master,
+        because a leader that does nothing would block the whole cluster."""
         self._raft.on_role(lambda role, term: self._roles.put_nowait((role, term)))
         if self._raft.is_leader:
             self._roles.put_nowait(("leader", self._raft.term))
@@ -93,7 +93,7 @@ class Leadership:
         return archive
 
     async def _finish_restore(self) -> None:
-        """The cluster serves no requests until this is done, so the failed jobs are archived only afterwards."""
+        """Fail the calls that must not repeat after a restore. Requests wait for this, so archiving is put off."""
         state, proposer = self._context.state, self._context.proposer
         in_doubt, wall_ms = backups.calls_in_doubt(state), proposer.wall_ms()
         uids = [uid async for uid in in_slices(in_doubt) if backups.failure_of(state, uid, wall_ms)]

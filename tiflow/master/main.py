@@ -232,7 +232,7 @@ class _Master:
         yield interpreter.collect_garbage()
 
     def _follow_cluster_row(self) -> None:
-        """Pass the format to the upgrade timer, and the histories to the blob store once they all have names."""
+        """Tell the upgrade timer and the blob store that the log format or the list of restores may be new."""
         if not self._has_started:
             return
         self._upgrade_timer.update()

@@ -72,7 +72,7 @@ class ChangeSource(Protocol):
         batches."""
 
     async def checksums(self, uids: Sequence[int]) -> dict[int, int]:
-        """Return `JobRow.checksum` by uid, for those of the jobs that are still in the state."""
+        """Return `JobRow.checksum` by uid, for the given jobs that are still in the state."""
 
     async def unknown(self, uids: Sequence[int]) -> list[int]:
         """Return the uids of the jobs that the masters do not have."""

@@ -139,7 +139,7 @@ class MirrorReader:
         return [ArchivedJob(*row) for row in rows]
 
     def changes(self, uids: Sequence[int]) -> dict[int, int]:
-        """Return `JobRow.change` by uid, for those of the jobs that have ended."""
+        """Return `JobRow.change` by uid, for the given jobs that have ended."""
         found: dict[int, int] = {}
         with self._reading() as connection:
             for part in chunks(uids):

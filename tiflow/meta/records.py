@@ -58,7 +58,7 @@ class JobRecord(Struct, frozen=True, gc=False, omit_defaults=True):
     job: JobRow | None = None  #: None: the job is removed
     body: bytes = b""  #: its rows in the replicated state
     code: SharedCode | None = None  #: may be None if an earlier record of the same page has the code
-    blobs: tuple[tuple[Blob, Use], ...] = ()  #: without those of its code. Only the masters' archive stores them
+    blobs: tuple[tuple[Blob, Use], ...] = ()  #: without the code's blobs. Only the masters' archive stores them
     is_deleted: bool = False  #: whether a user has removed the job, so that the metadata database must not keep it
 
 
@@ -97,7 +97,7 @@ class ChangeBatch(Struct, frozen=True):
     """The changes that one transaction writes to the metadata database."""
 
     revision: int
-    archived: int  #: these two fields are those of the new `Position`
+    archived: int  #: this field and `revision` describe the new `Position`
     records: tuple[JobRecord, ...] = ()  #: a job may have several records, the newest last
     receipts: tuple[ReceiptRow, ...] = ()
     receipts_from_ms: Millis = 0  #: receipts with an earlier `check_at_ms` are deleted

@@ -125,7 +125,7 @@ class MirrorWriter:
         return position
 
     def checksums(self, uids: Sequence[int]) -> dict[int, int]:
-        """Return `JobRow.checksum` by uid, for those of the jobs that the database has."""
+        """Return `JobRow.checksum` by uid, for the given jobs that the database has."""
         query = sa.select(JOBS.c.uid, sa.func.abs(JOBS.c.checksum)).where(JOBS.c.uid.in_(uids))
         with self._engine.connect() as connection:
             return dict(connection.execute(query).all())

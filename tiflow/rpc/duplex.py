@@ -4,7 +4,7 @@ A connection carries one call at a time, so it needs only a small part of HTTP/2
 part, because h2 is slow to import and makes dozens of Python calls for each message. Servers and proxies see an
 ordinary gRPC call. `Duplex` adds the socket. It has no thread, so it works with forks and with gevent.
 
-A server may announce that it reads only so many messages of a call. The next message then cancels that call and
+A server may announce that it reads a limited number of messages per call. The next message then cancels that call and
 begins a new one on the same connection.
 """
 
@@ -146,7 +146,7 @@ class Frames(Reply):
         self._consumed_bytes = 0  #: what has arrived since the server's windows were last raised
 
     def greet(self) -> None:
-        """Send the settings. `has_settings` shows when those of the server have arrived."""
+        """Send the settings. `has_settings` shows when the server's settings have arrived."""
         own = {_ENABLE_PUSH: 0, _INITIAL_WINDOW_SIZE: WINDOW_BYTES, _MAX_FRAME_SIZE: READ_BYTES}
         settings = _frame(_SETTINGS, 0, _CONNECTION, b"".join(_SETTING.pack(*pair) for pair in own.items()))
         self._write(_PREFACE + settings + _frame(_WINDOW_UPDATE, 0, _CONNECTION, _NUMBER.pack(WINDOW_BYTES)))

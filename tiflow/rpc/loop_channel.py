@@ -1,6 +1,6 @@
 """The calls of coroutines. All calls from one event loop to one server share a connection, which h2 multiplexes.
 
-Each call carries its own token, so even different clients share connections, such as those of the calls in one worker
+Each call carries its own token, so even different clients share connections, as do the calls in one worker
 process (`calls_per_worker`). A connection needs no thread and no lasting asyncio task, and it ends with its loop.
 
 A connection opens a few calls at a time, and queues the others. The time limit of a queued call counts from the last
@@ -40,7 +40,7 @@ from tiflow.rpc.wire import PREFIX, attach
 #: Calls of a connection that may await their first answer. A master refuses a token's requests while 32 of them are
 #: still arriving (`server.UPLOADS_MAX`), and a crowd that reconnects must not starve its other work.
 OPENING_MAX = 16
-CONNECT_TICKS = 20  #: a step of the handshake gets at least so many turns of a busy event loop
+CONNECT_TICKS = 20  #: a step of the handshake gets at least this many turns of a busy event loop
 STREAM_WINDOW_BYTES = 256 << 10  #: what a server may send ahead of a slow reader
 CONNECTION_WINDOW_BYTES = 2_000 << 20  #: so large that slow readers never hold up the others
 #: A call outlives a canceled wait by this time. Otherwise `wait_for(anext(values), 0.001)` would never get an answer.

@@ -168,7 +168,7 @@ class Task(Function, Generic[P, R_co]):
 
         Raises:
             PartlyStarted: An error occurred after some jobs were started, or may have been started. Any other error,
-                such as those of `start`, means that no job was started.
+                such as the errors of `start`, means that no job was started.
             InvalidArgument: The option `id` is set, which can name only one job.
             ValueError: The iterables differ in length.
         """

@@ -52,7 +52,7 @@ class Limit:
             failure, the next call runs, and `Job.retry` puts the failed call at the end of the line. Calls that were
             accepted before the limit became ordered are not ordered. Use such a limit with `start`, with the steps of
             a workflow, or with `start_map` for up to 1,000 items. `submit`, `map` and schedules refuse it. A call
-            must not wait for a job that still needs the same key, because that job's calls would stand behind it.
+            must not wait for a job that still needs the same key, because that job's calls would queue behind it.
         cost: The name of the parameter that each attempt counts as in `rate`, such as ``"tokens"``. The rate may then
             be as high as 10^12, but at most 100,000 attempts start in one window. The argument must be a number that
             is not negative, and is rounded up. A call that costs more than the whole rate is refused. In commands and

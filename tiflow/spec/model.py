@@ -221,7 +221,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: The release whose rules the code follows, so that older code keeps working after an upgrade. It is set for
     #: deployed code and for workflows, and the work that a workflow starts inherits it.
     rules: int = RULES_0_1
-    #: Tells functions with the same name apart, such as those of two scripts; see `tiflow.python.identity`. It is
+    #: Tells functions with the same name apart, for example in two scripts; see `tiflow.python.identity`. It is
     #: set only if an option needs it.
     identity: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
     #: Whether workers may be forks of a process that has imported the app. It always accompanies `program`.

@@ -62,7 +62,7 @@ class Listing:
 class Store:
     """The blobs of one holder, which error messages call `name`.
 
-    Before the store refuses blobs, it asks `make_room` to remove other files until so many bytes fit.
+    Before the store refuses blobs, it asks `make_room` to remove other files until the blobs fit.
 
     Methods raise NoSpace if the disk is full, and Unavailable if the disk fails.
     """

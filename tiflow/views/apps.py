@@ -181,7 +181,7 @@ class Deployment(Struct, frozen=True):
     #: the waiting calls, schedules and workflows that this version may break, and constraints that it cannot check
     warnings: tuple[str, ...] = ()
     older_workflows: int = 0  #: number of unfinished workflows that keep another version, after a rollback's moves
-    #: names of the environment variables that tasks get, without those of tiflow; empty if the app was not
+    #: names of the environment variables that tasks get, without tiflow's own; empty if the app was not
     #: imported, and in the cluster of `tiflow dev`
     variables: tuple[str, ...] = ()
     commit: Commit | None = None  #: git commit of the version; None if it is unknown, or if nothing was deployed

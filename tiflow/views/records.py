@@ -748,7 +748,7 @@ class LimitInfo(Struct, frozen=True):
     clears_in_ms: Millis | None = None
     callers: tuple[LimitCaller, ...] = ()  #: the ten functions or programs with the most queued calls
     #: the ten busiest keys, followed by the keys that are paused or have their own values. A list of several limits
-    #: has only some of the latter
+    #: has only some of these additional keys
     keys: tuple[LimitKey, ...] = ()
     #: number of calls at the front of the queue that `keys` is based on; less than `queued` in a long queue
     keys_read: int = 0

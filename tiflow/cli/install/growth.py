@@ -89,7 +89,7 @@ def peers_in(join_file: Path) -> tuple[str, ...]:
 
 
 def join(host: Host, join_file: Path, own: str) -> None:
-    """Give a further master its data, keys and settings."""
+    """Give an additional master its data, keys and settings."""
     host.master_data.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".join-", dir=host.master_data.parent) as scratch:
         move = Path(scratch)

@@ -90,7 +90,7 @@ class Plan:
         self.steps.append(Step(text, partial(action, self._host, *args)))
 
     def _choose_services(self) -> list[str]:
-        """A new master gets an executor beside it. Later runs respect an operator who has disabled that executor."""
+        """Return the services to run. A new master gets an executor, which stays off once it is disabled."""
         role = self._request.role
         wanted = set(self._present)
         if role == EXECUTOR_ONLY:

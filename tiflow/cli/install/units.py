@@ -1,4 +1,4 @@
-"""Installs the systemd units where systemd expects those of local packages, so that /etc is left to the operator."""
+"""Installs the systemd units in systemd's directory for local packages, so that /etc is left to the operator."""
 
 import hashlib
 from pathlib import Path

@@ -3,7 +3,7 @@
 A deploy (`manager.Apps.deploy`) takes these steps:
 
 1. `settings` finds and checks `[tool.tiflow]`, and applies the chosen environment.
-2. `files` chooses the files, and warns about those that it leaves out. `workspace_members` adds those of a uv
+2. `files` chooses the files, and warns about those that it leaves out. `workspace_members` adds the files of a uv
    workspace.
 3. `code` finds the modules, uploads the files, and derives the id of the version from them. If that version is
    current, the deploy ends.

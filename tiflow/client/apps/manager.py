@@ -201,7 +201,7 @@ class Apps:
             dry_run: Change nothing, and return what would change. The workflows are counted, but not checked.
             move_runs: Whether to move the workflows.
             timeout: How long to wait for workflows that are running, and for executors to check the workflows. The
-                time begins anew whenever a run has been dealt with.
+                timeout restarts each time a run has been handled.
             progress: Show the progress of the moves on stderr.
 
         Raises:

@@ -1,4 +1,4 @@
-"""Starts the jobs of `start`, `start_many` and `start_map`, and those of job files.
+"""Starts the jobs of `start`, `start_many` and `start_map`, and the jobs that job files describe.
 
 1. `starter` decides how a function is described.
 2. `by_name` describes the call of a deployed function, which needs only its name and its arguments. `new_jobs`

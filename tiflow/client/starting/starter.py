@@ -80,7 +80,7 @@ class ClusterStarter:
         return named is None or "unique" in named._options
 
     def _must_send_follow_ups(self, function: Function) -> bool:
-        """Whether functions of this program follow a job. Those of a deployed function are deployed with it."""
+        """Whether a job's follow-ups must be sent with it. A deployed function's follow-ups are deployed too."""
         if not follow_ups_of(function):
             return False
         return function.is_command or self._deployed.find(function) is None

@@ -37,7 +37,7 @@ ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100
 
 
 class _WorkflowJob(new_jobs.PythonJob):
-    """Its `work` is that of a task with the same function, which is cheaper to make and identifies the template."""
+    """A workflow to start. Its `work` describes it as a task, which is cheaper and still identifies the template."""
 
     item: WorkflowItem | None = None
     upload: Upload | None = None

@@ -23,7 +23,7 @@ log = structlog.get_logger()
 
 
 class Announcer:
-    """Exists for one term. A bug in here is logged, because it would otherwise stop each new leader in turn."""
+    """Sends the alerts of one term. It only logs its bugs, because they would stop each new leader in turn."""
 
     def __init__(self, context: Context, read_status: Callable[[], Awaitable[ClusterOverview]]) -> None:
         self._context = context

@@ -15,7 +15,7 @@ REASON_CHARS_MAX = 8_000  #: fits into a pipe, which the master reads only after
 
 
 def _deliver(order: dict[str, str]) -> str:
-    """Return why the order has failed; "" if it has not."""
+    """Send the message in `order`, or only check the URL if there is no body. Return the error, or ""."""
     import apprise
 
     warnings = io.StringIO()  # Apprise returns only whether it has succeeded, and logs the reason

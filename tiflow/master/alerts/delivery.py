@@ -34,7 +34,7 @@ async def check(url: str) -> str:
 
 
 async def send(url: str, message: Message, timeout_s: float) -> str:
-    """Return why a message was not delivered; "" if it was."""
+    """Send an alert to an Apprise URL. Return why it was not delivered, or "" if it was."""
     try:
         return await _run({"url": url, **asdict(message)}, timeout_s)
     except TimeoutError:
@@ -62,7 +62,7 @@ async def _run(order: dict[str, str], timeout_s: float) -> str:
 
 
 def _start(order: bytes) -> subprocess.Popen[bytes]:
-    """The URL is passed through a pipe, because other users can read a command line."""
+    """Start the Apprise process. The URL goes through a pipe, because other users can read a command line."""
     argv = [sys.executable, "-P", apprise_process.__file__]
     process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     assert process.stdin is not None

@@ -16,7 +16,7 @@ log = structlog.get_logger()
 
 
 async def send_to(context: Context, destination: Destination, message: Message, timeout_s: float) -> bool:
-    """Return whether the message was delivered. Raises NotLeader."""
+    """Send an alert to a destination, and return whether it was delivered. Raises NotLeader."""
     errors = context.leader.delivery_errors
     url = await context.secrets.url_of(destination)
     if url is None:
@@ -42,6 +42,6 @@ def info_of(context: Context, destination: Destination) -> DestinationInfo:
 
 
 def errors_of(context: Context, principal: Principal) -> dict[str, str]:
-    """Return `Overview.destination_errors`."""
+    """Return the delivery errors of the alert destinations that a principal may see, by destination name."""
     infos = (info_of(context, one) for one in context.state.destinations.values() if principal.sees(one.project))
     return {info.name: info.error for info in infos if info.error}

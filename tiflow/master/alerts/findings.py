@@ -46,7 +46,7 @@ async def findings_of(status: ClusterOverview) -> list[Finding]:
 
 
 def _of_cluster(alert: Alert) -> Finding:
-    """The numbers in a text, such as the free space, change while the problem stays the same."""
+    """Turn an alert about the cluster into a finding, whose key ignores changing numbers such as free space."""
     return Finding((alert.level, alert.topic, _NUMBER.sub("", alert.text)), alert)
 
 

@@ -31,7 +31,7 @@ _PLAIN_COMMAND = re.compile(r"[\w .,:/=-]+")
 
 
 class Origin(Struct, frozen=True):
-    """The cluster from which a message comes."""
+    """The cluster from which an alert comes."""
 
     name: str
     dashboard: str  #: its URL; "" if the leader serves none
@@ -132,7 +132,7 @@ def _page_of(problem: Problem | None) -> str:
 
 
 async def _shows_values(context: Context, problem: Problem | None) -> bool:
-    """Whether the reason of a problem may be sent. It may not if the options of its job are unknown."""
+    """Whether an alert may quote the error of a problem. It may not if the options of the job are unknown."""
     if problem is None or problem.show_values or problem.similar is None:
         return True
     try:
@@ -143,7 +143,7 @@ async def _shows_values(context: Context, problem: Problem | None) -> bool:
 
 
 async def _has_hidden_error(state: State, job: Call) -> bool:
-    """Whether the error of a workflow may be that of a step with `show_values=False`."""
+    """Whether the error of a workflow may come from a step with `show_values=False`."""
     async with aclosing(in_slices(list(state.index.steps.with_prefix((job.uid,))))) as keys:
         async for key in keys:
             step = state.steps.get(key)

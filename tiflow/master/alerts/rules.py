@@ -19,7 +19,7 @@ TRACKED_MAX = 10_000  #: problems that are remembered, and findings that wait fo
 
 @dataclass(slots=True)
 class _Tracked:
-    """The history of one problem."""
+    """When a problem was seen, and when it was announced to a destination."""
 
     since_s: float  #: start of its current appearance
     seen_s: float  #: time of the last reading that had it
@@ -30,8 +30,8 @@ class _Tracked:
 
 
 class Announcements:
-    """The state of one destination. Call `observe` with each reading of the status, send what `due` returns, and
-    report the outcome with `delivered` or `failed`."""
+    """Decides which findings are sent to one alert destination, and when. Call `observe` with each reading of the
+    status, send what `due` returns, and report the outcome with `delivered` or `failed`."""
 
     def __init__(self) -> None:
         self._tracked: dict[Hashable, _Tracked] = {}  #: the least recently seen first
@@ -53,7 +53,7 @@ class Announcements:
         self._forget(now_s)
 
     def due(self, now_s: float) -> list[Finding]:
-        """Return the findings for a message, or nothing if it is too early. Critical findings ignore the pace."""
+        """Return the findings to send now, if any. A critical finding is exempt from the rate limit."""
         if now_s < self._send_at_s:
             return []
         findings = list(self._unsent.values())

@@ -178,7 +178,7 @@ class AppService:
         return MessageList(total, tuple(messages))
 
     def _find_messages(self, request: ListMessages) -> tuple[int, list[int]]:
-        """Return the number of messages that match, and the uids to list."""
+        """Return the number of Celery messages that match a request, and the uids of the jobs to list."""
         state, index = self._context.state, self._context.job_index
         if not request.celery_id:
             return index.celery_queues().first(request.name, request.stage, request.queue, request.limit)
@@ -235,7 +235,7 @@ class AppService:
     async def _errors(
         self, state: State, app: App, key: str, caller: Caller
     ) -> tuple[tuple[FunctionError, ...], str]:
-        """Return `errors` and `warning` of `FunctionDetails`."""
+        """Return the grouped errors of a deployed function, and a warning if some failed jobs were not read."""
         failed = JobFilter(state=("failed",), project=(app.project,))
         filters = [replace(failed, function=names.bare(key))]
         release = state.releases[app.name, app.versions[0]]

@@ -22,7 +22,7 @@ READ_S_MAX = 2.0
 
 
 class ArgumentService:
-    """`read` returns the first part of a blob."""
+    """Handles the requests for the arguments of a job. `read` returns the first part of a blob."""
 
     def __init__(self, context: Context, read: Callable[[Key], Awaitable[bytes]]) -> None:
         self._context = context

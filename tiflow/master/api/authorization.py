@@ -44,7 +44,7 @@ async def authorized(context: Context, principal: Principal, request: Any) -> An
 
 
 async def _as_caller(principal: Principal, request: Any) -> Any:
-    """Return a request of the role `caller`, which may carry only data. Raises PermissionDenied."""
+    """Restrict a request to what the role `caller` may send: data, but no code. Raises PermissionDenied."""
     callers.check_request(principal, request)
     if type(request) is StartCall:
         return replace(request, data_only=True)
@@ -160,7 +160,7 @@ def _relayed_message(request: ReadExecutor) -> Any:
 
 
 def _job_with_uid(state: State, uid: int) -> Call | None:
-    """Steps and the items of maps have uids too, but no request may name them."""
+    """Return the job with this uid, or None. Steps and items have uids too, but no request may name them."""
     call = state.calls.get(uid)
     if call is None or not call.request.id:
         return None

@@ -115,7 +115,7 @@ class BlobService:
         return kept()
 
     async def _pin(self, replicator: BlobReplicator, request: KeepBlobs, keys: list[Key]) -> bool:
-        """Begin or renew the pin. Return whether it is new."""
+        """Create or renew the pin that keeps a client's blobs in the cluster. Return whether the pin is new."""
         state, catalog, project = self._context.state, replicator.catalog, request.project
         if project != DEFAULT_PROJECT and project not in state.projects:
             raise NotFound(f"project {project} not found; create it with `tiflow project set {project}`")
@@ -134,7 +134,7 @@ class BlobService:
         return known is None
 
     async def _push(self, replicator: BlobReplicator, keys: list[Key], content: bytes, preferred: str = "") -> None:
-        """Begin to pass the `Content` of a request on, unless the leader is too busy. Raises InvalidArgument."""
+        """Start sending the blobs in `content` to holders, unless the leader is busy. Raises InvalidArgument."""
         parts = _parts_of(content, keys)
         if replicator.awaits_executors:  # otherwise both copies would go to masters
             return
@@ -151,7 +151,7 @@ class BlobService:
             replicator.adopt(key, request.result)
 
     async def _expect(self, replicator: BlobReplicator, keys: list[Key], avoid: Sequence[str]) -> str:
-        """Return the holder that now expects the blobs, or "" if it refused. Raises like `BlobReplicator.choose`."""
+        """Tell a holder to expect an upload. Return it, or "" if it refused. Raises like `replicator.choose`."""
         replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_pin`
         size_bytes = sum(key.blob.size_bytes for key in keys)
         holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]].group, size_bytes, avoid)
@@ -314,7 +314,7 @@ class BlobService:
 
 
 def _parts_of(content: bytes, keys: Sequence[Key]) -> list[BlobPart]:
-    """Divide and check the `Content` of a request. Holders would be blamed for refusing damaged blobs."""
+    """Split uploaded bytes into blobs and check their hashes, so that no holder is blamed for damaged data."""
     if sum(key.blob.size_bytes for key in keys) != len(content):
         raise InvalidArgument(f"content: has {len(content)} bytes, which is not the size of the blobs")
     parts, start = [], 0
@@ -334,7 +334,7 @@ def _is_stopping(state: State, call: Call) -> bool:
 
 
 def _outcome_in_row(state: State, job: Call, row: int) -> Outcome | None:
-    """Return the outcome that has this `EndedTasks.row`."""
+    """Return the outcome in the job's result row with this number, or None if there is no such row."""
     if job.kind in (Kind.CALL, Kind.WORKFLOW):
         return job.outcome if row == job.attempt else None
     result = result_at(state, job.uid, row)

@@ -35,7 +35,7 @@ from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT, TaskSpec
 from tiflow.views.records import JobInfo, JobUpdate
 
-#: The reply to a lone submitted call waits this long for its result, if calls of its function take at most so long.
+#: The reply to a lone submitted call waits HOLD_S for its result, if its function takes at most SHORT_US_MAX.
 HOLD_S, SHORT_US_MAX = 0.01, 2_000
 
 
@@ -92,7 +92,7 @@ class CallStream:
 
 
 class StartStream(CallStream):
-    """Serves `StartJobs`."""
+    """The leader's end of a `StartJobs` stream, through which a client starts jobs."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -126,7 +126,7 @@ class StartStream(CallStream):
         return type(first).__name__, code
 
     def _await_end(self, uid: int) -> bool:
-        """Arrange to tell the client the end of a job. Return False if the client must ask."""
+        """Arrange to notify the client when a job ends. Return False if the client must watch the job itself."""
         job = self._machine.state.calls.get(uid)
         if job is None or job.kind is Kind.MAP or job.outcome is not None:
             return False
@@ -152,7 +152,7 @@ class StartStream(CallStream):
             context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", *subject, counted_as=ANY)
 
     def _update_for_large_value(self, job: Call, caller: Caller) -> JobUpdate | None:
-        """Return what `WatchJob` would, so that the client can fetch the value at once."""
+        """Return the update that tells a client where to fetch a job's large result, or None if there is none."""
         state = self._machine.state
         if job.outcome is None or not job.outcome.blobs or job.uid not in state.calls:
             return None
@@ -174,7 +174,7 @@ class StartStream(CallStream):
 
 
 class SubmitStream(CallStream):
-    """Serves `SubmitCalls`."""
+    """The leader's end of a `SubmitCalls` stream, through which a client submits calls and receives outcomes."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -230,7 +230,7 @@ class SubmitStream(CallStream):
         return "SubmitCalls", "OK"
 
     def _hold_reply(self, message: SubmitCalls) -> bool:
-        """Let the reply wait for the result, if the message has only one call, which is short and has a lease."""
+        """Delay the reply to a single short call, so that it can carry the result. Return whether it is delayed."""
         call, self._feed.newest_grant = self._feed.newest_grant, None
         if call is None or call.lease is None or len(message.parts) != 1 or self._held is not None:
             return False
@@ -245,7 +245,7 @@ class SubmitStream(CallStream):
         return True
 
     def _take_report(self, session: Session, event: pb.TaskEvent) -> bool:
-        """See `Term.awaited_reports`."""
+        """Pass a reported success to the waiting client before it is committed. Return whether that worked."""
         assert self._held is not None
         call = self._machine.state.calls.get(self._held[0].uid)
         if call is None or call.lease is None or call.lease.fence != event.fence or call.lease.stop is not None:
@@ -307,7 +307,7 @@ class SubmitStream(CallStream):
         findings: list[Findings],
         task: Call | None,
     ) -> tuple[str | Refusal, ...]:
-        """Propose two actions for one entry. The changes come first, because they may make room in a quota."""
+        """Commit a message, and return an answer for each part. New calls go last, as the rest may free quota."""
         proposer, parts = self._context.proposer, message.parts
         changing = None
         if actions.has_changes(message):
@@ -339,7 +339,7 @@ class SubmitStream(CallStream):
                 audit.record(caller.principal, caller.peer, "SubmitCalls", "OK", job_id, project, counted_as=ANY)
 
     def _delete_results(self, read: ReadParts) -> None:
-        """An executor that misses this message keeps the results until their job is deleted."""
+        """Tell executors to delete the results that the client has read, ahead of the deletion of their job."""
         by_executor: dict[str, list[pb.FetchRequest]] = {}
         for index, attempt, executor in read.files:
             result = pb.FetchRequest(job_uid=read.uid, index=index, attempt=attempt)

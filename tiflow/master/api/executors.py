@@ -116,7 +116,7 @@ class ExecutorService:
 
 
 def _with_blobs(info: ExecutorInfo, leader: Leader | None) -> ExecutorInfo:
-    """An executor is drained only when its blobs are safe without it."""
+    """Show a drained executor as still draining while its blobs need more copies elsewhere."""
     if leader is None or info.state not in ("draining", "drained"):
         return info
     blobs_left = leader.blobs.awaited_copies(info.uid)

@@ -89,7 +89,7 @@ class JobService:
     # ---- starting
 
     async def start_job(self, request: Start, caller: Caller) -> JobInfo:
-        """Start a batch of one, and describe the job. The REST API and the public gRPC API need that description."""
+        """Start one job and return its view, which the REST API and the public gRPC API need."""
         (outcome,) = await starts.start_jobs(self._context, [request], caller)
         if isinstance(outcome, Rejected):
             try:
@@ -133,7 +133,7 @@ class JobService:
     async def start(
         self, admitted: Admitted, token: Token, caller: Caller, waiter: CallingTask | None = None
     ) -> Receipt:
-        """Start a job that another handler has described, such as a copy. See `starts.propose`."""
+        """Start a job that another handler has admitted, such as a copy of a job. See `starts.propose`."""
         proposal = await starts.propose(self._context, admitted, token, waiter, caller.principal)
         return await proposal
 
@@ -253,7 +253,8 @@ class JobService:
     # ---- waiting
 
     def _check_can_wait(self, waiter: CallingTask | None, uid: int) -> None:
-        """Unlike the checks of `record_wait`, this check spares a task that only reads the state of the job."""
+        """Raise FailedPrecondition if a task of a scheduled run waits for a job that is queued behind that run.
+        Unlike the checks of `record_wait`, this check spares a task that only reads the state of the job."""
         if waiter is None:
             return
         caller = self._context.leader.waits.caller_of(waiter)

@@ -59,5 +59,5 @@ class LimitService:
 
 
 def _has_outlived_its_job(info: LimitInfo) -> bool:
-    """The limit of a command's `concurrency` stays in the state for as long as the command's template."""
+    """Whether a limit is the unused `concurrency` of a command, which stays as long as the command's template."""
     return info.name.startswith(JOB_PREFIX) and not (info.running or info.waiting)

@@ -15,7 +15,7 @@ from tiflow.spec.model import KeptResult
 
 
 def is_rerunnable(state: State, job: Call, request: RerunLost) -> bool:
-    """Whether a request must change its job. Merely reading results never changes the outcome of an ended job.
+    """Whether a task must run again for its lost result. Merely reading never changes an ended job's outcome.
 
     Raises:
         FailedPrecondition: The job can run no more tasks.
@@ -40,7 +40,7 @@ def is_rerunnable(state: State, job: Call, request: RerunLost) -> bool:
 
 
 def rerun(state: State, request: RerunLost, by: str) -> None:
-    """An action that runs the task again, together with the other tasks whose results the same executor has lost."""
+    """An action that reruns a task whose result is lost, and the others whose results that executor has lost."""
     job = find_job(state, request.id, request.uid)
     if not is_rerunnable(state, job, request):
         return
@@ -53,7 +53,7 @@ def rerun(state: State, request: RerunLost, by: str) -> None:
 
 
 def is_replaced(state: State, job: Call, request: RerunLost) -> bool:
-    """Whether the task runs again, or has run again, so that a newer row has its result."""
+    """Whether a task whose result was lost is already running again, or has a newer result."""
     if job.kind is not Kind.MAP:
         return job.outcome is None or job.attempt > request.row
     _find_result(state, job, request)

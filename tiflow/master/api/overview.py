@@ -87,7 +87,7 @@ class OverviewService:
         self._open_join = open_join
 
     async def get_overview(self, request: GetOverview, caller: Caller, each_max: int = EACH_MAX) -> Overview:
-        """`each_max` is the number of problems that are listed for each state."""
+        """Return the dashboard's summary of the cluster, with at most `each_max` problems for each state."""
         state, leader, now_ms = (
             await self._context.read(),
             self._context.reading_leader,
@@ -180,7 +180,7 @@ class OverviewService:
         return tuple(with_acknowledgement(self._context.state, one) for one in failures)
 
     async def _problems(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
-        """Return the problems, including acknowledged ones, and why some may be missing."""
+        """Return what needs attention, including acknowledged problems, and a warning if some may be missing."""
         await self._context.job_index.catch_up()
         leader = self._context.reading_leader
         failed, warning = await self._failed_jobs(state, now_ms, principal)
@@ -279,7 +279,7 @@ class OverviewService:
         return problems
 
     def _without_room(self, state: State, principal: Principal) -> set[int]:
-        """Return the uids of some jobs that wait for room although they run."""
+        """Return the uids of some running jobs that have a task which waits for room in a quota or on a disk."""
         leader = self._context.reading_leader
         stalled = leader.waits.stalled_jobs() if leader else ()
         visible = (uid for uid in stalled if uid in state.calls and principal.sees(state.calls[uid].request.project))
@@ -355,7 +355,7 @@ async def _schedules(state: State, principal: Principal, now_ms: int) -> list[Pr
 
 
 def _blocked_revision(state: State, schedule: Schedule) -> int:
-    """Return `Problem.revision`. A backfill's problem lasts until the backfill continues or is stopped."""
+    """Return the revision at which a schedule was blocked, or 0 if its problem cannot be acknowledged."""
     backfill = state.backfills.get(schedule.name)
     if not is_blocked(schedule.last_firing) or (backfill and backfill.pending and backfill.refusal):
         return 0

@@ -77,7 +77,7 @@ class ProjectService:
         await asyncio.shield(self._deletions[name])
 
     def _check_no_configured_token(self, project: str) -> None:
-        """Requests cannot change a token in the settings, so it would stay valid for a new project with this name."""
+        """Refuse to delete a project that a configured token names, as a new project of that name would accept it."""
         for token in self._context.identity.configured:
             is_valid = not self._context.authenticator.tokens[token.id].revoked_at_ms
             if is_valid and project in token.projects and project != DEFAULT_PROJECT:

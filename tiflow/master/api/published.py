@@ -74,7 +74,7 @@ class ValueService:
 
 
 def _check_own(author: Author, caller: Caller) -> None:
-    """A task can write only for itself. Its token begins with the fence of its lease."""
+    """Refuse a task that writes values for another attempt. A task's token begins with the fence of its lease."""
     principal = caller.principal
     if principal.kind == TASK and not principal.proof_id.startswith(f"{author.fence}-"):
         raise outdated(author)

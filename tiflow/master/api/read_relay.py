@@ -105,7 +105,7 @@ class ReadRelay:
 
 
 def _chunks_of(kept: KeptLog, wanted: pb.LogsRequest, now_ms: int) -> Iterator[pb.LogChunk]:
-    """Yield the requested part of a log's end. A note takes the place of requested output that was not kept."""
+    """Yield the requested part of the log tail that the masters keep. A note replaces output that was not kept."""
     if 0 < wanted.since_ms < now_ms - kept.at_ms:
         return
     for end in kept.streams:
@@ -120,7 +120,7 @@ def _chunks_of(kept: KeptLog, wanted: pb.LogsRequest, now_ms: int) -> Iterator[p
 
 
 def _may_lack_later_output(job: Call, kept: KeptLog) -> bool:
-    """Whether a workflow's function went on after the step in its process whose failure has kept the log."""
+    """Whether a workflow's log was saved when a local step failed, so that the workflow may have printed more."""
     if job.kind is not Kind.WORKFLOW or kept.task:
         return False
     return not any((one.number, one.ended_at_ms) == (kept.attempt, kept.at_ms) for one in job.attempts)

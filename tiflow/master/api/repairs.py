@@ -44,7 +44,7 @@ WAIT_S_MAX = 30.0  #: for callers that do not wait for the checks themselves
 
 
 def _require_confirmation(job: Call, repair: Repair, request: RetryJob) -> None:
-    """A retry from a step repeats effects, and may keep a step that a later step has undone."""
+    """Raise FailedPrecondition unless the user has confirmed a retry from a step, which repeats side effects."""
     if request.confirm in (True, repair.digest):
         return
     if request.confirm:
@@ -103,7 +103,7 @@ class RepairService:
         return await self.retry_found(state, job, request, caller)
 
     async def retry_found(self, state: State, job: Call, request: RetryJob, caller: Caller) -> JobInfo:
-        """Like `retry_job`. `state` is where the job was found."""
+        """Retry a job that was already looked up. `state` is the current or archived state that contains it."""
         job_id = job.request.id
         if job.retry_token != request.token and can_run_now(state, job):
             raise FailedPrecondition(
@@ -173,7 +173,7 @@ class RepairService:
         return state, run
 
     async def _refuse_child(self, child: Call) -> Never:
-        """A child continues only through a retry of its run. Raise an error that says how."""
+        """Raise FailedPrecondition, with a remedy, because a child workflow cannot be retried alone."""
         child_id = child.request.id
         rerun = f"`tiflow job run --from {names.shown(child_id)}` runs all its steps again, in a new job"
         found = await self.find_run(child)
@@ -190,7 +190,7 @@ class RepairService:
         )
 
     async def _unarchive_with_children(self, job: Call) -> None:
-        """Return a run to the state, with the children that have not succeeded, because a plan looks at them."""
+        """Move an archived workflow and its unsuccessful children back to the state, to plan their retry."""
         archive = self._context.archive
         if archive is None:
             return
@@ -208,7 +208,7 @@ class RepairService:
                 uids.append(row.call)
 
     async def _check_ids_are_free(self, plan: Plan) -> None:
-        """Like `workflow_retries.check_ids_are_free`, for the jobs in the archive."""
+        """Refuse a retry that would start a new child job under an id that an archived job still has."""
         archive = self._context.archive
         if archive is None or not archive.has_jobs:
             return
@@ -248,7 +248,7 @@ class RepairService:
         return await self._info(job, Repair(plan[0].move.version if plan else previous, previous))
 
     def upgrade_needs_check(self, job: Call) -> bool:
-        """Whether an upgrade would have to wait for an executor. Raises the other errors of `upgrade_job`."""
+        """Whether an executor must replay a workflow before it can be upgraded. Raises like `upgrade_job`."""
         state = self._context.state
         return repairs.needs_check(state, repairs.plan_upgrade(state, job))
 
@@ -261,7 +261,7 @@ class RepairService:
     async def _check(
         self, run: Call, plan: Plan, request: RetryJob | UpgradeJob, caller: Caller
     ) -> list[Verdict] | JobInfo:
-        """Return a verdict for each change, or a check for which the caller must wait."""
+        """Test a retry or an upgrade by replay. Return each workflow's verdict, or a checking job to wait for."""
         checks = [await self._start_check(change, caller) for change in plan]
         until_s = time.monotonic() + WAIT_S_MAX
         verdicts = []
@@ -285,7 +285,7 @@ class RepairService:
         return verdicts[::-1]
 
     async def _start_check(self, change: WorkflowRepair, caller: Caller) -> Call:
-        """Return the job that checks a change, and start it unless an earlier request has."""
+        """Return the job that tests a workflow's repair by replay. Start it unless an earlier request has."""
         context, job = self._context, change.move.job
         state, _ = await context.find(context.state, job.request.id, job.uid)
         spec = repairs.check_spec(state, change, key_of(context.state, job))

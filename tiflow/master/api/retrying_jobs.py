@@ -17,14 +17,14 @@ from tiflow.spec.names import project_in
 from tiflow.views.overview import Problem
 
 GROUPED_MAX = 2_000  #: jobs that one overview counts
-SEARCHED_MAX = 50_000  #: jobs that are searched for those of the caller's projects
+SEARCHED_MAX = 50_000  #: jobs that are examined to find the jobs in the caller's projects
 #: Occasional retries are normal. Similar retrying jobs need attention once they have made this many attempts.
 ATTEMPTS_MIN = MANY_FAILURES
 RECOVERED_MS = 900_000  #: an attempt that runs this long after the last failure needs no attention
 
 
 class RetryingJobs:
-    """Every open dashboard asks every two seconds, so the problem of a job is kept until its rows change."""
+    """Turns retrying jobs into problems for the overview. Dashboards poll, so each job's problem is cached."""
 
     def __init__(self) -> None:
         self._known: dict[int, tuple[tuple[int, ...], Problem | None]] = {}  #: by uid, least recently used first
@@ -32,8 +32,8 @@ class RetryingJobs:
     async def problems(
         self, state: State, principal: Principal, continued: Iterable[Problem] = (), now_ms: int = 0
     ) -> list[Problem]:
-        """Return one problem for each group, with the minor problems last. If there are too many jobs, only some of
-        them are counted. `continued` is the result of `FailedJobs.retries`."""
+        """Return a problem for each group of similar retrying jobs, the minor ones last. If there are too many jobs,
+        only some of them are counted. `continued` is the result of `FailedJobs.retries`."""
         running = (job_uid for job_uid, _ in state.index.failing)
         candidates = chain(running, state.index.retrying_items, state.index.retrying_jobs)
         uids = list(islice(candidates, SEARCHED_MAX))

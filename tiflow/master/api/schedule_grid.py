@@ -51,7 +51,7 @@ class _Run(Struct, frozen=True):
 
 
 class _Plan(Struct, frozen=True):
-    """What a thread needs to know about the times of a schedule."""
+    """The data of a schedule from which a thread computes the columns of the schedule's grid."""
 
     schedule: Schedule
     pending: tuple[Period, ...]  #: the times whose runs its backfill has yet to start
@@ -234,7 +234,7 @@ def _step_cells(captured: Captured) -> dict[str, GridCell]:
 
 
 def _cell(counts: dict[str, int]) -> GridCell:
-    """A job without tasks has succeeded."""
+    """Return the grid cell for these task counts. It shows the worst status, or "succeeded" without tasks."""
     ordered = {status: counts[status] for status in WORST_FIRST if counts.get(status)}
     return GridCell(next(iter(ordered), "succeeded"), ordered)
 

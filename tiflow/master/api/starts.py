@@ -41,7 +41,7 @@ SLICE_S = 0.005  #: how long the checks of a batch may occupy the event loop at 
 
 
 class _Start(Struct):
-    """One start on its way through the handler."""
+    """A request to start one job, with its proposal and its outcome once they exist."""
 
     given: Start
     request: Start  #: with keys in place of names
@@ -166,7 +166,7 @@ class _Batch:
 
 
 def _explain_colon(error: Rejected, given: Start) -> None:
-    """An id such as "export:42" names a project, which its author may not have intended."""
+    """Add a hint to an error if the job id, such as "export:42", may have named a project by accident."""
     if isinstance(error, NotFound | PermissionDenied) and isinstance(given, StartCall) and ":" in given.new_id:
         error.args = (
             f"{error} (id = {given.new_id[:200]}: the part before the colon selects the project; if you did not "
@@ -238,7 +238,7 @@ def _with_priority_of(context: Context, waiter: CallingTask, admitted: Admitted)
 
 
 async def archived_holder(context: Context, job_id: str) -> Call | None:
-    """Return the job that has an id, because the scheduler forgets archived jobs. Raises Unavailable.
+    """Return the archived job that has this id, which the scheduler cannot know, or None. Raises Unavailable.
 
     A job in the state counts too, because it may be archived before the start is applied.
     """

@@ -49,7 +49,7 @@ class StatusService:
         return judge(status)
 
     async def _ask_leader(self, question: GetOverview, caller: Caller) -> Overview | None:
-        """Return None if this master is the leader, or the leader does not answer."""
+        """Fetch the overview from the leader. Return None if this master leads, or the leader does not answer."""
         leader = self._raft.leader
         if leader is not None and not self._raft.is_leader:
             with suppress(grpc.RpcError):

@@ -70,7 +70,7 @@ class Watch:
                 return
 
     async def _begin(self) -> None:
-        """Wait until the state is no older than the request."""
+        """Wait until this master's state includes all writes that were committed before the request."""
         context = self._context
         start, job = context.begin_read(), context.state.calls.get(self._uid)
         is_new = job is not None and context.proposer.wall_ms() - job.submitted_at_ms < NEW_JOB_MS

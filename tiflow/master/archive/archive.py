@@ -79,14 +79,14 @@ class _Removal:
         self._changed.update(update.change.uid for update in applied.archive)
 
     def end(self) -> None:
-        """Make `run` do nothing. An action stays in the queue when its caller is canceled."""
+        """Disable this removal, because its action stays in the proposer's queue when the caller is canceled."""
         self._state = None
 
     @ends_work
     def run(
         self, state: State, jobs: Sequence[ArchivedJob], action: Literal["expire", "delete"], *, are_counted: bool
     ) -> int:
-        """Return how many jobs were removed. Expired jobs are not counted in the state."""
+        """An action that removes the unchanged jobs, and returns how many. Only archived jobs `are_counted`."""
         if state is not self._state:
             return 0
         changed = self._changed.union(change.uid for change in state.archive_changes.values())  # of this entry
@@ -97,7 +97,7 @@ class _Removal:
 
 
 class Archive:
-    """Methods belong to the event loop's thread; SQL runs in other threads. A follower can only read."""
+    """Reads archived jobs, and on the leader also removes them. Call it in the event loop; SQL runs in threads."""
 
     def __init__(
         self,
@@ -145,7 +145,7 @@ class Archive:
 
     @property
     def mirror_of_expired(self) -> "Mirror | None":
-        """The mirror, if it may have jobs that the masters lack."""
+        """The metadata database if it may have jobs that the masters lack, and otherwise None."""
         cluster = self._machine.state.cluster_row
         return self.mirror if cluster.expired_total or cluster.restored_from else None
 
@@ -154,7 +154,7 @@ class Archive:
         return await self._copy.read(lambda file: work(file.history))
 
     async def uids_submitted(self, after_ms: Millis, before_ms: Millis) -> tuple[int, int]:
-        """See `ArchiveFile.uids_submitted`. Raises Unavailable."""
+        """Return two uids that enclose the archived jobs submitted between two times. Raises Unavailable."""
         return await self._copy.read(lambda file: file.uids_submitted(after_ms, before_ms))
 
     async def with_id(self, job_id: str) -> Call | None:
@@ -263,8 +263,8 @@ class Archive:
         return gone
 
     async def read_blobs(self, feed: BlobFeed) -> bool:
-        """Add the changes up to the current state to the leader's feed, and the next page if the feed lacks one.
-        Return whether it has all pages. Raises Unavailable."""
+        """Tell `feed` which blobs the archived jobs use: the recent changes, and one more page of older jobs. Return
+        whether the feed has all pages. Raises Unavailable."""
         position = self._position
         if position and (position != self._blobs_position or not feed.is_complete):
             await self._copy.read(lambda file: file.read_blobs(feed))
@@ -316,7 +316,7 @@ class Archive:
 
     @contextmanager
     def _removing(self) -> Iterator[_Removal]:
-        """Begin a removal. Read the jobs and propose `_Removal.run` within the block."""
+        """Track changes to the archive during a block that reads jobs and then proposes `_Removal.run` for them."""
         removal = _Removal(self._machine.state)
         self._machine.listeners.append(removal.follow)
         try:

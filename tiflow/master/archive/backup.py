@@ -412,7 +412,7 @@ def _write_blobs(readers: Sequence[BackupReader], data_dir: Path) -> None:
 
 
 def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool, lacks_writes: bool) -> None:
-    """Start a new history. Every restore does, because the cluster may have kept running after the backup."""
+    """Record in a restored state that a new `History` begins: the old cluster may have run on after the backup."""
     *earlier, last = state.lineage(cluster_id)
     if last.id:  # otherwise the cluster of the backup was restored, and never had a leader
         earlier.append(last)

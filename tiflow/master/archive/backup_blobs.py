@@ -34,7 +34,7 @@ class Download:
         self._hash = hashlib.sha256()
 
     async def next_part(self, route: Route) -> bytes:
-        """Raises TiflowError. The last part of damaged data is never returned, so the blob stays incomplete."""
+        """Read the blob's next part from a holder. Raises TiflowError, also at the last part of damaged data."""
         project, blob = self._key
         request = ReadBlobs(route.holder, project, (blob,), self._offset)
         parts = await self._channels.ask_holder(route, request, READ_S_MAX)

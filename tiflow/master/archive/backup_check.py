@@ -152,7 +152,7 @@ def ended_jobs(state: State, archive: Iterable[ArchivePage]) -> list[tuple[str, 
 
 
 def of_ended_jobs(state: State, archive: Iterable[ArchivePage], missing: set[Key]) -> Iterator[BackupProblem]:
-    """Yield the ended jobs that refer to `missing` blobs, which the backup owes but lacks."""
+    """Yield a problem for each ended job that refers to blobs which are `missing` from the backup."""
     if not missing:
         return
     remedy = (

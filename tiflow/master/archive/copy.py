@@ -43,7 +43,7 @@ log = structlog.get_logger()
 
 
 class ArchiveCopy(ExternalState):
-    """Methods belong to the event loop's thread. `run` must be active."""
+    """This master's copy of the archive, which `run` keeps up to date. Use it only in the event loop's thread."""
 
     def __init__(self, file: ArchiveFile, machine: ReplicaMachine, peers: Peers) -> None:
         self.error = ""  #: why the copy is not advancing
@@ -70,7 +70,7 @@ class ArchiveCopy(ExternalState):
 
     @property
     def _applied(self) -> int:
-        """The number of the last change in the log."""
+        """The number of the last change to the archive that this master has applied from the log."""
         return self._machine.state.cluster_row.archive_changes
 
     @property
@@ -80,17 +80,17 @@ class ArchiveCopy(ExternalState):
 
     @property
     def lost_at_ms(self) -> int:
-        """See `Extent.lost_at_ms`."""
+        """The time up to which ended jobs may be missing because no master had them; 0 if none were lost."""
         return self._extent.lost_at_ms
 
     @property
     def behind(self) -> int:
-        """The number of changes that are known, but not on disk."""
+        """The number of known changes to the archive that this copy has not written to disk yet."""
         return max(0, self._applied - self.position, self._required - self.position)
 
     @property
     def missing(self) -> int:
-        """Like `behind`, but 0 while a few changes from this master's own log only wait for their transaction."""
+        """The number of changes that this copy lacks; 0 if only a few from its own log wait to be written."""
         if not self.error and self.behind <= len(self._queue) < COLLECT_MAX:
             return 0
         return self.behind
@@ -149,7 +149,7 @@ class ArchiveCopy(ExternalState):
         return found
 
     async def answer(self, after: int) -> ArchiveReply:
-        """Return the next page for another master. Raises Unavailable."""
+        """Return the next page of archive changes for a master that is catching up. Raises Unavailable."""
         if not self._is_open:
             raise Unavailable(f"the archive is not open: {self.error or 'this master is starting'}")
         until = self.position
@@ -197,7 +197,7 @@ class ArchiveCopy(ExternalState):
                     await self._work.wait()
 
     async def _index_slice(self) -> float:
-        """Return the time to rest, in seconds."""
+        """Add some old jobs to the search index. Return how many seconds to pause before the next slice."""
         began_s = asyncio.get_running_loop().time()
         try:
             await asyncio.to_thread(self._file.index_old_jobs)
@@ -225,7 +225,7 @@ class ArchiveCopy(ExternalState):
         return self._queue[0].change.number - 1 if self._queue else self.position + self.behind
 
     async def _step(self) -> Extent | None:
-        """Do the next piece of work. Return the new extent, or None if there is no work."""
+        """Open the archive file or write its next changes. Return its new extent, or None if nothing was done."""
         if self._is_damaged:
             log.error("archive_set_aside", file=f"{self._file.path}.damaged", action="fetching it from other masters")
             await asyncio.to_thread(self._file.set_aside)
@@ -271,7 +271,7 @@ class ArchiveCopy(ExternalState):
 
 
 def _for_a_slice(updates: Iterable[ArchiveUpdate]) -> Iterator[ArchiveUpdate]:
-    """Yield changes until a starved process has worked on them for a moment."""
+    """Yield the updates, but stop after a moment if this process is short of CPU time."""
     until_s = perf_counter() + starvation.LATE_S
     for update in updates:
         yield update
@@ -280,7 +280,7 @@ def _for_a_slice(updates: Iterable[ArchiveUpdate]) -> Iterator[ArchiveUpdate]:
 
 
 def page_of(after: int, updates: Iterable[ArchiveUpdate]) -> ArchivePage:
-    """Return a page with the first of these changes, which end at a gap in their numbers."""
+    """Pack consecutive changes to the archive into a page, until it is full or their numbers have a gap."""
     packer, changes, size_bytes = RecordPacker(), [], 0
     for number, update in enumerate(updates, after + 1):
         if update.change.number != number or size_bytes >= PAGE_BYTES:

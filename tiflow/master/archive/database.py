@@ -9,7 +9,7 @@ from tiflow.spec.model import Millis
 
 
 class MetadataDatabase:
-    """Creates the parts that use the database. Raises InvalidArgument if its settings are invalid."""
+    """This master's access to the optional metadata database. Raises InvalidArgument for invalid settings."""
 
     def __init__(self, replica: Replica, copy: ArchiveCopy) -> None:
         self._engine = open_engine(replica.config.metadata.url)  # it does not connect yet
@@ -21,7 +21,7 @@ class MetadataDatabase:
         return Mirror(self._engine, replica.raft.cluster_id, term, replica.machine, self._copy, self._kept_from_ms)
 
     def _kept_from_ms(self) -> Millis:
-        """No job is deleted while the other masters disagree with this master's clock."""
+        """Return the time before which the database may delete jobs; 0 while this master's clock is in doubt."""
         replica = self._replica
         if not replica.clocks.is_trusted():
             return 0

@@ -88,7 +88,7 @@ def _erase_code(code: SharedCode) -> SharedCode:
 
 
 def _erase_template(template: Template) -> Template:
-    """The pickled functions of a script contain the arguments that are bound to them, as by `functools.partial`."""
+    """Return a script's template without its stdin or pickled functions, which may contain bound arguments."""
     if template.version:
         return template
     task = msgpack.decode(template.payload, type=TaskSpec)

@@ -84,7 +84,7 @@ class Mirror:
         return [job for job in jobs if stored.get(job.uid) == job.change]
 
     def status(self) -> dict[str, Any]:
-        """Return the fields of `MetadataInfo` that describe the database."""
+        """Describe the availability and the lag of the metadata database, as fields of `MetadataInfo`."""
         projector, masters = self.projector, self._source.position()
         behind = self._source.unwritten + projector.uncompared
         behind += max(0, masters.archived - projector.position.archived)

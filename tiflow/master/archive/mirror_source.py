@@ -40,7 +40,7 @@ PROGRESS_REQUEST_BYTES_MAX = 64 << 10
 
 
 class MirrorSource:
-    """The `projector.ChangeSource` of one term. `follow` must receive each log entry."""
+    """Collects the changes to write to the metadata database in one term. `follow` must receive each log entry."""
 
     def __init__(self, machine: ReplicaMachine, copy: ArchiveCopy) -> None:
         self._machine = machine
@@ -48,7 +48,7 @@ class MirrorSource:
         # A job or a receipt is forgotten when it leaves the state, so these do not grow during an outage.
         self._jobs: dict[int, None] = {}  #: the uids of the jobs that must be written, the oldest change first
         self._clients: dict[str, None] = {}  #: the same for receipts
-        self._sent_jobs: list[int] = []  #: those of the batch that is being written
+        self._sent_jobs: list[int] = []  #: the uids in the batch that is being written
         self._sent_clients: list[str] = []
 
     @property

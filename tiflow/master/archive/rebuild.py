@@ -41,8 +41,8 @@ log = structlog.get_logger()
 
 
 class Takeover:
-    """Belongs to the leader of one term. Methods raise FailedPrecondition if this cluster cannot use the database,
-    and other TiflowErrors if the leadership is lost."""
+    """Imports the jobs of a lost cluster from the metadata database. Methods raise FailedPrecondition if this cluster
+    cannot use the database, and other TiflowErrors if the leadership is lost."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class Takeover:
             await self._proposer.propose(rebuild.finish)
 
     async def _import(self, lost: LostCluster) -> bool:
-        """Import the jobs. Return False if the database has changed in the meantime."""
+        """Import the jobs of a lost cluster. Return False if the metadata database has changed in the meantime."""
         state = self._machine.state
         restored_from = state.cluster_row.restored_from
         if restored_from not in ("", lost.cluster_id):

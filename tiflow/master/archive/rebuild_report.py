@@ -46,7 +46,7 @@ LOST = (
 
 
 async def rebuild_report(state: State, archive: Archive | None) -> RebuildReport:
-    """This reads every job, so the state may change in between."""
+    """Report what a rebuild from the metadata database has lost or paused. The state may change meanwhile."""
     apps, secrets, workflows = set[str](), set[str](), dict[int, str]()
     async for job in in_slices(filter(None, map(state.calls.get, list(state.index.jobs.values())))):
         if job.outcome is not None:
@@ -109,7 +109,7 @@ def _read_page(after_uid: int, before_uid: int, database: MirrorReader) -> tuple
 
 
 def _descendants(children: _Children, uid: int) -> tuple[str, ...]:
-    """Return the ids of the lost children of a job at all levels, because a child that runs again meets its own."""
+    """Return the ids of a job's lost children at all levels, since a child that reruns needs its own children."""
     found = children[uid].copy()
     for child_uid, _ in found:  # the list grows during the loop
         found.extend(children.get(child_uid, ()))

@@ -83,7 +83,7 @@ def unpack(record: JobRecord) -> Rows:
 
 
 def unpack_body(body: bytes) -> Rows:
-    """Reverse `pack`. Raises MsgspecError or zlib.error."""
+    """Decode the rows that `pack` has encoded for the archive. Raises MsgspecError or zlib.error."""
     if body.startswith(_ZLIB_HEADER):
         body = zlib.decompressobj().decompress(body, UNPACKED_BYTES_MAX)
     return cast("Rows", _decode(body))
@@ -105,7 +105,7 @@ def _add_rows(state: State, rows: Rows) -> None:
 
 
 def job_row(state: State, job: Call, code: str = "", change: int = 0) -> JobRow:
-    """Return the row of a job, without its size."""
+    """Return the summary of a job for the archive and the metadata database, without its size."""
     try:
         info = job_info(state, job)
         packed = None if job.outcome is None else pack_info(state, job, info)
@@ -140,7 +140,7 @@ def job_row(state: State, job: Call, code: str = "", change: int = 0) -> JobRow:
 
 
 def _bare_info(state: State, job: Call) -> JobInfo:
-    """Return a view that needs no payloads and no parts."""
+    """Return a minimal view of a job, without decoding its code or reading its steps and results."""
     is_notification = job.outcome is not None and counted_as(state, job) == NOTIFICATION
     return JobInfo(
         id=job.request.id,
@@ -155,7 +155,7 @@ def _bare_info(state: State, job: Call) -> JobInfo:
 
 
 def checksum_of(job: Call) -> int:
-    """Return `JobRow.checksum`. It ignores the progress of a map, which the map's next change corrects."""
+    """Return a checksum of a job's row. It ignores the progress of a map, which the map's next change corrects."""
     return zlib.crc32(_encode(job)) + 1
 
 
@@ -211,7 +211,7 @@ class RecordPacker:
 
 
 def rows_for_mirror(state: State, job: Call) -> Rows:
-    """Like `rows_of_job`, but without the parts that the metadata database never stores."""
+    """Return the rows of a job, without the parts that the metadata database never stores."""
     rows: Rows = {"calls": [job]}
     for name in ("maps", "workflows"):
         if job.uid in state.tables[name]:
@@ -224,7 +224,7 @@ def rows_for_mirror(state: State, job: Call) -> Rows:
 
 
 def archived_for_mirror(record: JobRecord) -> JobRecord:
-    """Convert a record of the archive. Raises Unavailable."""
+    """Return an archived job's record without its values, for the metadata database. Raises Unavailable."""
     rows = {name: some_rows for name, some_rows in unpack(record).items() if name not in CODE_TABLES}
     return replace(record, body=pack(_without_values(rows)), blobs=())
 

@@ -137,7 +137,7 @@ class ScheduledBackups:
             await asyncio.sleep(max(pause_s, rest_s))
 
     async def _attempt(self) -> tuple[int, str]:
-        """See `_back_up_if_due`. A destination that hangs raises no error, so a timer reports it."""
+        """Write a backup in a thread if one is due, and report if it hangs. Return the newest time and path."""
         loop = asyncio.get_running_loop()
         limit_s = max(SLOW_S, self._settings.every.seconds)
 
@@ -152,7 +152,7 @@ class ScheduledBackups:
             timer.cancel()
 
     def _back_up_if_due(self, loop: asyncio.AbstractEventLoop, now_ms: int) -> tuple[int, str]:
-        """Return the time and the path of the newest backup."""
+        """Write a backup unless the newest one is recent. Return the time and the path of the newest backup."""
         with self._writing:
             destination, cluster_id = Destination(self._settings.to), self._cluster_id()
             # a file from a clock that was ahead must neither delay new backups nor displace them

@@ -40,7 +40,7 @@ _ANY_TASK = Principal(TASK, ANY)  #: each attempt is a principal of its own, so 
 
 
 class QueuedLine(Struct, frozen=True, gc=False):
-    """What is known about a record before it is written."""
+    """A record of the audit log that waits to be written."""
 
     principal: Principal
     peer: str
@@ -54,7 +54,7 @@ class QueuedLine(Struct, frozen=True, gc=False):
 
 
 class AuditLog:
-    """Each record has the time of `clock`, and the revision of the state of `machine`."""
+    """Queues and writes audit records, each with the time of `clock` and the state revision of `machine`."""
 
     def __init__(self, name: str, clock: TimeSource, machine: Machine) -> None:
         self._own = Principal(MASTER, name)
@@ -111,7 +111,7 @@ class AuditLog:
             await asyncio.sleep(GATHER_S)
 
     async def run(self) -> None:
-        """Write until canceled."""
+        """Write the queued audit records to the master's log, until canceled."""
         self._loop = asyncio.get_running_loop()
         self._keep_writing()
         try:
@@ -132,7 +132,7 @@ class AuditLog:
             self._timer = self._loop.call_later(GATHER_S, self._keep_writing)
 
     def _bounded_routine(self, entry: QueuedLine, counted_as: str) -> QueuedLine:
-        """Return the record of a routine call, or the summary in which the call is counted."""
+        """Return the audit record of a routine call or, if there are too many, a summary that counts the call."""
         who, peer = entry.principal, entry.peer
         caller = who.kind, who.name
         if who.kind == TASK:  # the tasks of one project must not use up the share of the other projects' tasks
@@ -152,7 +152,7 @@ class AuditLog:
         return entry
 
     def _bounded_failure(self, entry: QueuedLine) -> QueuedLine:
-        """Return the failure, or a summary if there are too many, so that a flood cannot rotate the log away."""
+        """Return a failure's audit record or, in a flood that could rotate the log away, a summary."""
         who, is_stranger = entry.principal, entry.principal is STRANGER
         source = who.name, entry.peer if is_stranger else ""
         if who.kind == TASK:

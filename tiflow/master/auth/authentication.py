@@ -55,7 +55,7 @@ class EndedToken(Unauthenticated):
 
 
 class Authenticator:
-    """Methods raise Unauthenticated."""
+    """Identifies callers by their tokens or their connections. Methods raise Unauthenticated."""
 
     #: returns the key of an executor by its uid; b"": it has no session. Raises NotLeader
     key_of: Callable[[str], bytes]
@@ -144,7 +144,7 @@ class Authenticator:
         )
 
     def check(self, principal: Principal) -> Principal:
-        """Return the principal if its proof is still valid."""
+        """Return the principal if its token or certificate is still valid. Raises Unauthenticated."""
         if reason := self._refusal(principal):
             raise EndedToken(reason, principal) if principal.proof == "token" else Unauthenticated(reason)
         return principal
@@ -276,7 +276,7 @@ class Authenticator:
 
 
 def _items_of(state: State, call: Call, start: int, stop: int) -> int:
-    """Return which of the tasks [start, stop) of a job still run under the lease of a call, as in `Lease.left`."""
+    """Return a bit set of the job's tasks in [start, stop) that still run under the lease of a call."""
     first = location_of(state, call).index
     if call.lease is None or not first <= start < stop <= first + call.count:
         return 0

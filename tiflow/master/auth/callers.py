@@ -54,6 +54,6 @@ def check_request(principal: Principal, request: Any) -> None:
 
 @cache
 def _other_fields(kind: Any) -> list[tuple[str, Any]]:
-    """Return the name and the default of each field that is not allowed."""
+    """Return the name and the default of each field of a request that the role `caller` may not set."""
     allowed = FIELDS[kind].split()
     return [(field.name, field.default) for field in fields(kind) if field.name not in allowed]

@@ -81,7 +81,7 @@ def prepare(config: MasterConfig) -> Founding | None:
 
 
 def _begin(config: MasterConfig) -> None:
-    """Complete the first start. After a crash at any point, the next start continues from there."""
+    """Obtain the CA at a master's first start. After a crash at any point, the next start continues from there."""
     founding = _load(config)
     if founding is None:
         # The secret is saved before it is sent, so that a crash cannot use up the single admission.

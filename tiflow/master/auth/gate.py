@@ -99,7 +99,7 @@ class GrpcGate:
 
     @asynccontextmanager
     async def admit(self, method: str, context: Any) -> AsyncIterator[None]:
-        """Guard a call of Raft or a session; see `GuardedServer`."""
+        """Authorize a Raft call or an executor's session, and end the block if its credentials become invalid."""
         caller = await self.caller(method, context)
         try:
             rights.check(caller.principal, method, rights.right_of(method))

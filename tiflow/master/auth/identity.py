@@ -53,7 +53,7 @@ class MasterIdentity:
 
     @property
     def auth(self) -> str:
-        """See `MasterInfo.auth`."""
+        """The authentication mode of this master: "required" or "insecure"."""
         return "insecure" if self.is_insecure else "required"
 
     def authority_digest(self) -> str:
@@ -122,7 +122,7 @@ class MasterIdentity:
                 write_file(tokens.saved_token_path(address), (self._directory / ADMIN_TOKEN).read_bytes())
 
     def remove_for_clients(self) -> None:
-        """Keep clients from sending the token to the next process that has this port."""
+        """Delete the token and the CA saved for local clients, so that the port's next owner gets no token."""
         for address in self._own_addresses():
             for path in (tokens.saved_token_path(address), tokens.saved_ca_path(address)):
                 with suppress(OSError):

@@ -20,7 +20,7 @@ BURST_S = 1.0  #: the rates are averages over this time
 
 
 class Allowance:
-    """What one principal uses. Rates follow the generic cell rate algorithm (ITU-T I.371)."""
+    """Limits the requests of one principal. Rates follow the generic cell rate algorithm (ITU-T I.371)."""
 
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[None]] = deque()  # a semaphore would cost more than all other checks
@@ -53,7 +53,7 @@ class Allowance:
         return self._wait(permit, due_s - BURST_S, size_bytes)
 
     def add_submissions(self, count: int) -> None:
-        """Count the further jobs of a batch that has entered as one submission. Later submissions wait for them."""
+        """Charge a batch's additional jobs to the rate limit of submissions, which delays later submissions."""
         self._submission_due_s += count / SUBMISSIONS_PER_S
 
     async def _wait(self, permit: asyncio.Future[None], until_s: float, size_bytes: int) -> None:
@@ -79,8 +79,8 @@ class Allowance:
 
 
 class RateLimits:
-    """The allowances of the active principals. Tokens with the same name and projects share one, and so do the
-    tasks of a project."""
+    """The request limits of the active principals. Tokens with the same name and projects share an `Allowance`, and
+    so do the tasks of a project."""
 
     def __init__(self) -> None:
         self._allowances: dict[tuple[str, str, tuple[str, ...]], Allowance] = {}

@@ -23,7 +23,7 @@ _EMPTY_EXCEPTION = msgpack.encode(b"")  #: clients raise a RemoteError with the 
 
 
 def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
-    """Items and attachments are left out, because they may have megabytes."""
+    """Return a job's spec as a principal may see it, without items and attachments, which may have megabytes."""
     return changed(spec, lambda one: _shown(one, principal))
 
 
@@ -37,13 +37,13 @@ def _shown(spec: JobSpec, principal: Principal) -> JobSpec:
 
 
 def _for_viewers(task: TaskSpec) -> TaskSpec:
-    """A variable or a package URL may contain a password, and the keys of limits are copies of the items."""
+    """Return a task spec without what may hold passwords or input, such as variables, packages and limit keys."""
     limits = tuple(replace(use, keys=(), costs=()) for use in task.limits)
     return replace(task, work=_outline(task.work), packages=None, env={}, limits=limits)
 
 
 def shown_changes(comparison: Comparison, principal: Principal) -> Comparison:
-    """Viewers learn only that the packages have changed. No change contains the value of a variable."""
+    """Return the changes between two app versions as a principal may see them: viewers get no package details."""
     if principal.has_role(SUBMITTER):
         return comparison
     changes = (replace(one, detail="") if one.name == "packages" else one for one in comparison.changes)
@@ -64,7 +64,7 @@ def check_may_search(wanted: JobFilter, principal: Principal) -> None:
 
 
 def shown_limit(info: LimitInfo, principal: Principal) -> LimitInfo:
-    """The keys of a limit are arguments of calls, so viewers see only their counters."""
+    """Return a limit as a principal may see it. Its keys are arguments of calls, so they are masked for viewers."""
     if principal.has_role(SUBMITTER):
         return info
     return replace(info, keys=tuple(replace(one, key=MASK) for one in info.keys))
@@ -100,7 +100,7 @@ def _without_input(step: RecordedStep) -> RecordedStep:
 
 
 def _outline(work: Work) -> Work:
-    """Copy only the visible fields, so that a field that is added later is hidden by default."""
+    """Copy the fields of a command or function that viewers may see, so that a new field is hidden by default."""
     match work:
         case Command():
             return Command(tuple(map(redact, work.argv)), cwd=work.cwd, result=work.result)

@@ -27,8 +27,8 @@ log = structlog.get_logger()
 
 
 class SecretKeys:
-    """A key is used only when a majority of the masters has it, so that each later leader can get it. `peers` are the
-    addresses of the other masters."""
+    """This master's keys for encrypting secrets. A key is used only when a majority of the masters has it, so that
+    each later leader can get it. `peers` are the addresses of the other masters."""
 
     def __init__(self, directory: Path, peers: Sequence[str], channels: Channels) -> None:
         self._directory = directory
@@ -39,7 +39,7 @@ class SecretKeys:
         self._lost: set[str] = set()  #: the retired keys that no master has, because release 0.2 has deleted them
 
     def read(self, id: str | None) -> bytes | None:
-        """See `ReadSecretKey`."""
+        """Return the key with this id, or any current key if `id` is None. Return None if there is no such key."""
         if id is None:
             return next(iter(self.known.values()), None)
         return self.known.get(id) or self.retired.get(id)
@@ -57,8 +57,8 @@ class SecretKeys:
             await self.shared((), self.retired)
 
     async def shared(self, used: Collection[str], retired: Collection[str]) -> tuple[str, bytes]:
-        """Return the id of a key, and the key. A key that secrets already use is preferred, because the operator has
-        a copy of it. The first call in a cluster generates the key. Raises Unavailable."""
+        """Return the id and the bytes of a key that a majority has. A key that secrets already use is preferred,
+        because the operator has a copy of it. The first call in a cluster generates the key. Raises Unavailable."""
         usable = self.known.keys() & used or self.known.keys() - retired
         key = self.known[min(usable)] if usable else os.urandom(KEY_BYTES)
         await self.store(key)
@@ -115,7 +115,7 @@ class SecretKeys:
             return ()
 
     async def store(self, key: bytes) -> None:
-        """Raises Unavailable."""
+        """Keep a key in memory, and write it to this master's disk. Raises Unavailable if the write fails."""
         self.known[_id(key)] = key  # a leader needs the key for tasks even if the file cannot be written
         try:
             if _id(key) not in await asyncio.to_thread(_load, self._directory):

@@ -23,7 +23,7 @@ CIPHER_MODULE = "cryptography.hazmat.primitives.ciphers.aead"
 
 
 class SecretStore:
-    """The replicated state holds the encrypted secrets, and `keys` holds the keys."""
+    """Encrypts and decrypts the secrets in the replicated state, with the keys in `keys`."""
 
     def __init__(self, replica: Replica, keys: SecretKeys, audit: AuditLog) -> None:
         self.keys = keys

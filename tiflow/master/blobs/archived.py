@@ -46,7 +46,7 @@ class _Results:
             self._recent_bytes += sign * _size_of(result)
 
     def fit(self, size_bytes: int) -> Iterator[BlobId]:
-        """Let the recent results be the fewest that reach this size. Yield each result that changes sides."""
+        """Mark the newest results as recent until they reach this size. Yield each blob whose mark changes."""
         while self._recent_bytes < size_bytes and (older := self.all.last_below(self._bound)):
             self._bound = older
             self._recent_bytes += _size_of(older)
@@ -105,7 +105,7 @@ class ArchivedBlobs:
                 return
 
     def need(self, entry: CatalogEntry) -> Need:
-        """Return the highest use that archived jobs have for a blob."""
+        """Return the strongest reason for which archived jobs keep a blob, and when the last such job ended."""
         need = UNUSED
         for count in entry.archived:
             use, ended_at_ms = count.use, count.ended_at_ms

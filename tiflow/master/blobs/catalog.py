@@ -40,7 +40,7 @@ def key_of(id: BlobId) -> Key:
 
 
 class Inventory(Struct, eq=False):
-    """A holder, according to one series of its reports."""
+    """What the leader knows about an executor or a master that stores blobs, from one series of its reports."""
 
     holder: str
     series: str
@@ -82,7 +82,7 @@ class _Traits(NamedTuple):
 
 
 class BlobGroup:
-    """The blobs that have the same holders and the same use. `keys` is in the order in which they joined."""
+    """The blobs that have the same holders, and are kept for the same reason. `keys` is in the order of joining."""
 
     def __init__(self, traits: _Traits) -> None:
         self.traits = traits
@@ -251,7 +251,7 @@ class Catalog:
     # ---- what is needed
 
     def keep(self, entry: CatalogEntry, use: Use, now_s: float) -> None:
-        """Give a blob at least this use, until a sweep that begins later has seen it."""
+        """Keep a blob for at least the reason `use`, until a sweep that begins later has examined it."""
         entry.touched_s = now_s
         self.set_use(entry, max(use, entry.use), is_scheduled=entry.group.is_scheduled)
         self.dirty.add(entry.id)
@@ -259,7 +259,7 @@ class Catalog:
     def set_use(
         self, entry: CatalogEntry, use: Use, ended_at_ms: Millis | None = None, *, is_scheduled: bool = False
     ) -> None:
-        """`ended_at_ms`: the end of the last job with this use. If it is None, the quota does not evict the blob."""
+        """Record why a blob is kept, and when its last job ended. Without that time, the quota cannot evict it."""
         traits = entry.group.traits
         was_evicted = traits.was_evicted and Use.NONE < use < Use.ACTIVE
         self._move(entry, _Traits(traits.inventories, use, is_scheduled, was_evicted))
@@ -302,7 +302,7 @@ class Catalog:
         return (one for one in listings if one.holder not in holders and key not in one.absent)
 
     def ask(self, key: Key, listings: Iterable[Inventory]) -> bool:
-        """Return whether all `listings` have said whether they have a blob. Ask the others, if they have room."""
+        """Ask the holders in `listings` whether they have a blob. Return whether all of them have answered."""
         unanswered = list(self.unanswered(key, listings))
         for inventory in unanswered:
             if len(inventory.wanted) < BLOBS_PER_REQUEST:

@@ -28,7 +28,7 @@ class Risk(Struct):
 
 
 class Census:
-    """The result of the last sweep. A new leader knows nothing until holders and clients have reported to it."""
+    """Statistics about blobs, as of the last sweep. A new leader has none until holders and clients report."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -39,7 +39,7 @@ class Census:
         self._since_s: dict[Key, float] = {}  #: since when each blob has lacked copies
 
     def note_reports(self, *, are_uses_known: bool) -> None:
-        """Note that the holders have had the time to report."""
+        """Mark the statistics as known, because the holders have had the time to report their blobs."""
         self.knows_copies = True
         self.knows_projects |= are_uses_known
 
@@ -88,7 +88,7 @@ class Census:
         return [Risk(*which, keys, []) for which, keys in sorted(overdue.items())]
 
     async def name_jobs(self, risks: list[Risk], state: State, jobs: Mapping[Key, Iterable[int]]) -> None:
-        """Publish the overdue blobs. `jobs`: the uids of the unfinished jobs that need each blob."""
+        """Store `risks` as `overdue`, with the ids of affected jobs. `jobs` has the uids that need each blob."""
         for risk in risks:
             uids: set[int] = set()
             async for key in in_slices(risk.keys):

@@ -19,7 +19,7 @@ class CopyTarget(NamedTuple):
 
 
 class Places:
-    """All places at one moment, by holder. `live`: the holders whose reports are recent."""
+    """The executors and masters that can store copies of blobs now. `live` names those with recent reports."""
 
     def __init__(self, places: Mapping[str, CopyTarget], live: Collection[str]) -> None:
         self.all, self.live = places, live
@@ -55,7 +55,7 @@ class Places:
         )
 
     def first_holders(self, accepts: Callable[[str], bool], preferred: str = "") -> list[str]:
-        """Choose the holders of a blob that has no copy yet. After `preferred`, the order is that of `candidates`."""
+        """Choose where to store a new blob: on `preferred` first, then on executors, the emptiest first."""
         chosen: list[CopyTarget] = []
         for place in sorted(
             self.all.values(), key=lambda one: (one.holder != preferred, one.is_master, one.size_bytes)
@@ -67,7 +67,7 @@ class Places:
 
 
 class UnsafeGroups:
-    """Finds the groups that lack copies. A group is checked when it is new, and again when the places change."""
+    """Finds the groups of blobs that lack copies. It checks new groups, and all groups when the holders change."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -75,7 +75,7 @@ class UnsafeGroups:
         self._layout: object = None
 
     async def find(self, places: Places) -> list[BlobGroup]:
-        """Return the groups, the most important first."""
+        """Return the groups of blobs that lack copies, the most important first."""
         new_groups, layout = self._catalog.new_groups, places.layout()
         if layout != self._layout:
             new_groups.update(self._catalog.groups.values())

@@ -24,7 +24,7 @@ LINGER_S = 1.0  #: how long a blob is kept after its last use, because a submiss
 def update_use(
     catalog: Catalog, entry: CatalogEntry, need: Need, began_s: float, copying: Container[Key], *, is_scheduled: bool
 ) -> bool:
-    """Set the use of a blob, and return whether the next sweep must look at it again.
+    """Record why a blob is kept, or discard it. Return whether the next sweep must examine it again.
 
     Garbage is discarded only by the second sweep that finds no use for it, because a sweep misses a job that was
     added while it ran.
@@ -98,7 +98,7 @@ def take_removals(
 
 
 def _dispensable(catalog: Catalog, holder: str, is_surplus: Callable[[BlobGroup], bool]) -> Iterator[CatalogEntry]:
-    """Yield the blobs that a holder may give up. The order within a group stands for their age."""
+    """Yield the blobs that a holder may delete to free space. The order within a group approximates their age."""
     groups = [group for group in catalog.groups_of(holder) if group.use <= Use.SPARE or is_surplus(group)]
     groups.sort(key=attrgetter("use"))
     for _, alike in groupby(groups, attrgetter("use")):

@@ -24,7 +24,7 @@ log = structlog.get_logger()
 
 
 class BlobNeeds:
-    """`rows.follow` must receive each log entry of the term."""
+    """Works out why each blob must be kept. `rows.follow` must receive each log entry of the term."""
 
     def __init__(self, replica: Replica, archive: Archive, catalog: Catalog, pace: Pace) -> None:
         self.rows = BlobRows(replica.machine)
@@ -41,11 +41,11 @@ class BlobNeeds:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the last `update` has left nothing for later."""
+        """Whether the leader has read all blob references of the archive, and has no backlog of blobs to update."""
         return self.archived.is_complete and not self._catalog.backlog
 
     async def update(self, began_s: float, copying: Container[Key], awaited: set[str], *, knows_pins: bool) -> None:
-        """Set the use of the blobs whose references have changed. The caller holds `lock`.
+        """Recompute why to keep each blob whose references have changed. The caller holds `lock`.
 
         Args:
             awaited: The projects whose executors may still report results.
@@ -78,7 +78,7 @@ class BlobNeeds:
         catalog.dirty = catalog.dirty.copy()  # a set that was once large stays slow to iterate
 
     def _update(self, key: BlobId, began_s: float, copying: Container[Key], *, may_be_garbage: bool) -> bool:
-        """Return whether the next sweep must look at the blob again."""
+        """Recompute why one blob must be kept. Return whether the next sweep must examine it again."""
         self.doubtful.discard(key)
         need = self.rows.need(key)
         if need[0] is not Use.ACTIVE and key not in self._catalog.entries:
@@ -120,7 +120,7 @@ class BlobNeeds:
             yield
 
     async def all_uses(self) -> dict[Key, Use]:
-        """Return the use of each blob of the state and the archive; see `at_this_state`. Raises Unavailable."""
+        """Return why each blob of the state and the archive is kept; see `at_this_state`. Raises Unavailable."""
         uses = {key_of(key): self.rows.need(key)[0] async for key in in_slices(self.rows.blobs())}
         await self.archived.catch_up(1)
         while not self.archived.is_complete:

@@ -10,7 +10,7 @@ from tiflow.daemon.pacing import starvation
 from tiflow.master.blobs.catalog import Catalog
 
 RECOVERY_S = 30.0
-EARLY_BLOBS = 2_000  #: so many blobs cost too little to be put off
+EARLY_BLOBS = 2_000  #: up to this many blobs are listed even while the cluster recovers
 PAGE_S = 0.1  #: the time between two pages of listings, of all holders together
 STARVED_PAGE_S = 1.0  #: replaces PAGE_S while the leader gets too little CPU time
 ARCHIVE_PAGES = 5  #: for each sweep
@@ -33,7 +33,7 @@ class Pace:
         return 1 if starvation else ARCHIVE_PAGES
 
     def take_page(self, now_s: float) -> bool:
-        """Return whether a holder may send the next page of its listing."""
+        """Return whether a holder may now send the next page of the list of its blobs."""
         if now_s < self._next_page_s or self.is_deferring(now_s):
             return False
         self._next_page_s = now_s + (STARVED_PAGE_S if starvation else PAGE_S)

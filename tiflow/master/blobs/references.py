@@ -37,7 +37,7 @@ _RowId: TypeAlias = tuple[str, Any]  #: a table and a key
 
 
 class _Counted(NamedTuple):
-    """What a row of a job has added to the counts."""
+    """The references to blobs and templates that were counted for one row of a job."""
 
     owners: tuple[int, ...]  #: the uids of the other calls on the way to its job, even if the last one is missing
     job_uid: int = 0
@@ -47,14 +47,14 @@ class _Counted(NamedTuple):
 
 
 class _Found(Struct, eq=False):
-    """The result of a search."""
+    """The blobs that the code of apps, scripts and schedules needs, as one `_Search` has found them."""
 
     uses: dict[BlobId, Need] = {}  #: the highest use of each blob
     scheduled: set[Key] = set()  #: the blobs of schedules and apps
 
 
 class BlobRows:
-    """The rows that have blobs, or that keep a template in use although they are not its calls.
+    """Tracks which rows of the state refer to blobs, directly or through the templates that they keep in use.
 
     `follow` must receive each log entry of the term. The answers describe the state at the end of the last `refresh`.
     """
@@ -98,18 +98,18 @@ class BlobRows:
         return bool(self._uses or self._found.uses)
 
     def blobs(self) -> list[BlobId]:
-        """Return the blobs that have a use. A blob may appear more than once."""
+        """Return the blobs that the state refers to. A blob may appear more than once."""
         return [*self._uses, *self._found.uses, *self._written]
 
     def take_changed(self) -> set[BlobId]:
-        """Return the blobs whose use may have changed since the last call."""
+        """Return the blobs whose references may have changed since this method was last called."""
         changed, self._changed = self._changed, set()
         return changed
 
     # ---- following the log
 
     def follow(self, applied: Applied) -> None:
-        """This runs for every entry, so it calls no function for a plain call."""
+        """Note the changed rows that may refer to blobs. For speed, this calls no function for a plain call."""
         for table, changes in applied.changes.items():
             if table in PART_TABLES:
                 self._follow_parts(table, changes)
@@ -188,7 +188,7 @@ class BlobRows:
         self._found, self._found_revision = new, revision
 
     async def _count_dirty(self) -> None:
-        """Count rows until the counts are exact, so that no blob is missed while it moves from one row to another.
+        """Recount the blobs of changed rows until none is left, so that no blob is missed between two rows.
 
         Each slice also counts as many rows as have changed since the previous slice, so a busy state cannot keep this
         method from ending.
@@ -235,7 +235,7 @@ class BlobRows:
 
 
 def _is_same_owner(old: Call | None, new: Call | None) -> bool:
-    """Whether a change of a call leaves the uses of the rows below it as they are."""
+    """Whether a changed call is still unfinished and has the same owner, so its rows' blobs need no recount."""
     if old is None or new is None:
         return False
     return old.outcome is None and new.outcome is None and old.owner == new.owner
@@ -272,7 +272,7 @@ def _read_row(state: State, table: str, key: Any) -> _Counted | None:
 
 
 def _read_chore(state: State, chore: Chore) -> _Counted | None:
-    """The chore is copying an outcome to the inputs that wait, and its call may be gone."""
+    """Return the blobs of an outcome that a chore is copying to waiting inputs. The chore's call may be gone."""
     for _, _, key in state.index.dependents.with_prefix((chore.uid, chore.position), 1):
         project = state.inputs[key].project
         return _Counted((), uses=tuple((Key(project, blob), Use.ACTIVE) for blob in blobs.of_part("chores", chore)))
@@ -297,7 +297,7 @@ def _functions_of(request: CallRequest) -> list[str]:
 
 
 class _Search:
-    """One pass over the rows with code. The state changes between two rows.
+    """One search for the blobs of apps, templates and schedules. The state may change between two rows.
 
     The template of a script stays for a while after its last call, but its blobs must not: they count for the quota,
     and a deleted job leaves no data behind. So such a template has only the use of the rows that need it.
@@ -325,7 +325,7 @@ class _Search:
                 self._add_template(row)
 
     async def _add_ended_jobs(self) -> None:
-        """There are thousands of ended jobs, but only the last one with each function and outcome counts."""
+        """Note which templates the ended jobs need. Only the last job with each function and outcome counts."""
         ended, calls = list(self._state.index.ended), self._state.calls
         last: dict[tuple[str, Phase, Kind], Call] = {}
         async for start in in_slices(range(0, len(ended), SCANNED_AT_ONCE)):
@@ -366,7 +366,7 @@ class _Search:
             self._add_follow_ups(template, need, is_scheduled=is_scheduled)
 
     def _add_follow_ups(self, template: Template, need: Need, *, is_scheduled: bool) -> None:
-        """This ends, because the name of a template that belongs to no app is a digest of its follow-ups too."""
+        """Add the blobs of a template's follow-ups, recursively. Their names are digests, so there is no cycle."""
         for name in _follow_ups(template.options):
             follow_up = self._state.templates.get((name, ""))
             if follow_up is not None:

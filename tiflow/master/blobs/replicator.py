@@ -61,7 +61,7 @@ BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 NO_SPACE_S = 1.0  #: the backoff after a holder has run out of space
 FAILING_S = 10.0  #: copies count as failing for this long after the end of a backoff
 REPAIRS_MAX = 4  #: concurrent copy requests; more would take bandwidth away from tasks
-#: The planner asks where the data of a call is. These bound the blobs of a map that are searched for those of an
+#: The planner asks where the data of a call is. These bound the blobs of a map that are searched for one
 #: item, the blobs of a call that count, and the holders of each blob.
 LOCAL_SEARCHED_MAX, LOCAL_BLOBS_MAX, LOCAL_HOLDERS_MAX = 200, 8, 32
 
@@ -69,8 +69,8 @@ log = structlog.get_logger()
 
 
 class BlobReplicator:
-    """`sessions` holds the leader's sessions, by executor uid, and `silent` is `Leases.postponed`. Each log entry
-    must be passed to `needs.rows.follow`."""
+    """Copies needed blobs to two machines, and discards the others. `sessions` holds the leader's sessions, by
+    executor uid, and `silent` is `Leases.postponed`. Each log entry must be passed to `needs.rows.follow`."""
 
     def __init__(
         self, replica: Replica, sessions: Mapping[str, Session], archive: Archive, silent: Collection[str] = ()
@@ -102,7 +102,7 @@ class BlobReplicator:
         self._extra_sweep_s = 0.0  #: see `sweep_for_room`
 
     async def run(self) -> NoReturn:
-        """Runs until it is canceled."""
+        """Sweep the blobs periodically, until canceled."""
         async with self._calls, self._pushes:
             with closing(self.needs.archived):
                 while True:
@@ -213,7 +213,7 @@ class BlobReplicator:
         return f"executor {executor.name}" if executor else f"master {holder}"
 
     def take_report(self, report: ReportBlobs) -> Orders:
-        """Raises Unavailable if the blobs belong to another history."""
+        """Record a holder's blobs, and return its orders. Raises Unavailable if it has missed a restore."""
         catalog, holder, now_s = self.catalog, report.holder, monotonic()
         if report.history != self._replica.state.lineage(self._replica.raft.cluster_id)[-1].id:
             raise Unavailable("this holder has not joined the history of the leader yet")
@@ -308,7 +308,7 @@ class BlobReplicator:
         return key in self.transfers.keys
 
     async def push(self, project: str, parts: Sequence[BlobPart], own: Holder, preferred: str = "") -> None:
-        """Wait for a turn, and begin to send whole blobs to all their holders at once, unless they have a copy.
+        """Wait for a permit, and start sending the blobs that have no copy yet to all their holders at once.
 
         Whatever this leaves undone is left to `replicate`. `own` is the store of this master.
         """

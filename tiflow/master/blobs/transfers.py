@@ -12,7 +12,7 @@ COPIES_PER_HOLDER, LARGE_BYTES = 4, 8 << 20
 
 
 class Transfers:
-    """Pushes, small copies and large copies take separate turns, so that a small value never waits for a large one.
+    """The blob transfers in progress. Pushes, small copies and large copies never wait for each other's permits.
 
     Attributes:
         keys: The blobs that are travelling, or are waiting for their turn.
@@ -72,7 +72,7 @@ class Transfers:
         self.wake(added)
 
     def take_receipt(self, holder: str, keys: Iterable[Key]) -> set[Key]:
-        """End `expect_receipt`, and return the blobs for which the reply counts."""
+        """Stop expecting a holder's reply to a push. Return the blobs that no report has named in the meantime."""
         expected = self._receipts.pop(holder, set())
         valid = expected.intersection(keys)
         if expected - valid:

@@ -24,7 +24,7 @@ UseCounts: TypeAlias = tuple[UseCount, ...]
 
 
 def counted(counts: UseCounts, use: Use, ended_at_ms: Millis, sign: int) -> UseCounts:
-    """Return the counts after a reference was added (`sign` is 1), removed (-1), or given a later time (0)."""
+    """Return a blob's reference counts after adding (`sign` is 1), removing (-1) or redating (0) a reference."""
     references, others = sign, []
     for count in counts:
         if count.use is use:

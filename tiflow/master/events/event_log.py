@@ -29,7 +29,7 @@ POLL_S = 0.1  #: polling adds nothing to the time of `apply`
 
 
 class EventLog:
-    """Follows a state machine. All masters apply the same log, so a client can continue at any of them."""
+    """Keeps the cluster's recent events. All masters apply the same log, so a client can continue at any master."""
 
     def __init__(self, machine: ReplicaMachine, raft: RaftNode) -> None:
         self._machine = machine
@@ -69,7 +69,7 @@ class EventLog:
         self._known_after = self._machine.state.revision
 
     def _note(self, applied: Applied) -> None:
-        """This is a part of `apply`, so the events of a plain call need no further function."""
+        """Record the events of a log entry. For speed, this calls no helper for the events of a plain call."""
         state, changes = self._machine.state, applied.changes
         if not _CLUSTER_TABLES.isdisjoint(changes):
             self._note_cluster(state, changes)

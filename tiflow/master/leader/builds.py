@@ -13,7 +13,7 @@ EXECUTORS_MAX = 10  #: maximum number of build events per job; more would add no
 
 
 def note_builds(term: Term, session: Session) -> None:
-    """Propose an event for each build of an executor that has none yet. Nothing depends on these events."""
+    """Record each new environment build of an executor as an event of its job. Nothing depends on these events."""
     for uid, activity in session.preparing.items():
         if activity == BUILDING and _is_new(term.state, uid, session.name):
             term.proposer.enqueue(partial(_note_build, uid=uid, executor=session.name))

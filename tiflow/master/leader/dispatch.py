@@ -65,7 +65,7 @@ class Dispatcher:
         self._ended: dict[str, list[int]] = {}  #: by executor, the jobs whose end it has yet to learn
 
     def follow(self, applied: Applied) -> None:
-        """Send what follows from a log entry."""
+        """Tell executors about the changes in a log entry that concern them, such as new and stopped leases."""
         granted: dict[Session, list[Call]] = {}
         stopped: list[tuple[Session, Call, Lease | None]] = []
         with_blocked: set[Session] = set()
@@ -164,7 +164,7 @@ class Dispatcher:
             self._term.review_session(session)
 
     def _assignment(self, state: State, session: Session, call: Call) -> pb.Assignment | None:
-        """Return None if the call must wait for another lease. Raises Rejected if it cannot run."""
+        """Return a call's assignment, or None if it must wait for a new lease. Raises Rejected if it cannot run."""
         if predates_restore(state, call):
             return None
         assignment, task = assignment_of(state, call)
@@ -279,7 +279,7 @@ def _is_held_by(session: Session, lease: Lease) -> bool:
 
 
 def _send_long_leases(session: Session, calls: list[Call]) -> None:
-    """The assignments must be sent first, because an executor drops the leases of calls that it does not know."""
+    """Tell an executor the durations of long leases. Send the assignments first, as it ignores unknown calls."""
     ttls_ms = {call.lease.fence: call.lease.ttl_ms for call in calls if call.lease and call.lease.ttl_ms}
     if ttls_ms:
         session.send(pb.LeaderMessage(long_leases=pb.LongLeases(ttls_ms=ttls_ms)))

@@ -23,7 +23,7 @@ CHECK_BUILDS_MAX = 3  #: if this many executors cannot build the environment of 
 
 
 class Refusals:
-    """Maintains `Conditions.refusing` and `Conditions.full`. `clock` returns monotonic seconds."""
+    """Tells the planner which executors have full disks or have refused calls. `clock` is in monotonic seconds."""
 
     def __init__(
         self, term: Term, conditions: Conditions, waits: Waits, clock: Callable[[], float] = time.monotonic

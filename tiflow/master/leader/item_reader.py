@@ -31,7 +31,7 @@ PROJECT_RUNS_MAX = 3  #: the limit per project, which is below the number of an 
 
 
 class ItemReader:
-    """Reads items through the executors that have a session."""
+    """Asks a connected executor to read the items of a scheduled run from a file or a glob."""
 
     def __init__(self, term: Term, channels: Channels) -> None:
         self._term = term

@@ -20,13 +20,13 @@ def is_running_task(principal: Principal, claimed: Call | None) -> bool:
 
 
 class Reserve:
-    """Counts the starts of the attempts that have most recently started jobs. A new leader counts from zero."""
+    """Counts the jobs that each attempt starts, to limit its use of the quota reserve. Each term counts from 0."""
 
     def __init__(self) -> None:
         self._starts: OrderedDict[tuple[str, CallingTask | None], int] = OrderedDict()
 
     def count_start(self, principal: Principal, waiter: CallingTask | None) -> Level:
-        """Count a start by a running task, and return its level."""
+        """Count a job that a running task starts, and return the quota level that applies to the job."""
         attempt = principal.proof_id, waiter  # the items of one lease can share a token
         earlier = self._starts.pop(attempt, 0)
         self._starts[attempt] = earlier + 1

@@ -86,7 +86,7 @@ class StepRequests:
                 _send(session, message, step_requests.rejection(error))
 
     def _take_told(self, session: Session, message: pb.StepCall, admitted: CheckedSteps) -> None:
-        """Queue a step at once, because the report of the workflow's end usually follows, and shares its entry.
+        """Queue a step without urgency, so that it can share a log entry with the end of its workflow.
 
         No process waits for the answer. If the step does not fit into a quota now, the next request brings it again.
         """
@@ -316,7 +316,7 @@ class StepRequests:
         await self._proposer.propose_internal(step_requests.take_steps, admitted)
 
     async def _compared_steps(self, check: Call, checked: CheckedRun, after: int) -> StepReply:
-        """Answer the job that checks a repair. It can only read the steps of a run in its own project."""
+        """Return recorded steps to a job that tests a repair by replay. It can read only its own project's runs."""
         state = self._term.state
         if checked.uid not in state.calls:
             state = await self._archive.job(checked.id, checked.uid) or state
@@ -327,7 +327,7 @@ class StepRequests:
 
 
 def _is_newer_than_rebuild(state: State, workflow: Call) -> bool:
-    """Whether the lost cluster has known neither a workflow nor its ancestors, from which its key derives."""
+    """Whether a workflow and all its ancestors were started after the rebuild from the metadata database."""
     while workflow.uid > state.cluster_row.histories[1].after:
         if workflow.owner not in state.calls:
             return True

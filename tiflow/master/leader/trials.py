@@ -30,8 +30,8 @@ TOKENS_MAX = 10_000
 
 
 class Trials:
-    """Code may call the cluster while it is loaded, so a trial has the token of a task. A random number takes the
-    place of the fence, because the trial has no lease."""
+    """Describes the trials in which executors load a deployed version. Code may call the cluster while it loads, so a
+    trial has a task's token. It has no lease, so a random number replaces the fence."""
 
     def __init__(self, term: Term, store: SecretStore) -> None:
         self.holders: dict[int, tuple[str, str]] = {}  #: by that number, the uid of the executor and the app
@@ -39,7 +39,7 @@ class Trials:
         self._store = store
 
     def describe(self, session: Session, request: GetTrial, call: Call | None) -> bytes | None:
-        """Answer `GetTrial`. `call` has the lease that the request names. Raises Rejected for an unusable secret."""
+        """Return an encoded trial, or None. `call` has the request's lease. Raises Rejected for a bad secret."""
         state = self._term.state
         release = state.releases.get((request.app, request.version))
         if release is None:

@@ -68,7 +68,7 @@ class _Stall(Struct):
 
 
 class Blocking(NamedTuple):
-    """The arguments of `attempts.set_blocked`."""
+    """Which tasks of a lease wait and hold no slot. These are the arguments of `attempts.set_blocked`."""
 
     uid: int
     fence: int
@@ -165,7 +165,7 @@ class Waits:
             self._gpus.check(state, caller, self._awaited(), now_s)
 
     def record_unknown_wait(self, task: CallingTask, request_s: float) -> None:
-        """Like `record_wait`, for a request that follows UNKNOWN_JOB for `request_s` seconds."""
+        """Record that a task waits for an unidentified job, during a request of `request_s` seconds."""
         self.record_wait(task, UNKNOWN_JOB, request_s + UNKNOWN_TTL_S)
 
     def _awaited(self) -> dict[int, set[int]]:
@@ -202,7 +202,7 @@ class Waits:
         return {uid for _, uid in self._waits if held_workflows.needs_mark(self._term.state, uid)}
 
     def changes(self) -> list[Blocking]:
-        """Return the changes that block exactly the tasks that wait, as far as their executors have room."""
+        """Return which tasks must give up their slots to wait, as far as executors have room, or take them back."""
         state, now_s = self._term.state, self._clock()
         wanted, stalled = self._waiting_items(now_s)
         changes, refused = [], set()

@@ -39,7 +39,7 @@ log = structlog.get_logger()
 
 
 class WarmUps:
-    """Sends the `WarmUp` messages of one term."""
+    """Tells executors during one term which fork servers to keep, so that no call waits for its app's import."""
 
     def __init__(self, term: Term, secrets: SecretStore) -> None:
         self._term = term
@@ -48,7 +48,7 @@ class WarmUps:
         self._sending: asyncio.Task[None] | None = None
 
     def take(self, session: Session, apps: Iterable[pb.AppInUse]) -> None:
-        """Record and answer the apps of a heartbeat."""
+        """Record the apps that a heartbeat reports as in use, and tell the executor which fork servers to keep."""
         for one in islice(apps, READY_APPS_MAX):
             name = one.app[:_NAME_CHARS_MAX]
             session.apps.pop(name, None)
@@ -58,7 +58,7 @@ class WarmUps:
             self._answer(session, name)
 
     def follow(self, applied: Applied) -> None:
-        """Answer again for the apps, the executors and the projects that a log entry has changed."""
+        """Send new `WarmUp` messages for the apps, the executors and the projects that a log entry has changed."""
         if "apps" not in applied.changes and "drains" not in applied.changes and "projects" not in applied.changes:
             return
         apps = {name for name, _, _ in applied.changes.get("apps", ())}

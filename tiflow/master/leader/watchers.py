@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.state import State
 
-#: The tables, other than that of the calls, whose rows belong to the call that their field `uid` names.
+#: The tables, other than `calls`, whose rows belong to the call that their field `uid` names.
 _PARTS = ("maps", "pages", "workflows", "steps", "signals", "published", "inputs")
 
 

@@ -22,7 +22,7 @@ class _Period:
 
 
 class Activity:
-    """`catch_up` is called before each question, because `WorkMetrics` passes its numbers on in batches."""
+    """Counts the recently ended attempts. Before each read, `catch_up` fetches the counts from `WorkMetrics`."""
 
     def __init__(self, catch_up: Callable[[], None] = lambda: None) -> None:
         self._catch_up = catch_up
@@ -54,7 +54,7 @@ class Activity:
         return self._failed_on
 
     def throughput(self, wall_ms: int) -> Throughput:
-        """The last period is still in progress."""
+        """Return how many tasks succeeded and failed in each recent period. The last period is in progress."""
         self._catch_up()
         self._period(wall_ms)
         numbers, idle = range(wall_ms // PERIOD_MS + 1 - SHOWN, wall_ms // PERIOD_MS + 1), _Period()

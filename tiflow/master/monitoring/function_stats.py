@@ -32,7 +32,7 @@ ROW_BYTES = 500  #: memory of a row without its periods
 
 
 class Scale(NamedTuple):
-    """How a span of time is divided."""
+    """The length and the number of the periods into which the statistics divide a span, such as a day."""
 
     period_ms: Millis
     periods: int  #: without the period that is in progress
@@ -78,7 +78,7 @@ _split_periods = msgpack.Decoder(list[Raw]).decode
 
 
 class FunctionStats:
-    """The pending counts of this master, and their sum with the rows.
+    """The statistics of deployed functions: the stored rows, plus the counts that are pending in memory.
 
     `catch_up` is called before the pending counts are read, because `WorkMetrics` passes them on in batches.
     """
@@ -118,7 +118,7 @@ class FunctionStats:
     # ---- storing
 
     def unstored(self, state: State) -> set[str]:
-        """Return the functions for which the leader should propose `store`."""
+        """Return the functions whose pending counts the leader has yet to store in the replicated state."""
         self._catch_up()
         return self._of_apps(state)
 
@@ -200,7 +200,7 @@ def total(periods: Iterable[Period], from_ms: Millis) -> Period:
 
 
 def call_stats(period: Period, to_ms: Millis) -> CallStats:
-    """Describe a period that ends at `to_ms`."""
+    """Return the call statistics that clients see for a period that ends at `to_ms`."""
     return CallStats(
         from_ms=period.from_ms,
         per_s=1_000 * (period.succeeded + period.failed) / max(1_000, to_ms - period.from_ms),

@@ -66,7 +66,7 @@ class FunctionMetrics:
         self._pass_labels_on(state, complete)
 
     def write_waiting(self, page: MetricsPage, backlogs: Mapping[tuple[str, str], Backlog], now_ms: Millis) -> None:
-        """`backlogs` are keyed by project and function."""
+        """Write the gauges for the number and the age of waiting calls. `backlogs` are by project and function."""
         series = {(OTHER, project): Backlog() for project in self._projects.other_calls()}
         series |= {_labels_of(function): Backlog() for function in self._shown}
         for (project, function), backlog in backlogs.items():
@@ -89,8 +89,8 @@ class FunctionMetrics:
             self._labeled[function] = CallCounts(_NEVER)
 
     def _pass_labels_on(self, state: State, complete: set[str]) -> None:
-        """Free the labels of removed functions, and find labels for the candidates. A function can lose its label
-        only if this scrape has shown all its counts, as it has for those in `complete`, or if it has none."""
+        """Give the metric labels of removed or idle functions to functions without a label. A function can lose its
+        label only if it has no counts, or is in `complete` because this scrape has shown all its counts."""
         now_ms, labeled = state.clock.now_ms, self._labeled
         by_age = sorted(labeled, key=lambda function: labeled[function].active_at_ms, reverse=True)
         idle: list[str] = []
@@ -125,7 +125,7 @@ class FunctionMetrics:
 
 
 def _from_largest_share(busy: Mapping[str, list[str]], shares: Counter[str], project: str) -> list[str]:
-    """Choose a label that another project must give up, so that no project keeps them all; none if that is unfair."""
+    """Choose a function that must give up its metric label, from the project with the most; [] if that is unfair."""
     largest = max(shares, key=shares.__getitem__)
     if shares[largest] < shares[project] + 2 or not busy[largest]:
         return []

@@ -180,7 +180,7 @@ def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict
 def write_executor_groups(
     page: MetricsPage, state: State, leader: Leader | None, groups: Sequence[ExecutorGroup], now_ms: int
 ) -> None:
-    """A follower has no `leader`, and assumes that all executors are healthy. `now_ms` is log time."""
+    """Write the load gauges of executor groups. Without `leader`, all count as healthy. `now_ms` is log time."""
     if leader is None:
         conditions = Conditions(set(state.index.executors.values()))
         loads = group_loads(state, conditions, _classes_by_function(state), groups, now_ms)
@@ -221,7 +221,7 @@ def write_data(page: MetricsPage, state: State, blobs: BlobReplicator) -> None:
 
 
 def write_metadata(page: MetricsPage, status: Mapping[str, Any]) -> None:
-    """`status` has the fields of `MetadataInfo`, which only the leader knows."""
+    """Write the gauges of the archive, the backups and the metadata database, from fields of `MetadataInfo`."""
     if "archive_bytes" in status:
         page.gauge("tiflow_archive_bytes", "Approximate size of the archived jobs", status["archive_bytes"])
         page.gauge("tiflow_archive_available", "1 if the leader's archive has no error", not status["archive_error"])

@@ -56,11 +56,11 @@ _Ended: TypeAlias = tuple[str, str | None, PastAttempt, int]
 class MasterRole(Protocol):
     @property
     def is_leader(self) -> bool:
-        """False until the entries of earlier terms are applied."""
+        """Whether this master leads, and has applied the entries of all earlier terms."""
 
 
 class _Tally:
-    """The events of some entries of one period, during which this master has always led or always followed. In the
+    """Counts that are not in the metrics yet, from one period in which this master's role has not changed. In the
     keys, a function may be the name of any template, and only the functions of apps are kept in the end."""
 
     def __init__(self, wall_ms: Millis, is_leader: bool) -> None:
@@ -89,7 +89,7 @@ class _Tally:
 
 
 class WorkMetrics:
-    """Follows a state machine."""
+    """Derives the metrics of jobs and tasks from each log entry that the state machine applies."""
 
     def __init__(self, machine: ReplicaMachine, role: MasterRole) -> None:
         self._machine = machine
@@ -313,7 +313,7 @@ class WorkMetrics:
     # ---- the metrics
 
     def catch_up(self) -> None:
-        """Add the tally to the metrics."""
+        """Bring the metrics up to date with the events that were counted since the last update."""
         self._begin_tally(self._tally.wall_ms, self._tally.is_leader)
 
     def _begin_tally(self, wall_ms: Millis, is_leader: bool) -> _Tally:
@@ -381,7 +381,7 @@ class WorkMetrics:
             self.functions.of(project, function, now_ms).run.observe(run_ms / 1_000, tasks)
 
     def write_gauges(self, page: MetricsPage, state: State, wall_ms: Millis) -> None:
-        """Write what only the leader reports. Call `write` first, which assigns the labels."""
+        """Write the leader's gauges of projects and waiting calls. Call `write` first, which assigns the labels."""
         self.projects.write_gauges(page, state)
         self.functions.write_waiting(page, self.waiting.backlogs(wall_ms), state.clock.now_ms)
 

@@ -24,7 +24,7 @@ OUTCOMES: Final = ("succeeded", "failed", "canceled", "skipped")
 
 
 class CallCounts:
-    """The counters of one function, or of the functions of a project that have no label."""
+    """The call metrics of one function, or of all functions of a project that have no metric label of their own."""
 
     def __init__(self, active_at_ms: int = 0) -> None:
         self.ended = dict.fromkeys(OUTCOMES, 0)
@@ -87,7 +87,7 @@ class ProjectMetrics:
         page.histogram("tiflow_task_wait_seconds", "Time from ready to placed", waits, "project")
 
     def other_calls(self) -> dict[str, CallCounts]:
-        """Return the counters of the functions without a label, by the label of their project."""
+        """Return the combined counters of the functions without a metric label, by the label of their project."""
         return {name: one.calls for name, one in (self._labeled | {OTHER: self._other}).items()}
 
     def write_gauges(self, page: MetricsPage, state: State) -> None:

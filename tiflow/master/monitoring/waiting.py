@@ -93,7 +93,7 @@ class WaitingCalls:
                 self._new_steps[call.uid] = None
 
     async def catch_up(self) -> None:
-        """Sort the steps that were queued since the last call, in slices, until only a few are left."""
+        """Group the newly queued steps by function, in slices, until only a few are left."""
         while len(self._restored_steps) + len(self._new_steps) > SLICE_STEPS:
             self._sort_steps()
             await next_slice()

@@ -26,7 +26,7 @@ log = structlog.get_logger()
 
 
 class ClockReader:
-    """For each term, call `measure_gap`, `begin_term` and `run`, in this order."""
+    """Measures the time between leaders. In each term, call `measure_gap`, `begin_term` and `run`, in order."""
 
     def __init__(self, machine: ReplicaMachine, proposer: Proposer, clocks: Clocks) -> None:
         self._machine = machine
@@ -57,7 +57,7 @@ class ClockReader:
             await self._clocks.read_others()
 
     def begin_term(self, gap: Gap) -> None:
-        """Queue the record of a gap. Later actions cannot overtake the record, so nothing has to wait for it."""
+        """Queue the action that records the time without a leader. No later action can overtake it."""
         log.info("time_gap_counted", since_last_entry_ms=gap.confirmed_ms)
         readings = self._clocks.readings(self._proposer.now_ms())
         self._proposer.enqueue(partial(outages.begin_term, gap=gap, readings=readings))

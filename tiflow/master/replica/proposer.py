@@ -76,7 +76,7 @@ class LogTime:
 
 
 def log_time_of(wall_at_ms: Millis, clock: Clock) -> Millis:
-    """Convert a time of the wall clock. Log time never goes back, so it stays ahead of corrected clocks."""
+    """Convert a wall-clock time to log time, which never goes back, and so stays ahead of corrected clocks."""
     return max(1, wall_at_ms + clock.now_ms - clock.wall_ms)
 
 
@@ -133,13 +133,13 @@ class Proposer:
         return self._clocks.now_ms()
 
     def clock(self) -> Clock:
-        """Return the times that an entry would have now; on a follower, those of the newest entry."""
+        """Return the times that a log entry would have now; on a follower, the times of the newest entry."""
         if self._time is None or not self.is_leading:
             return self._machine.state.clock
         return self._time.read(self._loop.time(), self._clocks.now_ms())
 
     def log_time_ms(self, wall_at_ms: Millis) -> Millis:
-        """Convert a time of the wall clock."""
+        """Convert a wall-clock time to log time."""
         return log_time_of(wall_at_ms, Clock(self.now_ms(), self.wall_ms()))
 
     # ---- proposing
@@ -250,7 +250,7 @@ class Proposer:
         self._wakeup.set()
 
     def is_entry_late(self) -> bool:
-        """See `Conditions.is_entry_late`."""
+        """Whether making the current log entry has taken so long that no more work should be added to it."""
         return perf_counter() > self._late_at_s
 
     def _renew_scheduler(self) -> None:

@@ -60,7 +60,7 @@ class UpgradeTimer:
         return max(0, self._finalize_after.ms - max(0, self._clock.now_ms() - self._since_ms))
 
     def update(self) -> None:
-        """Write the file if an upgrade is pending, and delete it afterwards."""
+        """Save on disk since when an upgrade is pending, or delete that file once the upgrade is finalized."""
         state = self._machine.state
         is_pending = state.cluster_row.format < FORMAT and (self._was_pending or state.revision > 0)
         if is_pending == self._is_saved:
@@ -77,7 +77,7 @@ class UpgradeTimer:
 
 
 class Upgrade:
-    """The leader's part. `ask_masters` returns the status of all masters."""
+    """Raises the log format once all masters support it. `ask_masters` returns the status of all masters."""
 
     def __init__(
         self,

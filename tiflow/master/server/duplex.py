@@ -63,7 +63,7 @@ class _Incoming:
 
 
 class DuplexServer:
-    """`counts` has the number of answered messages by method and status code."""
+    """Serves the two-way streams of clients. `counts` has the answered messages by method and status code."""
 
     def __init__(
         self, master: Context, router: RequestRouter, gate: GrpcGate, counts: Counter[tuple[str, str]]

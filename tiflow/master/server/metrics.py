@@ -124,14 +124,14 @@ class MasterMonitoring:
             return None
 
     def _metadata(self) -> dict[str, Any]:
-        """Return the fields of `MetadataInfo`. A master that does not lead knows only its `state`."""
+        """Describe the archive and the database as fields of `MetadataInfo`. A follower has only `state`."""
         if self._context.restoring:
             return {"state": "restoring"}
         return self._storage.status() or {"state": "not leading"}
 
     def readiness(self) -> dict[str, Any]:
-        """A master is ready if it knows a leader, has caught up, and its admin token works on all masters. The reply
-        is public, so it contains no names."""
+        """Answer /readyz: a master is ready if it knows a leader, has caught up, and its admin token works on all
+        masters. The reply is public, so it contains no names."""
         node, metadata, problem = self._raft.status(), self._metadata(), ""
         if node.leader is None:
             problem = "no leader is known"

@@ -45,7 +45,7 @@ log = structlog.get_logger()
 
 
 class PublicServer(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """All methods are served as streams, because gRPC would buffer a unary request before its caller is known."""
+    """Serves the public gRPC API, as streams, because gRPC buffers a unary request before its caller is known."""
 
     def __init__(self, requests: RequestRouter, gate: GrpcGate, monitoring: MasterMonitoring) -> None:
         self._requests = requests

@@ -95,7 +95,7 @@ class RequestRouter:
             raise
 
     async def acquire_permit(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> Allowance | None:
-        """Check the size of a request, and wait for a permit. The request must `leave` the allowance."""
+        """Check a request's size, and wait for the caller's rate limit. Call `leave` on the result afterwards."""
         principal = caller.principal
         if len(data) > INLINE_BYTES_MAX:
             check_request_size(kind, data)

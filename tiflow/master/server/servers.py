@@ -37,7 +37,7 @@ STOP_GRACE_S = 0.5
 
 
 class Servers:
-    """All calls to a master pass `gate`, and the requests of clients then go to `requests`."""
+    """The gRPC and HTTP servers of a master. All calls pass `gate`, and client requests then go to `requests`."""
 
     def __init__(
         self, context: Context, gate: GrpcGate, requests: RequestRouter, monitoring: MasterMonitoring

@@ -23,7 +23,7 @@ PROGRESS_MS = 5_000  #: interval at which the time that is left is logged
 
 
 class HoldTimer:
-    """The hold during one term. Each method extends `leases` if the state has a new hold."""
+    """Counts down a hold, during which leases outlast a stop of all masters. A new hold extends `leases`."""
 
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
@@ -31,7 +31,7 @@ class HoldTimer:
         self._until_s = float("-inf")
 
     def extend(self, grant: pb.LeaseGrant, state: State, now_s: float) -> None:
-        """Add the hold, if there is one, to the grant for a heartbeat that has just renewed its lease."""
+        """Lengthen the lease that a heartbeat has just renewed to the end of the cluster's hold, if any."""
         hold = state.cluster_row.hold
         if hold is None:
             return

@@ -62,7 +62,7 @@ class Leases:
         self._next_s = inf  #: no lease ends earlier, so they need not be checked before
 
     def stretch_ms(self, state: State, dead: int = 0) -> int:
-        """Return the stretch for the executors that are alive, and `dead` more."""
+        """Return the extra time that leases get in a large cluster, counting live executors and `dead` more."""
         return min(max(0, len(state.index.executors) + dead - SMALL_CLUSTER) * STRETCH_MS, self._stretch_ms_max)
 
     def _duration_s(self, stretch_ms: int) -> float:
@@ -82,7 +82,7 @@ class Leases:
             self._leases[uid].inherited_until_s = now_s + self._duration_s(stretch_ms)
 
     def confirm(self, uid: str, left_s: float, now_s: float) -> None:
-        """Replace the assumption of `begin_term` by the time that is left according to a heartbeat. An executor that
+        """Shorten a lease from an earlier term to the time that is left according to a heartbeat. An executor that
         has a session in this term accepts no grants of earlier terms."""
         lease = self._leases[uid]
         lease.inherited_until_s = min(lease.inherited_until_s, now_s + left_s + margin_s(left_s))

@@ -13,7 +13,7 @@ BACKLOG_S = 1.0  #: heartbeats that arrive this soon after an absence may have b
 
 
 class Absence:
-    """All times are seconds of the leader's monotonic clock."""
+    """Tracks when the masters could not renew leases. All times are seconds of the leader's monotonic clock."""
 
     def __init__(self) -> None:
         self.round_began_s = inf  #: when the present majority round began; infinite between two rounds

@@ -26,13 +26,13 @@ log = structlog.get_logger()
 
 
 class Session:
-    """The state of one stream, which carries changes reliably and in order. It is lost with the stream: a new session
-    begins with the complete state (`Hello`)."""
+    """The leader's end of an executor's stream, which carries changes reliably and in order. It is lost with the
+    stream: a new session begins with the complete state (`Hello`)."""
 
     def __init__(
         self, executor_uid: str, incarnation: int, name: str = "", throttle: LoopThrottle | None = None
     ) -> None:
-        """`throttle`: shared by all sessions, so that they do not all write in the same iteration of the loop."""
+        """Create a session. All sessions share `throttle`, so that they do not all write in one loop iteration."""
         self._throttle = throttle or LoopThrottle()
         self.name = name
         self.executor_uid = executor_uid

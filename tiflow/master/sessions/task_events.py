@@ -127,7 +127,7 @@ def bug_outcome(error: Exception) -> Outcome:
 
 
 def _success(event: pb.TaskEvent, count: int) -> Outcome:
-    """Unreadable results count as a failure, since another attempt may succeed elsewhere."""
+    """Return the outcome of a reported success. Unreadable results are a failure, as a retry may succeed."""
     results = event.results
     try:
         if results and array_length(results) != count:  # checked first, because many results are slow to decode
@@ -188,7 +188,7 @@ def _is_excluded(call: Call, task: TaskSpec, exit_code: int) -> bool:
 
 
 def _exception_of(event: pb.TaskEvent) -> outcomes.Values:
-    """Return no values if the exception is too large or cannot be read."""
+    """Return the values and blobs of a reported exception; both are empty if it is too large or unreadable."""
     if len(event.exception) > EXCEPTION_BYTES_MAX:
         return (), ()
     try:
@@ -200,8 +200,8 @@ def _exception_of(event: pb.TaskEvent) -> outcomes.Values:
 
 
 def _interruption(event: pb.TaskEvent) -> Outcome:
-    """The start of a short attempt is not reported, so only the event shows whether the tasks have begun. An attempt
-    that has begun keeps its number, under which the executor has stored its log."""
+    """Return the outcome of a stopped or released attempt. Only the event shows whether a short attempt has begun. If
+    it has, it keeps its number, under which the executor has stored its log."""
     code = Code.STOPPED
     if event.kind == "released" and event.exit_code == NOT_STARTED:
         return Outcome(Code.GIVEN_BACK, caused_by=Code.NOT_STARTED)

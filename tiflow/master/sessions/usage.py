@@ -20,14 +20,14 @@ GPUS_MAX, NAME_CHARS_MAX = 128, 100
 
 class Sample:
     def __init__(self, message: pb.Usage | None = None) -> None:
-        """An invalid message is treated like a missing one: the usage becomes unknown."""
+        """Keep an executor's usage report. If the report is missing or invalid, the usage is unknown."""
         if message is not None and not (_is_valid(message) and len(message.attempts) <= ATTEMPTS_MAX):
             message = None
         self._message = message
         self._until_s = time.monotonic() + SAMPLE_AGE_S_MAX
 
     def of_executor(self, requested: dict[str, int], tasks: int) -> Usage | None:
-        """`requested`: the resources of all tasks that are placed on the executor."""
+        """Return the executor's total usage, or None if unknown. `requested` sums the resources of its tasks."""
         if self._message is None or time.monotonic() > self._until_s:
             return None
         return _usage(self._message, requested, tasks=tasks, share=1)

@@ -13,7 +13,7 @@ from tiflow.views.records import ENDED, TaskInfo
 
 
 class _Index:
-    """Finds the attempt with the same number for any of the same tasks."""
+    """Looks up the attempt that has the same number as a given attempt, and shares a task with it."""
 
     def __init__(self, attempts: Iterable[Attempt]) -> None:
         self._attempts = {(one.attempt, one.index): one for one in attempts}
@@ -78,7 +78,7 @@ def begin_ms(one: Attempt) -> int:
 
 
 def bars(known: Sequence[Attempt], measured: Sequence[Attempt], limit: int) -> list[Attempt]:
-    """Return at most `limit` bars, by merging attempts with the same executor and outcome as needed."""
+    """Return at most `limit` bars for a timeline, merging attempts with the same executor and outcome as needed."""
     index, dense = _Index(measured), {one.executor for one in measured if not one.attempt}
     others = [one for one in known if one.outcome not in ENDED or not (one.executor in dense or index.find(one))]
     found, width_ms = sorted([*measured, *others], key=begin_ms), 1

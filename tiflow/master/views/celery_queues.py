@@ -14,7 +14,7 @@ from tiflow.spec.model import Millis
 
 
 class CeleryQueues:
-    """`JobIndex` adds and removes the jobs. Unlike the sets of `JobProperties`, these sets are exact."""
+    """An exact index of the jobs that are Celery messages, by app, stage and queue. `JobIndex` maintains it."""
 
     def __init__(self) -> None:
         #: By app, stage and queue: the time at which each message is due, and its uid. No set is empty.
@@ -43,7 +43,7 @@ def app_of(job: Call) -> str:
 
 
 def stage_of(job: Call) -> Stage | None:
-    """Return None if the job is not a single call, or will not run anymore."""
+    """Return Celery's name for a job's stage, such as "active"; None unless it is a single call that may run."""
     if job.kind is not Kind.CALL or job.outcome is not None:
         return None
     if job.lease is not None:

@@ -38,7 +38,7 @@ _VARIES = re.compile(r"[\d/]|\.[a-z]+$")  #: numbers, paths and names of files
 
 
 class Similar:
-    """Failures with the same pattern."""
+    """Failed tasks whose errors differ only in the words that vary; see `pattern_of`."""
 
     def __init__(self, first: EndedTasks, words: list[str]) -> None:
         self.first = first
@@ -116,7 +116,7 @@ def _pages_with_failures(state: State, job: Call) -> list[int]:
 
 
 def grouped(rows: Iterable[EndedTasks], names: dict[str, str]) -> tuple[ErrorGroup, ...]:
-    """See `similar_rows`."""
+    """Group failed tasks by their most frequent errors. `names` maps the uids of executors to their names."""
     return tuple(
         ErrorGroup(
             "".join(one.words),

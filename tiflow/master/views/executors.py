@@ -83,7 +83,7 @@ def placed_count(state: State, uid: str) -> int:
 
 
 def requested_of(state: State, uid: str) -> dict[str, int]:
-    """See `ExecutorInfo.requested`."""
+    """Return the total resources that the tasks on an executor have requested, by resource name."""
     load = state.index.loads.get(uid)
     if load is None:
         return {}
@@ -94,7 +94,7 @@ def requested_of(state: State, uid: str) -> dict[str, int]:
 
 
 def trouble_of(state: State, executor: Executor, session: Session | None, now_ms: Millis, viewer: Principal) -> str:
-    """See `ExecutorInfo.trouble`."""
+    """Return what is wrong with a live executor, such as a lost connection; "" if nothing is."""
     if not executor.is_alive:
         return ""
     if session is None:
@@ -122,7 +122,7 @@ def _load_failures(state: State, session: Session, viewer: Principal) -> str:
 
 
 def _repeated_losses(state: State, executor: Executor, now_ms: Millis) -> str:
-    """Describe an executor that keeps losing its lease. One successful task ends its exclusion, but not this."""
+    """Return a warning if an executor keeps losing its lease, or "". A successful task does not clear it."""
     faults = state.faults.get(executor.name)
     if faults is None or faults.ending is None or faults.count <= FREE_CRASHES:
         return ""
@@ -134,7 +134,7 @@ def _repeated_losses(state: State, executor: Executor, now_ms: Millis) -> str:
 
 
 def count_unhealthy(state: State, sessions: Mapping[str, Session]) -> int:
-    """See `Overview.unhealthy_executors`. An excluded executor does not count, because it still accepts tasks."""
+    """Count the live executors that accept no tasks, although not drained. Excluded ones still accept tasks."""
     count = 0
     for uid in state.index.executors.values():
         executor, session = state.executors[uid], sessions.get(uid)
@@ -146,7 +146,7 @@ def count_unhealthy(state: State, sessions: Mapping[str, Session]) -> int:
 
 
 def executor_state(state: State, executor: Executor, session: Session | None) -> str:
-    """See `ExecutorInfo.state`."""
+    """Return the state of an executor as users see it: "alive", "draining", "drained" or "gone"."""
     if not executor.is_alive:
         return "gone"
     is_drained = executor.name in state.drains

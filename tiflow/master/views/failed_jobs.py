@@ -36,7 +36,7 @@ class Listings:
 
 
 class FailedJobs:
-    """Keeps the failures as problems. `JobIndex` passes the changes of the state on."""
+    """The recently failed jobs, as problems for the overview. `JobIndex` keeps them up to date."""
 
     def __init__(self) -> None:
         self.by_uid: dict[int, Problem] = {}  #: the oldest first
@@ -111,7 +111,7 @@ class FailedJobs:
 
 
 def full_failure(state: State, job: Call) -> Problem | None:
-    """Return `failure_of` a job, with the error of its first failed task."""
+    """Return a failed job as a problem for the overview, with the error of its first failed task."""
     return failure_of(_with_failure(state, job))
 
 

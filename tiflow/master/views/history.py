@@ -129,7 +129,7 @@ def submitter_of(job: Call) -> str:
 
 
 def note_text(note: Note) -> tuple[str, str]:
-    """Return the kind and the message of the event that a note stands for."""
+    """Return the kind and the message with which a note appears among the events of its job."""
     message = note.text
     match note.event:
         case Event.RETRIED if note.text:
@@ -158,7 +158,7 @@ def note_text(note: Note) -> tuple[str, str]:
 
 
 def outcomes_text(state: State, job: Call) -> str:
-    """Return the numbers of tasks of an ended job as text."""
+    """Return how the tasks of a job have ended, as in "3 succeeded, 1 failed, 0 canceled"."""
     counts = task_counts(state, job)
     return f"{counts.succeeded} succeeded, {counts.failed} failed, {counts.canceled} canceled"
 
@@ -286,7 +286,7 @@ def _add_lease(state: State, log: AttemptLog, call: Call, start: int, only: int 
 
 
 def outcome_name(code: Code) -> str:
-    """Return `Attempt.outcome` for an attempt that has ended with this code."""
+    """Return the word that users see for an attempt that has ended with this code, such as "lost"."""
     match code:
         case Code.SUCCEEDED:
             return "succeeded"

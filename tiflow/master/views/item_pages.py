@@ -20,7 +20,7 @@ CACHED = 2
 
 
 class Pages:
-    """`read` returns the first part of a blob. Larger pages are not shown."""
+    """Reads the items of maps from blobs, for display. It skips blobs that are too large for one `read`."""
 
     def __init__(self, read: Callable[[Key], Awaitable[bytes]]) -> None:
         self._read = read

@@ -31,7 +31,7 @@ _ASLEEP = (Phase.DELAYED, Phase.SUSPENDED)
 
 
 class Shape(NamedTuple):
-    """How a deployed function was called."""
+    """The form of a call of a deployed function, without its values, for checking it against a new version."""
 
     function: str
     positional: int
@@ -56,7 +56,7 @@ def shape_of(request: CallRequest) -> Shape:
 
 
 class JobIndex:
-    """Follows a state machine.
+    """An index of the jobs in the replicated state, for listing and counting them by state and other properties.
 
     A change is only noted when its entry is applied, and is indexed when somebody asks or when many changes have been
     noted. A short job is thus indexed once, instead of in each of its states. After a snapshot, all jobs count as
@@ -134,7 +134,7 @@ class JobIndex:
     def _count(
         self, job: Call, sign: int, of_states: list[tuple[_Key, int, int]], of_properties: list[Change]
     ) -> None:
-        """Add or remove a job. What is counted must follow from its row or be remembered, to be removed later.
+        """Add a job to the index (`sign` 1) or remove it (-1). A removal must be able to undo each count.
 
         The changes of the sets of uids are only appended to the two lists.
         """
@@ -221,18 +221,18 @@ class JobIndex:
         )
 
     def newest(self, wanted: JobFilter, states: Collection[str], before_uid: int, most: int) -> list[int]:
-        """Return the highest uids below `before_uid`, or of all jobs if that is 0. `states` replaces the states of
-        the filter. The result may include jobs that do not match, so the caller must check each job."""
+        """Return the highest uids of a filter's candidates below `before_uid`; 0 sets no bound. `states` replaces the
+        states of the filter. The result may include jobs that do not match, so the caller must check each job."""
         descending = [_descending(uids, before_uid or 1 << 63) for uids in self._candidates(wanted, states)]
         return _first_distinct(merge(*descending, reverse=True), most)
 
     def following(self, wanted: JobFilter, states: Collection[str], after_uid: int, most: int) -> list[int]:
-        """Like `newest`, but return the lowest uids above `after_uid`."""
+        """Return the lowest uids above `after_uid` of the jobs that may match a filter; see `newest`."""
         ascending = [uids.starting_at(after_uid + 1, most) for uids in self._candidates(wanted, states)]
         return _first_distinct(merge(*ascending), most)
 
     def _candidates(self, wanted: JobFilter, states: Collection[str]) -> list[SortedSet[int]]:
-        """Return the smallest sets that together have all jobs that match."""
+        """Return the smallest sets of uids that together contain all jobs that match a filter."""
         names = {"paused" if name == "pausing" else name for name in states}
         choices = [[uids for _, uids in self._sets(set(wanted.project), names)]]
         choices += self._properties.choices(self._machine.state, wanted, names)
@@ -263,7 +263,7 @@ class JobIndex:
         return +due
 
     def celery_queues(self) -> CeleryQueues:
-        """Return the queues, which are valid until the next entry is applied."""
+        """Return the index of Celery messages, which is valid until the next log entry is applied."""
         self._index()
         return self._queues
 

@@ -24,7 +24,7 @@ _Origin = tuple[str, Kind, bool]  #: the template of a job, its kind, and whethe
 
 
 class JobProperties:
-    """`JobIndex` adds and removes the jobs. A set may contain other jobs too, so a search must check each job."""
+    """Indexes jobs by function, type, schedule and label. A search must check each job, as a set may have others."""
 
     def __init__(self) -> None:
         self._uids: dict[tuple[int, str], SortedSet[int]] = {}  #: by bucket and state. No set is empty.
@@ -54,7 +54,7 @@ class JobProperties:
         update_sets(self._uids, of_sets)
 
     def choices(self, state: State, wanted: JobFilter, states: Collection[str]) -> list[list[SortedSet[int]]]:
-        """Return lists of sets. Each list has all jobs that match the filter, and may have a job more than once."""
+        """Return alternative lists of uid sets to search. Each list covers all matches, perhaps with duplicates."""
         choices = job_terms.wanted_properties(wanted)
         if wanted.label:
             # Jobs also have the labels that their function declares. Those change with a deploy, and have no sets.

@@ -136,7 +136,7 @@ def cleanup_warnings(state: State, job: Call) -> tuple[str, ...]:
 
 
 def job_state(state: State, job: Call) -> str:
-    """Return `JobInfo.state`."""
+    """Return the state of a job as users see it, such as "waiting", "retrying" or "failed"."""
     if job.outcome is not None:
         return ENDED_STATES[job.phase]
     if job.cleanup_from or (job.stop is not None and job.stop.code is not Code.SUCCEEDED):
@@ -164,7 +164,7 @@ def _is_idle(state: State, job: Call) -> bool:
 
 
 def job_type(job: Call, task: TaskSpec) -> str:
-    """Return `JobInfo.type`."""
+    """Return the type of a job as users see it, such as "python", "command" or "workflow"."""
     if job.kind is Kind.WORKFLOW:
         return "workflow"
     if job.kind is Kind.SUBMISSIONS:
@@ -177,7 +177,7 @@ def job_type(job: Call, task: TaskSpec) -> str:
 
 
 def job_function(job: Call, task: TaskSpec, labels: dict[str, str]) -> str:
-    """Return `JobInfo.function`."""
+    """Return the name of the function that a job runs; "" for a command."""
     if job.kind is Kind.SUBMISSIONS and "function" in labels:
         return labels["function"]
     if isinstance(task.work, Command):
@@ -189,7 +189,7 @@ def job_function(job: Call, task: TaskSpec, labels: dict[str, str]) -> str:
 
 
 def task_counts(state: State, job: Call) -> TaskCounts:
-    """Return `JobInfo.tasks`."""
+    """Return how many tasks of a job are in each state, with their use of CPU and memory."""
     if job.uid in state.maps:
         return _counts_of_map(state, job, state.maps[job.uid])
     return _counts_of_call(job)
@@ -216,7 +216,7 @@ def _step_counts(state: State, job: Call) -> StepCounts | None:
 
 
 def _counts_of_call(job: Call) -> TaskCounts:
-    """The calls of a workflow's steps are not counted."""
+    """Return the task counts of a job with a single task. The steps of a workflow are not counted."""
     succeeded = failed = canceled = running = waiting = 0
     outcome = job.outcome
     if outcome is None and job.phase is Phase.CLOSING:
@@ -264,7 +264,7 @@ def _version_of_map(state: State, job: Call, progress: Map) -> str:
 
 
 def placed_count(state: State, job: Call) -> int:
-    """Return `JobUpdate.placed`."""
+    """Return the index from which no task of a job has ever been placed on an executor."""
     if not job.started_at_ms:
         return 0
     if job.uid in state.maps:
@@ -291,7 +291,7 @@ def _cursor_of_map(state: State, job: Call) -> int:
 
 
 def _failed_input(state: State, job: Call) -> tuple[str, int, int]:
-    """Return `JobInfo.failed_input`, with its task and its exit code, for a job whose inputs have all ended."""
+    """Return the id of the input job that kept a job from running, the task that needed it, and its exit code."""
     row = responsible_input(state, job)
     if row is None or not row.job_id:
         return "", 0, 0
@@ -349,7 +349,7 @@ def full_error(state: State, job: Call) -> str:
 
 
 def continued_as(state: State, job: Call) -> str:
-    """Return `JobInfo.continued_as` of a failed job, as a key."""
+    """Return the key of the job that retries a failed Celery task; "" if there is none."""
     row = state.published.get((job.uid, CHECKPOINTS, 0))
     if row is None or job.kind is not Kind.CALL or len(row.values[0]) > _CONTINUATION_BYTES_MAX:
         return ""
@@ -388,20 +388,20 @@ def next_retry(state: State, job: Call) -> Call | None:
 
 
 def failing_call(state: State, job: Call) -> Call | None:
-    """Return the `next_retry` of a job, or else a call of the job that `keeps_failing`."""
+    """Return the call of a job that is retried next, or else a call that is running after many failures."""
     running = (state.calls[uid] for _, uid in state.index.failing.with_prefix((job.uid,), 1))
     return next_retry(state, job) or next(running, None)
 
 
 def with_running_retry(state: State, job: Call, info: JobInfo) -> JobInfo:
-    """Make the result of `listed_info` count as retrying also while a call that `keeps_failing` runs."""
+    """Mark the view of a job as retrying if one of its calls is running again after many failures."""
     if info.retrying is not None or job.outcome is not None:
         return info
     return replace(info, retrying=_retry_info(state, job, failing_call(state, job)))
 
 
 def _retry_info(state: State, job: Call, call: Call | None) -> RetryInfo | None:
-    """Return `JobInfo.retrying` for a call of the job."""
+    """Describe the last failure and the next attempt of a job's call; None without a call, or if the job stops."""
     if call is None or job.stop is not None:
         return None
     retries, attempts_left = options_of(state, call).retries, None
@@ -426,7 +426,7 @@ def _retry_info(state: State, job: Call, call: Call | None) -> RetryInfo | None:
 
 
 def end_of_snooze(state: State, job: Call) -> Millis | None:
-    """Return `JobInfo.snoozed_until_ms`."""
+    """Return when the next snooze of a job, its steps or its items ends; None if nothing is snoozed."""
     if job.is_snoozed:
         return end_of_backoff(job, state.clock)
     for _, _, uid in state.index.snoozed.with_prefix((job.uid,), 1):
@@ -435,7 +435,7 @@ def end_of_snooze(state: State, job: Call) -> Millis | None:
 
 
 def end_of_backoff(call: Call, clock: Clock) -> Millis | None:
-    """Return `Call.retry_at_ms` as a time on the wall clock; None if the backoff is over."""
+    """Return the wall-clock time at which a call may be retried; None if its backoff is over."""
     if not call.retry_at_ms:
         return None
     return clock.wall_ms + call.retry_at_ms - clock.now_ms
@@ -505,7 +505,7 @@ class _PackedCounts(TaskCounts, frozen=True, omit_defaults=True):
 
 
 def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
-    """Return `JobRow.info`, given the result of `job_info`. Empty fields are left out, which halves its size."""
+    """Encode the result of `job_info` for the archive. Empty fields are left out, which halves its size."""
     packed = _PackedInfo(**asdict(listed_info(state, job, info)))
     return msgpack.encode(replace(packed, tasks=_PackedCounts(*astuple(info.tasks))))
 

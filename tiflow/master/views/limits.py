@@ -41,7 +41,7 @@ _NOT_YET_QUEUED = HELD_BACK | {Phase.BACKING_OFF, Phase.PAUSED}
 
 
 class _Use(Struct):
-    """What has been found out about one limit."""
+    """The queued calls, the callers and the active keys of one limit, which are collected for its view."""
 
     queued: Counter[str] = field(default_factory=Counter)  #: the sample of the queued calls, by key
     callers: dict[str, LimitCaller] = {}
@@ -208,7 +208,7 @@ class LimitViews:
         return self._clock.wall_ms + left_ms
 
     def _cost(self, limit: LimitRow, key: str) -> int:
-        """Return the cost of the attempts that `_starts` counts."""
+        """Return the total cost of the attempts that count against the rate of a limit's key."""
         if limit.rate is None or not limit.declared.cost:
             return 0
         index, bucket = self._state.index, (limit.id, key)
@@ -259,7 +259,7 @@ class LimitViews:
         )
 
     def _clears_in_ms(self, limit: LimitRow, key: str, queued: int) -> Millis:
-        """Each window lets `count` calls start, beginning with the next free place."""
+        """Estimate how long the rate of a limit's key needs to let `queued` calls start."""
         bucket, rate = (limit.id, key), self._for_key(limit, key).rate
         if rate is None:
             return 0

@@ -129,8 +129,7 @@ def _with_name(text: str, key: str, name: str) -> str:
 
 
 def _own_project(principal: Principal, project: str) -> str:
-    """Return the project of a new job or of data, for which `default` means that none was named. Raises
-    InvalidArgument."""
+    """Return `project`, or the principal's own default project in place of `default`. Raises InvalidArgument."""
     if project != DEFAULT_PROJECT:
         return project
     if not principal.default_project:

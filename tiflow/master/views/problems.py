@@ -146,8 +146,8 @@ def full_projects(state: State) -> Iterator[Problem]:
 
 
 def subject_of(problem: Problem) -> Subject:
-    """Similar failures share a subject, and so do the deliveries for the runs of a schedule. An acknowledgement thus
-    covers the earlier ones too."""
+    """Return the key under which a problem is merged and acknowledged. Similar failures share a key, and so do the
+    notifications for the runs of a schedule, so an acknowledgement covers the earlier ones too."""
     if problem.similar is not None:
         return "failures", names.key_of(problem.similar.project, problem.similar.signature), problem.state
     schedule = schedule_of(problem.name)
@@ -157,8 +157,8 @@ def subject_of(problem: Problem) -> Subject:
 
 
 def with_acknowledgements(state: State, problems: Iterable[Problem]) -> Iterator[Problem]:
-    """Apply `with_acknowledgement`. A function may have failed thousands of times, so its similar failures are first
-    merged into two problems: the acknowledged failures, and the others."""
+    """Yield the problems with their acknowledgements. A function may have failed thousands of times, so its similar
+    failures are first merged into two problems: the acknowledged failures, and the others."""
     by_signature = defaultdict[str, list[Problem]](list)
     for problem in problems:
         if problem.similar is not None and problem.state == "failed":

@@ -48,7 +48,7 @@ def _text_of(data: bytes) -> str:
 
 
 def page_of(state: State, job: Call, name: str, start: int | None) -> ValuePage:
-    """Return the next values of a name. See `WatchValues` for `start`.
+    """Return the next values that a job has published under a name. See `WatchValues` for `start`.
 
     Raises:
         FailedPrecondition: The value at `start` was dropped.
@@ -68,7 +68,7 @@ def page_of(state: State, job: Call, name: str, start: int | None) -> ValuePage:
 
 
 def has_value(state: State, uid: int, name: str, start: int | None) -> bool:
-    """Whether `page_of` would return a value."""
+    """Whether a job has published a value under this name, at the position `start` or later."""
     newest = published.row_before(state, uid, name)
     return newest is not None and newest.stop > (start or 0)
 

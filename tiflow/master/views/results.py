@@ -1,7 +1,7 @@
 """The result rows of a job, which clients read in the order of their arrival.
 
 A reader's position is one number. For a map or a client's submissions, that number names a result within a `Page`,
-so the numbers have gaps. Any other job has at most one row, whose number is that of its last attempt. Canceled tasks
+so the numbers have gaps. Any other job has at most one row, which has the number of its last attempt. Canceled tasks
 have no rows, and neither do tasks that have succeeded without a result.
 """
 
@@ -25,7 +25,7 @@ UPDATE_BYTES = 1 << 20  #: an update takes no further rows once its results have
 
 
 def next_row(state: State, job: Call) -> int:
-    """Return a number above all rows that a job has now, and at most the number of its next row."""
+    """Return the position just after the result rows that a job has now, from which a reader sees only new rows."""
     progress = state.maps.get(job.uid)
     if progress is None:
         outcome = job.outcome
@@ -224,7 +224,7 @@ def _ended(state: State, job: Call, result: ResultRange, row: int, start: int, s
         name, error, exception = "failed", task_error(state, job, result, start), exception_of(outcome)
     if not result.attempts:
         ended = EndedTasks(start, stop, 0, name, "", job.ended_at_ms, error, 0.0, 0, row, "", values, exception)
-        return replace(ended, exit_code=outcome.exit_code)  # that of a failed input
+        return replace(ended, exit_code=outcome.exit_code)  # the exit code of a failed input
 
     attempt = result.attempts[-1]
     # A later incarnation of the executor uses the same directory, and still has the large results.

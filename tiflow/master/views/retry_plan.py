@@ -47,7 +47,7 @@ def describe_retry(state: State, plan: Plan) -> Repair:
 
 
 def _renewed(state: State, change: WorkflowRepair) -> set[int]:
-    """Return the numbers of the repeated steps that get new keys, also through `spec.steps.ALL_CALLS`."""
+    """Return the numbers of the steps that a retry repeats with new idempotency keys."""
     assert change.preview is not None
     job = change.move.job
     renewals = state.workflows[job.uid].renewals

@@ -98,7 +98,7 @@ def _backfill_info(state: State, schedule: Schedule) -> BackfillInfo | None:
 
 
 def _how_to_continue(schedule: Schedule, backfill: Backfill) -> str:
-    """A retry keeps the finished steps of the failed runs, and the new backfill repeats no run that has begun."""
+    """Return the shell command that retries the failed runs of a stopped backfill, and then continues it."""
     start = cron.iso_local(backfill.stopped_before_ms, schedule.timing.timezone)
     end = cron.iso_local(backfill.last_at_ms, schedule.timing.timezone)
     command = f"tiflow backfill {shown(schedule.name)} --from {start} --to {end} --stop-on-failure"
@@ -116,7 +116,7 @@ def _how_to_continue(schedule: Schedule, backfill: Backfill) -> str:
 
 
 def firing_outcome(schedule: Schedule) -> str:
-    """Return `ScheduleInfo.outcome`."""
+    """Return what happened when a schedule was last due, such as "started" or "postponed"; "" if nothing did."""
     firing = schedule.last_firing
     if firing.refusal is not None:
         return _OUTCOMES.get(firing.refusal.code, "rejected")
@@ -128,7 +128,7 @@ def firing_outcome(schedule: Schedule) -> str:
 
 
 def firing_note(state: State, schedule: Schedule) -> str:
-    """Return `ScheduleInfo.note`."""
+    """Describe what happened when a schedule was last due, with the id of the run or the reason for a refusal."""
     firing, outcome = schedule.last_firing, firing_outcome(schedule)
     refusal = firing.refusal
     is_overlap = refusal is None or refusal.code is Code.OVERLAPPED

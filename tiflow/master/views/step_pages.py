@@ -51,7 +51,7 @@ _ONLY_FUTURE = re.compile(r"(\w+=)?<step \d+>")
 
 
 class Captured(Struct, frozen=True):
-    """The rows from which the pages of a workflow are made. They are frozen, so a thread can read them."""
+    """The rows needed to list the steps of a workflow. They are frozen, so a thread can read them."""
 
     job: Call
     rows: list[parts.Step]  #: by number
@@ -72,7 +72,7 @@ def capture(state: State, job: Call) -> Captured:
 
 
 def all_steps(captured: Captured) -> tuple[list[RecordedStep], dict[int, tuple[str, int]]]:
-    """Return the steps of a workflow with their attempts and times, and `StepPage.states`."""
+    """Return the steps of a workflow and, by step number, the state and the attempt of each unfinished step."""
     job, steps, pending = captured.job, [], {}
     for row in captured.rows:
         call = captured.calls.get(row.call) if row.outcome is None else None
@@ -209,7 +209,7 @@ def _searched(step: RecordedStep, retries: Mapping[int, tuple[str, int | None]],
 
 
 def _entries(steps: Sequence[RecordedStep], longest: int) -> dict[int, list[RecordedStep]]:
-    """Return the steps that each list entry represents, keyed by the number of the entry's first step."""
+    """Fold long series of similar steps into list entries. Return each entry's steps, by its first step's number."""
     lengths = Counter(map(_series, steps))
     firsts: dict[tuple[str, str, str], int] = {}
     entries = defaultdict(list)
@@ -223,7 +223,7 @@ def _entries(steps: Sequence[RecordedStep], longest: int) -> dict[int, list[Reco
 
 
 def _with_origin(step: RecordedStep, steps: Mapping[int, RecordedStep], state: str) -> RecordedStep:
-    """`rows=<step 12>` does not say which partition a step works on, so add the arguments of that earlier step. This
+    """Expand a future in a step's arguments, such as `rows=<step 12>`, with the arguments of that earlier step. This
     applies to steps that take one future, if they have failed or have no other arguments."""
     text = step.spec.arguments
     if not text or not (state == "failed" or _ONLY_FUTURE.fullmatch(text)):
@@ -249,7 +249,7 @@ def _fold(members: Sequence[RecordedStep], states: Mapping[int, str]) -> Fold:
 def _links(
     shown: Mapping[int, list[RecordedStep]], entries: Mapping[int, list[RecordedStep]]
 ) -> dict[int, tuple[int, ...]]:
-    """Return for each shown entry the other entries whose futures it takes."""
+    """Return the dependencies in a list of steps: for each shown entry, the entries whose futures it takes."""
     entry_of = {step.spec.number: number for number, members in entries.items() for step in members}
     links = {}
     for number, members in shown.items():

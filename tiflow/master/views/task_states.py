@@ -37,7 +37,7 @@ class Cell(IntEnum):
     FAILED = 4
     CANCELED = 5
     SKIPPED = 6
-    RETRY = 7  #: waits for a further attempt
+    RETRY = 7  #: waits for another attempt
 
 
 STATE_NAMES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped", "waiting")  #: by `Cell`
@@ -118,8 +118,8 @@ def _add_items(state: State, owner: Call, first: int, offset: int, cells: dict[C
 
 
 def _add_submissions(state: State, job: Call, first: int, everything: int, cells: dict[Cell, int]) -> None:
-    """A submitted call leaves no trace once its client has read it, unless it has failed. Such a call is shown as
-    succeeded, unless the counts suggest that it was canceled."""
+    """Add the states of a chunk of submitted calls to `cells`. A call that its client has read leaves no trace unless
+    it has failed, so it is shown as succeeded, unless the counts suggest that it was canceled."""
     gone = everything
     for row in rows_between(state, job.uid, first, first + CHUNK_ITEMS):
         gone &= ~items_in_chunk(row.position, row.position + row.count, first)

@@ -53,7 +53,7 @@ def task_infos(
 async def list_tasks(
     state: State, job: Call, start: int = 0, limit: int = 0, states: Collection[str] = ()
 ) -> list[TaskInfo]:
-    """Return the page that `task_infos` yields."""
+    """Return a page of the tasks of a job; see `task_infos`."""
     return [info async for info in in_slices(task_infos(state, job, start, limit, states)) if info is not None]
 
 
@@ -104,7 +104,7 @@ def executor_name(state: State, uid: str) -> str:
 
 
 async def get_grid(state: State, job: Call) -> tuple[int, bytes]:
-    """See `GetGrid`. Raises Unavailable."""
+    """Return the number of a job's tasks, and their packed, gzipped states for the grid. Raises Unavailable."""
     count, chunks = task_states.task_count(state, job), []
     async for first in in_slices(range(0, count, CHUNK_ITEMS)):
         cells = task_states.cells_of_chunk(state, task_states.present_job(state, job), first)

@@ -57,7 +57,7 @@ class TaskValues:
         self._failure_pages: list[Page] | None = None
 
     def item(self, index: int) -> str:
-        """Return `TaskInfo.item`; "" if the items are in blobs, which `item_pages` reads."""
+        """Return a preview of a task's arguments; "" if the items are in blobs, which `item_pages` reads."""
         job = self._job
         if job.kind is Kind.WORKFLOW and index:
             step = self._state.steps.get((job.uid, index))
@@ -75,7 +75,7 @@ class TaskValues:
         return self.shown(self._block[offset])
 
     def _submitted_item(self, index: int) -> str:
-        """A call that its client has read is forgotten, unless it has failed."""
+        """Return a preview of a submitted call's arguments; "" once its client has read it, unless it failed."""
         for row in rows_between(self._state, self._job.uid, index, index + 1):
             if row.position <= index < row.position + row.count:
                 blocks, offset = payloads.arguments_of(self._state, row).items, index - row.position
@@ -102,7 +102,7 @@ class TaskValues:
         return ""
 
     def result(self, index: int, result: ResultRange) -> str:
-        """Return `TaskInfo.result`."""
+        """Return a preview of a task's result; "" if it has no result, or its values are hidden."""
         if result.outcome.code is not Code.SUCCEEDED or not result.outcome.values or self._state.is_expired:
             return ""
         if self._job.kind is Kind.WORKFLOW and index:

@@ -142,7 +142,7 @@ def _held_explanation(subject: _Subject, held: _Held) -> Explanation:
 
 
 def _waiting_call(state: State, call: Call) -> Call | None:
-    """Return a call that stands for the waiting tasks of a job. A queued call is preferred, as it may be stuck."""
+    """Choose the call by which to explain why a job waits. A queued call is preferred, as it may be stuck."""
     if call.uid not in state.maps:
         return call
     keys = state.index.owned.with_prefix((call.uid,), ROWS_MAX)
@@ -280,7 +280,7 @@ def _memory_use(state: State, name: str) -> str:
 def _explain_workflow(
     state: State, conditions: Conditions, job: Call, subject: _Subject, clock: Clock
 ) -> Iterator[Explanation]:
-    """The calls of steps come first, because they may be stuck."""
+    """Yield why a workflow waits. The calls of its steps come first, because they may be stuck."""
     owned = (state.calls[uid] for _, _, uid in state.index.owned.with_prefix((job.uid,), ROWS_MAX))
     by_function: dict[str, list[Call]] = {}
     for call in owned:
@@ -484,8 +484,8 @@ def _with_reservation(
 
 
 def _filters(state: State, call: Call, found: explain.WaitAnalysis, alive: list[Executor]) -> tuple[Filter, ...]:
-    """Return the conditions in the order of the planner's checks. An executor counts only against the first condition
-    that it does not meet, except that labels and capacities are compared for all executors."""
+    """Return what a call requires of executors, in the planner's order. An executor counts only against the first
+    condition that it does not meet, except that labels and capacities are compared for all executors."""
     options, stopped = options_of(state, call), Counter[tuple[Reason, object]]()
     for obstacle, count in found.executors.items():
         has_subject = obstacle.reason in (Reason.SELECTOR, Reason.CAPACITY, Reason.RESOURCE)

@@ -68,10 +68,10 @@ _templates = Cache[Hashable, Template](64 << 20)  #: the templates that have pas
 class Admitted(Struct, frozen=True):
     """A checked description of a job or a call."""
 
-    templates: tuple[Template, ...]  #: those of the call and its follow-ups; deployed functions are not listed
+    templates: tuple[Template, ...]  #: for the call and its follow-ups; deployed functions are not listed
     request: CallRequest
     secrets: tuple[str, ...] = ()  #: the stored secrets that must exist
-    #: whether the caller's options must still be checked together with those of the function
+    #: whether the caller's options must still be checked against the function's options
     needs_function: bool = False
     sources: tuple[InputSource, ...] = ()  #: the jobs among its arguments; see `input_jobs.find_sources`
     checks_deploy: bool = False  #: whether it claims to be the job that imports a new version of an app
@@ -135,7 +135,7 @@ def admit_copy(job: Call, spec: JobSpec, job_id: str, by: str) -> Admitted:
 
 
 def _admit_copy_by_name(request: CallRequest, spec: JobSpec, by: str) -> Admitted:
-    """The request of a call by name has only what its caller has sent, and so suits any version."""
+    """Admit a copy of a call of a deployed function. It has only what the caller sent, so it suits any version."""
     validate.check_job_fields(spec)
     explicit = () if request.overrides is None else request.overrides.names
     templates: list[Template] = []
@@ -384,7 +384,7 @@ def follow_up_options(spec: JobSpec, job_id: str, templates: list[Template]) -> 
 def own_follow_up_options(
     spec: JobSpec, explicit: Container[str], job_id: str, templates: list[Template]
 ) -> dict[str, Any]:
-    """Like `follow_up_options`, but only for the follow-ups that the caller of a function has set or removed."""
+    """Return the follow-up options that a caller has set or removed, and add their templates to `templates`."""
     values: dict[str, Any] = {}
     for key in ("on_failure", "on_success"):
         if key in explicit:
@@ -395,7 +395,7 @@ def own_follow_up_options(
 
 
 def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> FollowUp:
-    """A follow-up has no overrides, so its template also has the options of its job, and the blobs of its items."""
+    """Admit a follow-up, and add its template, which also has its job options and blobs, to `templates`."""
     task = spec.task
     if deployed_work(spec) is not None:
         return FollowUp(_deployed_name(spec), delay_ms=spec.delay_ms, start_at_ms=spec.start_at_ms, takes_event=True)
@@ -499,7 +499,7 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW, version: s
         version: For a child workflow, the version of its parent. Any other call uses the current version.
 
     Raises:
-        InvalidField: The caller's options conflict with those of the deployed function.
+        InvalidField: The caller's options conflict with the deployed function's options.
         NotFound: A secret, a limit or the project does not exist.
         PermissionDenied: A secret belongs to another project.
     """

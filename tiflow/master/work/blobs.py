@@ -45,7 +45,7 @@ def use_of(job: Call) -> Use:
 
 
 def uses_of_call(call: Call, use: Use) -> Iterator[tuple[Blob, Use]]:
-    """Yield the blobs in the row of a call. `use` is the result of `use_of` for its job."""
+    """Yield the blobs in the row of a call, each with the reason to keep it. `use` is the reason of its job."""
     # A submitted call that has ended runs again only if its result is lost.
     request_use = Use.SPARE if call.outcome is not None and not call.request.id else use
     for blob in of_request(call.request):
@@ -57,7 +57,7 @@ def uses_of_call(call: Call, use: Use) -> Iterator[tuple[Blob, Use]]:
 
 
 def uses_of_part(table: str, row: Any, use: Use) -> Iterator[tuple[Blob, Use]]:
-    """Like `uses_of_call`, for a row of one of PART_TABLES."""
+    """Yield the blobs in a row of one of PART_TABLES, each with the reason to keep it. `use` is the job's reason."""
     if table == "pages":
         use = max(use, Use.RESULT)
     for blob in of_part(table, row):
@@ -65,7 +65,7 @@ def uses_of_part(table: str, row: Any, use: Use) -> Iterator[tuple[Blob, Use]]:
 
 
 def uses_of_rows(rows: Rows, use: Use) -> dict[Blob, Use]:
-    """Return the blobs in the result of `rows_of_job`, without those of the code."""
+    """Return the blobs in the rows of a job, except for its code, each with the strongest reason to keep it."""
     pairs = list(uses_of_call(rows["calls"][0], use))
     for table in rows.keys() & PART_TABLES:
         for row in rows[table]:

@@ -8,7 +8,7 @@ ENTRY_BYTES = 2_000  #: about what the objects of an entry take besides its data
 
 
 class Cache(dict[Key, Value], Generic[Key, Value]):
-    """Read it like a dict, which costs no Python call. It is emptied when it is full. Threads may share it."""
+    """A dict of limited size that is emptied when it is full. A read costs no Python call. Threads may share it."""
 
     def __init__(self, bytes_max: int = 16 << 20) -> None:
         self._bytes_max = bytes_max

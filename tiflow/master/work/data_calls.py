@@ -37,7 +37,7 @@ _catalogs = Cache[bytes, Catalog]()
 
 
 def checked_call(state: State, template: Template, request: StartCall, steps_max: int) -> StartCall:
-    """Return the request as it may be admitted. See `convert_arguments` for the budget.
+    """Check that a call carries only data, and return it for admission. `convert_arguments` explains `steps_max`.
 
     Raises:
         PermissionDenied: The request has something other than data, or its function is not a function of the user.
@@ -85,7 +85,7 @@ def _check_options(options: Mapping[str, Any], format: int) -> None:
 def _checked_arguments(
     state: State, template: Template, given: EncodedArguments, steps_max: int
 ) -> tuple[EncodedArguments, list[_Call]]:
-    """Return the arguments with keys and texts of the leader, and the decoded calls."""
+    """Check that arguments are only data. Return them with recomputed keys and previews, and the decoded calls."""
     # Fields that are not copied here must have their defaults.
     checked = EncodedArguments(given.items, given.positional, given.keywords, map_count=given.map_count)
     checked = replace(checked, digest=given.digest)
@@ -122,7 +122,7 @@ def _calls_in(template: Template, given: EncodedArguments, steps_max: int, forma
 
 
 def _share(steps_max: int, item: object, size_bytes: int) -> int:
-    """Return the part of the budget for the JSON in an item."""
+    """Return an item's share of `steps_max`, the budget for checking JSON, in proportion to the item's size."""
     if not isinstance(item, msgpack.Ext):
         return 0
     return steps_max * memoryview(item.data).nbytes // size_bytes

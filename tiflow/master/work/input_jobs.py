@@ -33,8 +33,8 @@ _starts = Cache[int, tuple[_Starts, Sequence[InputJob]]](64 << 20)  #: by the id
 async def find_sources(
     state: State, archived: Callable[[str, int], Awaitable[State | None]], project: str, uids: Sequence[int]
 ) -> tuple[InputSource, ...]:
-    """Return the sources for a new call. A job that has ended brings its outcome, because it may be in the archive
-    by the time that the call is created. The scheduler refuses a job that was not found. Raises Unavailable."""
+    """Look up the jobs whose results a new call takes. An ended job brings its outcome, because it may be archived
+    before the call is created. The scheduler refuses a job that was not found. Raises Unavailable."""
     jobs: dict[int, Call] = {}
     if len(uids) <= state.bounds.inputs_max:
         for uid in dict.fromkeys(uids):

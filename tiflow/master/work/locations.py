@@ -15,7 +15,7 @@ class Location(Struct, frozen=True):
 
 
 def location_of(state: State, call: Call) -> Location:
-    """Return the location of a call that has not ended. The owners of such a call are always in the state."""
+    """Return the job and the task index of a call that has not ended, and whose owners are thus in the state."""
     index = 0
     while not call.request.id:
         index += call.position

@@ -241,14 +241,14 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
 
 
 def _check_combination(spec: JobSpec, call: model.CallDetails, task: TaskSpec) -> None:
-    """Check the caller's options together with those of the function, with which they may conflict."""
+    """Check that the caller's options do not conflict with the options that the function declares."""
     declared: dict[str, Any] = {key: None for key in ("on_failure", "on_success") if key not in call.explicit}
     task = validate.with_any_keys(replace(task, items=_ANY_ITEM, attachments=()))
     validate.check_job(replace(spec, id="any", task=task, call=None, **declared))
 
 
 def _with_varying(request: CallRequest, varying: Mapping[str, Any]) -> CallRequest:
-    """Apply the options in `_VARYING`. None resets an option of the function."""
+    """Apply the options that often differ between calls, such as `labels`. None resets the function's option."""
     labels = varying.get("labels")
     if len(varying) == 1 and labels and (known := _checked_labels.get(_encode(labels))):
         return replace(request, overrides=options.with_values(request.overrides, known))
@@ -339,7 +339,7 @@ def _checked_keys(
 
 
 def _check_has_keys(limits: tuple[LimitSpec, ...], template: Template, arguments: EncodedArguments) -> None:
-    """The scheduler cannot tell an argument that has no key from an omitted one, and would use the default's key."""
+    """Raise InvalidArgument if an argument cannot be a limit's key or cost, as it would count as omitted."""
     parameters = payloads.function_of(template).parameters
     has_key = {parameter.name: parameter.default_key is not None for parameter in parameters}
     for number, parameter in enumerate(match_arguments(parameters, arguments.positional, arguments.keywords)):

@@ -126,7 +126,7 @@ def _belongs_to_code(selector: Selector, task: TaskSpec) -> bool:
 
 
 def job_options(spec: JobSpec, names: Iterable[str] = JOB_OPTIONS) -> dict[str, Any]:
-    """Return these fields of `CallOptions` for a job."""
+    """Return the options of a job spec as values for the fields of `CallOptions` that `names` lists."""
     values = {name: getattr(spec, JOB_OPTIONS[name]) for name in names}
     for name in values.keys() & _PAIRS:
         values[name] = tuple(values[name].items())
@@ -182,7 +182,7 @@ def overrides_of(call: model.CallDetails, project: str) -> Overrides | None:
 
 
 def with_overrides(task: TaskSpec, options: CallOptions, overrides: Overrides) -> TaskSpec:
-    """Return the task spec of a template with a caller's options. `options` are those of the template."""
+    """Apply a caller's `overrides` to a template's task spec and `options`, and return the new task spec."""
     options = overridden(options, overrides)
     backoff_s, backoff_max_s = options.backoff_ms / 1_000, max(options.backoff_ms, options.backoff_max_ms) / 1_000
     task = replace(
@@ -208,7 +208,7 @@ def with_overrides(task: TaskSpec, options: CallOptions, overrides: Overrides) -
         for path in call.explicit:
             if path != f"env.{SHARING_VARIABLE}":  # see `inherited_env`
                 task = _with_path(task, call.overrides, path)
-    if needs_own_process(task):  # the caller's options may conflict with those of a later version
+    if needs_own_process(task):  # the caller's options may conflict with a later version's options
         return replace(task, calls_per_worker=1)
     return task
 
@@ -232,7 +232,7 @@ def _with_part(whole: Any, source: Any, part: str) -> Any:
 
 
 def with_job_options(spec: JobSpec, options: CallOptions) -> JobSpec:
-    """The inverse of `job_options`."""
+    """Return a job spec with the options of the whole job copied from the scheduler's `options`."""
     fields = {field: getattr(options, name) for name, field in JOB_OPTIONS.items()}
     for name in _PAIRS:
         fields[name] = dict(fields[name])

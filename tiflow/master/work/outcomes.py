@@ -168,7 +168,7 @@ def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[Pa
 
 
 def code_text(outcome: Outcome | PastAttempt) -> str:
-    """Return what can be said about an outcome, or about the end of an attempt, without looking at its call."""
+    """Return the error text of an outcome or an attempt, without looking at its call; "" for a success."""
     code = outcome.code
     if code is Code.SUCCEEDED:
         return ""
@@ -274,7 +274,7 @@ def _deadlock_text(limit: LimitRow | None, outcome: Outcome | PastAttempt) -> st
 
 
 def _cannot_run_text(state: State, call: Call) -> str:
-    """The state does not record which deploy has ended the call, so this describes the app as it is now."""
+    """Explain why a deployed function cannot run a call, from the app as it is now; the cause is not stored."""
     name = bare(call.request.function)
     app = call.request.function.partition("/")[0]
     if call.request.function in state.index.current:

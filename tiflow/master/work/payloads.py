@@ -55,7 +55,7 @@ def is_deployed(function: str) -> bool:
 
 
 def function_of(template: Template) -> AppFunction:
-    """Return the deployed function that a template stands for."""
+    """Decode the deployed function in a template."""
     payload = template.payload
     return _functions.get(payload) or _functions.add(payload, _decode_function(payload), len(payload))
 
@@ -160,7 +160,7 @@ def arguments_of(state: State, call: Call) -> Arguments:
 
 
 def check_has_arguments(state: State, job: Call) -> None:
-    """Raise FailedPrecondition unless `Job.arguments` applies to a job."""
+    """Raise FailedPrecondition if a job's arguments cannot be read, as for a map, a follow-up or an expired job."""
     name = f"job {bare(job.request.id)}"
     if job.kind not in (Kind.CALL, Kind.WORKFLOW):
         raise FailedPrecondition(f"{name} makes several calls; `job.tasks()` has previews of their arguments")
@@ -258,7 +258,7 @@ def spec_of_request(state: State, request: CallRequest, depth: int = 0) -> JobSp
 
 
 def call_of_request(state: State, request: CallRequest) -> Call:
-    """Return a row that stands for the job that a request would start now."""
+    """Return a temporary row for the job that a request would start now."""
     template = state.index.current.get(request.function)
     kind = Kind.CALL
     if request.items is not None:

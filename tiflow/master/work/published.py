@@ -16,7 +16,7 @@ from tiflow.spec.steps import check_name
 
 
 def take(state: State, batch: ValueBatch) -> None:
-    """The action that stores a batch. Raises FailedPrecondition if its attempt has ended; see also `publish`."""
+    """An action that stores published values and a checkpoint. Raises FailedPrecondition if the attempt has ended."""
     call, own = _own_checkpoint(state, batch.author)
     own = replace(own, serial=batch.serial)
     by_name = defaultdict(list)

@@ -22,7 +22,7 @@ def release_of(state: State, task: TaskSpec, project: str) -> Release | None:
 
 
 def key_of_call(state: State, call: Call) -> tuple[str, str] | None:
-    """See `Conditions.release_of`."""
+    """Return the app and the version whose environment a call needs, or None. A deploy's check has version ""."""
     task, project = payloads.task_spec_of(state, call), call.request.project
     if is_check(task):
         return app_of_code(task, project), ""

@@ -30,7 +30,7 @@ CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install p
 
 
 class WorkflowRepair(Struct, frozen=True):
-    """How one workflow of a run continues."""
+    """The plan for one workflow in a retry or an upgrade: with which code it continues, and from which step."""
 
     move: Move
     task_spec: TaskSpec  #: the code and the options with which it will be replayed
@@ -76,7 +76,7 @@ def _work_of(task: TaskSpec) -> Python:
 
 
 def plan_retry(state: State, job: Call, how: WorkflowRetry) -> Plan:
-    """Return the changes of a retry. The failed children must be in the state, or else they begin again.
+    """Plan the retry of a workflow and its children. Failed children that are not in the state begin again.
 
     Raises:
         Rejected: The workflow cannot be retried now, or not in this way.
@@ -120,7 +120,7 @@ def _check_jobs_may_repeat(state: State, move: Move, preview: Preview) -> None:
 
 
 def plan_upgrade(state: State, job: Call) -> Plan:
-    """Return the changes of an upgrade; none if the run has the current version. Raises Rejected."""
+    """Plan the move of a workflow to its app's current version; [] if it has that version. Raises Rejected."""
     return [_change_of(state, move) for move in upgrading.plan(state, job)]
 
 
@@ -135,7 +135,7 @@ def _change_of(state: State, move: Move) -> WorkflowRepair:
 
 
 def _change_of_child(state: State, move: Move, parent: WorkflowRepair) -> WorkflowRepair:
-    """A child that its app does not list has no version. It gets the code of its parent when the parent adopts it."""
+    """Plan the retry of a child workflow. A child that its app does not list gets the code of its parent."""
     change = _change_of(state, move)
     own, inherited = _work_of(change.task_spec), _work_of(parent.task_spec)
     if move.version or own.program.id == inherited.program.id or not inherited.program.is_deployed:
@@ -162,7 +162,7 @@ def _with_preview(state: State, change: WorkflowRepair) -> WorkflowRepair:
 
 
 def path_of(state: State, job: Call, given: int | str | None) -> tuple[int, ...]:
-    """Return `WorkflowRetry.path` for the number or the name of a step. "2.3" is step 3 of the child of step 2."""
+    """Convert a step's number or name to a path of step numbers. "2.3" is step 3 of the child of step 2."""
     if given is None:
         return ()
     if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})+", str(given)):
@@ -223,10 +223,10 @@ def _repeats_no_step(change: WorkflowRepair) -> bool:
 
 
 def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
-    """Return the job that checks a change. Its id is derived from what it compares, so a repeated request finds the
-    same job, even after a change of leader. It has no name in the app, so that a deploy does not change its code.
+    """Return the job that tests a repair by replay. Its id derives from what it compares, so a repeated request finds
+    the same job, even on a new leader. It has no name in the app, so that a deploy does not change its code.
 
-    `state` may be that of an archived job, so the caller passes the `key` of the workflow.
+    `state` may contain only an archived job, so the caller passes the `key` of the workflow.
     """
     job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.task_spec)
     arguments = payloads.with_event(state, job, key, round_versions.arguments_to_run(state, job))
@@ -255,7 +255,7 @@ def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
 
 
 def verdict_of(state: State, check: Call) -> Verdict:
-    """Return the result of a check that has ended."""
+    """Return the verdict of an ended job that has replayed a workflow to test a retry or an upgrade."""
     assert check.outcome is not None
     if check.outcome.code is not Code.SUCCEEDED:
         return Verdict(failure=outcomes.error_text(state, check, check.outcome))
@@ -266,7 +266,7 @@ def verdict_of(state: State, check: Call) -> Verdict:
 
 
 def require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
-    """Raise FailedPrecondition unless the code of each change has taken the recorded steps."""
+    """Raise FailedPrecondition unless the test replay of each workflow in a plan has taken the recorded steps."""
     code = "the code"
     if plan[0].move.version:
         code = f"version {plan[0].move.version}"
@@ -279,7 +279,7 @@ def require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
 
 
 def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
-    """Raise FailedPrecondition unless the retry may happen."""
+    """Raise FailedPrecondition unless the verdicts of the test replays allow a workflow's retry."""
     remedy = "nothing has changed; repeat the step that differs, or an earlier step, with --from STEP"
     if any(change.is_new_code for change in plan):
         remedy += ", or keep the old code with --same-version"
@@ -299,7 +299,7 @@ def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
 
 
 def judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
-    """Raise FailedPrecondition unless the upgrade may happen."""
+    """Raise FailedPrecondition unless the verdicts of the test replays allow a workflow's upgrade."""
     require_fit(plan, verdicts, "the run keeps its version")
     for change, verdict in zip(plan, verdicts, strict=True):
         if verdict.error:

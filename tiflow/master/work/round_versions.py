@@ -51,7 +51,7 @@ def version_warnings(state: State, job: Call) -> tuple[str, ...]:
 
 
 def arguments_of_round(state: State, job: Call) -> RoundArguments | None:
-    """Return None in the first round."""
+    """Return the arguments of a workflow's last `continue_as_new`; None if it has never continued."""
     step = state.steps.get((job.uid, state.workflows[job.uid].continues or 1))
     if step is None:
         return None

@@ -44,7 +44,7 @@ def type_of(state: State, job: Call, name: str, data: bytes) -> Parameter | None
 
 
 def _has_objects(data: bytes) -> bool:
-    """Whether a value may be `Data` that needs a check. The first bytes are those of a msgpack extension."""
+    """Whether an encoded signal is a msgpack extension that may contain objects, whose types need a check."""
     return data[:1] in (b"\xc7", b"\xc8", b"\xc9", b"\xd8") and _CHECKED_FORMS.search(data) is not None
 
 
@@ -76,7 +76,7 @@ def send(
 
 
 def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX, format: float = math.inf) -> None:
-    """Raise InvalidArgument unless an encoded value fits its type. See `convert_arguments` for the rest."""
+    """Raise InvalidArgument unless a signal's encoded value fits its declared type; see `convert_arguments`."""
     key = f"signal {signal.name}"
     if has_more_values(data, steps_max):  # decoding them takes as long as checking them
         raise TooCostly(f"{key}: must have at most {steps_max} keys and values; store them elsewhere, and send a URL")

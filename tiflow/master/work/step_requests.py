@@ -82,7 +82,7 @@ _decode = msgpack.Decoder(StepRequest).decode
 
 
 class CheckedSteps(Struct, frozen=True):
-    """A request that has passed the checks."""
+    """A workflow's `StepRequest` that has passed the checks, with the calls and the child that it starts."""
 
     holder: LeaseHolder
     request: StepRequest
@@ -101,7 +101,7 @@ class CheckedSteps(Struct, frozen=True):
 
 
 def decode(data: bytes) -> StepRequest:
-    """Raises InvalidArgument."""
+    """Decode the request of a workflow's process. Raises InvalidArgument if it is too large or malformed."""
     if len(data) > VALUES_MAX and has_more_values(data):
         raise InvalidArgument(f"the request must have at most {VALUES_MAX} values")
     try:
@@ -221,7 +221,7 @@ def _with_arguments(admitted: Admitted, remote: RemoteStep, work: Work) -> Admit
 
 
 def _naming(spec: StepSpec, error: Rejected) -> Rejected:
-    """Return an error that names its step. The function receives AlreadyExists as an exception, so that stays."""
+    """Return an error that names its step. AlreadyExists stays unchanged, because the workflow may catch it."""
     if isinstance(error, AlreadyExists):
         return error
     return InvalidArgument(f"step {spec.number}, {spec.describe()}: {error}")
@@ -384,7 +384,7 @@ def _begin_without_work(state: State, admitted: CheckedSteps, spec: StepSpec) ->
 
 
 def _send_message(state: State, holder: LeaseHolder, spec: StepSpec, message: StepMessage) -> None:
-    """The step keeps only a preview, because the value is in the row of the signal."""
+    """Take a step that sends a signal or a reply. The step keeps only a preview; the signal's row has the value."""
     if options_of(state, state.calls[holder.uid]).show_values:
         preview = refusal_in(message.data) or previews.result_text(message.data)
         if spec.kind == SEND:

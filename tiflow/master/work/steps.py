@@ -75,7 +75,7 @@ def step_of(state: State, row: parts.Step) -> RecordedStep:
 
 
 def step_after_move(state: State, row: parts.Step) -> RecordedStep:
-    """Like `step_of`, but ask the replay to send a call again if that call has old code."""
+    """Return a step for a replay after a change of version, marked to be sent again if its call has old code."""
     step, call = step_of(state, row), call_with_old_code(state, row.uid, row.number)
     if call is None:
         return step
@@ -86,7 +86,7 @@ def step_after_move(state: State, row: parts.Step) -> RecordedStep:
 
 
 def record_of(row: parts.Step) -> RecordedStep:
-    """Return what the row itself says about a step. `views.step_pages` adds its attempts."""
+    """Convert the row of a step to a `RecordedStep`, without the attempts, which `views.step_pages` adds."""
     step = RecordedStep(
         row.spec, row.order, row.began_at_ms, 0, outcome_of(row), row.ended_at_ms, child_id=row.job_id
     )
@@ -172,7 +172,7 @@ def signal_value(data: bytes) -> bytes:
 
 
 def warnings_of(state: State, job: Call) -> tuple[str, ...]:
-    """Return `JobInfo.warnings`."""
+    """Return the warnings of a workflow: steps that replays cannot compare, unread signals, a failed cleanup."""
     progress = state.workflows.get(job.uid)
     if progress is None:
         return ()

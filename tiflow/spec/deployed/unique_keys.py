@@ -60,7 +60,7 @@ class KeyPattern:
             self._literals.append("")
 
     def fill(self, positional: int, keywords: Sequence[str], keys: Sequence[tuple[str, ...]], *, is_map: bool) -> str:
-        """Return the key of a call. The arguments are those of `CallDetails`. Raises InvalidArgument."""
+        """Return the key of a call. The arguments are fields of `CallDetails`. Raises InvalidArgument."""
         key = self._literals[0]
         if not self._names:
             return key

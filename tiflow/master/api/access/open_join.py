@@ -44,7 +44,7 @@ log = structlog.get_logger()
 
 
 class OpenJoinService:
-    """`first_start` is the result of `founding.prepare`."""
+    """Lets machines join a new cluster without a token. `first_start` is the result of `founding.prepare`."""
 
     def __init__(self, context: Context, first_start: Founding | None) -> None:
         self._config = context.config
@@ -65,7 +65,7 @@ class OpenJoinService:
         return not info.closed
 
     def info(self) -> OpenJoinInfo | None:
-        """Return None if joining was never open."""
+        """Return until when machines may join without a token, and which have joined; None if they never could."""
         state, now_ms = self._machine.state, self._proposer.wall_ms()
         window = state.access.open_join
         if window is None:
@@ -90,7 +90,7 @@ class OpenJoinService:
         return OpenJoinInfo(self._founding.until_ms, closed, masters)
 
     async def decide(self) -> None:
-        """Open joining in a new cluster, or close it in a restored one. Each leader calls this before it serves."""
+        """Allow joining without a token in a new cluster, or end it in a restored one, before a leader serves."""
         state = self._machine.state
         window = state.access.open_join
         if window is None and self._founding is None:
@@ -158,8 +158,8 @@ class OpenJoinService:
                     await self._remember(replace(self._founding, has_closed=True))
 
     async def run(self) -> None:
-        """Log each change, and record the end of the hour, so that a clock that is set back cannot reopen joining.
-        Runs until it is canceled."""
+        """Log who joins without a token, until canceled. Also record when the hour for joining ends, so that a clock
+        that is set back cannot reopen it."""
         logged: OpenJoinInfo | None = None
         while True:
             info = self.info()

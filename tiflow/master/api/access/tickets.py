@@ -12,7 +12,7 @@ class TicketService:
         self._authenticator = context.authenticator
 
     def key_of(self, executor: str) -> bytes:
-        """See `Authenticator.key_of`."""
+        """Return the key that signs an executor's tickets, or b"" if it has no session. Raises NotLeader."""
         session = self._context.leader.sessions.get(executor)
         return session.key if session else b""
 

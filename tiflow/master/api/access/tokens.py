@@ -146,5 +146,5 @@ class TokenService:
 
 @ends_work
 def _replace_master_token(state: State, token: AccessToken, masters: Collection[str]) -> None:
-    """This action revokes the master's earlier token, so a full disk must not prevent it."""
+    """An action that replaces a master's token. It revokes the old token, so a full disk must not prevent it."""
     tokens.add_token(state, token, masters)

@@ -61,7 +61,7 @@ class RollbackService:
 
 
 class _Slice:
-    """The moves of one request."""
+    """Moves as many workflows to the restored version of an app as one `MoveRuns` request can."""
 
     def __init__(
         self, context: Context, repairs: RepairService, request: MoveRuns, caller: Caller, cursor: _Cursor
@@ -114,8 +114,8 @@ class _Slice:
         return job.request.function.startswith(f"{self._request.name}/")
 
     def _run_of(self, uid: int, withdrawn: set[str]) -> int:
-        """Return the run whose upgrade moves a workflow, or 0 if that run has its own turn. An interrupted upgrade
-        may have moved a run without its children."""
+        """Return the uid of the outermost workflow to upgrade so that this workflow moves, or 0 if the rollback
+        visits that ancestor anyway. An interrupted upgrade may have moved a parent without its children."""
         calls = self._context.state.calls
         run = calls[uid]
         while run.owner in calls and self._is_of_app(calls[run.owner]):
@@ -144,7 +144,7 @@ class _Slice:
             self._refuse(run, FailedPrecondition(f"{error}; {_remedy(run)}"))
 
     async def _upgrade(self, run: Call) -> None:
-        """Raises the errors of `UpgradeJob`."""
+        """Try to move a workflow to the restored version, and note the result. Raises like `UpgradeJob`."""
         job_id = run.request.id
         if run.outcome is not None and run.version == self._request.version:  # another request has moved it
             return

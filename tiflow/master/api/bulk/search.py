@@ -39,7 +39,7 @@ RUNS = "runs"  #: the last pass of a retry, for the runs of schedules; see `cron
 
 
 class Match(NamedTuple):
-    """A selected job. See `BulkResult` for the counts."""
+    """A job that a bulk action has selected. `BulkResult` explains the counts."""
 
     id: str
     uid: int
@@ -75,7 +75,7 @@ class Search:
         self._wanted = selection.filter
 
     async def find(self, cursor: str) -> Found:
-        """Return the slice that begins at a cursor. Raises InvalidArgument or Unavailable."""
+        """Return the next jobs of a bulk action, from a cursor on. Raises InvalidArgument or Unavailable."""
         await self._context.job_index.catch_up()
         name, _, position = cursor.partition(":")
         if name == RUNS and self._request.action == "retry" and (not position or schedule_of(position)):
@@ -139,7 +139,7 @@ class Search:
         return Match(job.request.id, job.uid, tasks.total, tasks.running, has_begun)
 
     async def _add_archived(self, jobs: dict[int, Match], archive: Archive, after_uid: int, last_uid: int) -> int:
-        """Add the archived and expired jobs between two uids. Return the uid up to which they are complete."""
+        """Add the matching archived and expired jobs in a range of uids to `jobs`. Return the last uid searched."""
         states = tuple(name for name in STATES if name in ENDED and name in self._selection.states)
         if not states:
             return last_uid
@@ -171,7 +171,7 @@ class Search:
                     jobs[row.uid] = self._match(state, returned)
 
     async def _runs(self, after_id: str) -> Found:
-        """No index has the order of the runs. So each slice reads the ids of all candidates, and keeps the first."""
+        """Return the next scheduled runs to retry, in order. No index has that order, so this reads all ids."""
         context, selection = self._context, self._selection
 
         def first_of(runs: dict[str, int]) -> dict[str, int]:

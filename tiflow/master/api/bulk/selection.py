@@ -18,7 +18,7 @@ _ACTIVE: Final = ("running", "retrying")
 
 
 class Selection:
-    """The filter and the cut-off of a request.
+    """Decides which jobs a bulk action changes: the jobs that matched its filter at the cut-off.
 
     The cut-off is `State.next_uid` at the beginning of the action. That counter keeps up with the wall clock and
     never goes back, so an event before the cut-off never looks later, even if the clock has been set back since.
@@ -45,7 +45,7 @@ class Selection:
         return self._matcher.matches_info(job) and not self._is_late(job.ended_at_ms or 0)
 
     def has_state(self, state: State, job: Call) -> bool:
-        """Check the part of `includes` that can change between the search and the log entry."""
+        """Whether a job's state still qualifies it for the bulk action. It may have changed since the search."""
         if self._action == "run_now" and not can_run_now(state, job):
             return False
         if self._queued_for and (app_of(job) != self._queued_for or stage_of(job) != "queued"):
@@ -53,7 +53,7 @@ class Selection:
         return self._state_at_cutoff(state, job) in self._named and not self._is_late(job.ended_at_ms)
 
     def _state_at_cutoff(self, state: State, job: Call) -> str:
-        """A job must neither escape nor join the action because one of its own attempts begins or fails."""
+        """Return a job's state when the bulk action began, so that later attempts do not change the selection."""
         name = job_state(state, job)
         if name not in _ACTIVE:
             return name
@@ -69,7 +69,7 @@ class Selection:
         return "retrying" if self._is_late(grants_ms[0]) else "running"
 
     def includes_waiting(self, state: State, job: Call) -> bool:
-        """Whether a cancellation takes a job in its first pass, which frees no slots for other selected jobs."""
+        """Whether a job is selected and waits. Such jobs are canceled first, so that none takes a freed slot."""
         has_no_lease = job.kind is Kind.CALL and job.lease is None
         if not has_no_lease and job_state(state, job) not in ("waiting", "retrying", "paused"):
             return False

@@ -108,7 +108,7 @@ def _within_projects(request: ChangeJobs, caller: Caller) -> ChangeJobs:
 
 
 def _action_of(request: ChangeJobs, by: str) -> Callable[..., None]:
-    """Return the action for a job in the state. A retry takes several steps instead."""
+    """Return the action that applies a bulk request to one job in the state. Retries do not use it."""
     if request.action == "delete":
         return archiving.delete_job
     if request.action == "run_now":
@@ -121,7 +121,7 @@ def _action_of(request: ChangeJobs, by: str) -> Callable[..., None]:
 
 
 class _Slice:
-    """The changes of one request."""
+    """Applies a bulk action to as many jobs as one `ChangeJobs` request can change."""
 
     def __init__(self, service: BulkService, request: ChangeJobs, selection: Selection, caller: Caller) -> None:
         self._service = service
@@ -181,7 +181,7 @@ class _Slice:
                     self._audit(job, outcome.code)
 
     def _audit(self, job: Match, outcome: str) -> None:
-        """Write the same record as the request for a single job, so that one search finds both."""
+        """Audit the change of a job as if it had been requested alone, so that one search finds both kinds."""
         caller, method = self._caller, self._request.action.title().replace("_", "") + "Job"
         self._context.audit.record(caller.principal, caller.peer, method, outcome, job.id, names.project_in(job.id))
 
@@ -229,7 +229,7 @@ class _Slice:
         return True
 
     async def _includes_run_of(self, child: Call, token: str) -> bool:
-        """Whether the action retries the run of a child, or has already done so. That retry covers the child."""
+        """Whether the bulk action retries, or has retried, a child's outermost workflow, and thus the child."""
         found = await self._service.repairs.find_run(child)
         if found is None:
             return False

@@ -88,7 +88,7 @@ class HostService:
         )
 
     async def _ask_master(self, request: InspectMaster | ReportMaster) -> HostInfo | None:
-        """Return the answer of another master; None if the request is for this one."""
+        """Forward a request to the master that it names, and return the answer; None if it names this master."""
         address = request.address
         if address in ("", self._config.advertise_addr):
             return None

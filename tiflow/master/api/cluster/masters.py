@@ -124,7 +124,7 @@ class MasterService:
 
 
 def _master_info(node: NodeStatus, **more: object) -> MasterInfo:
-    """Combine the status of Raft with `more` fields."""
+    """Return the view of this master, made from its Raft status and the fields in `more`."""
     fields = {name: getattr(node, name) for name in MasterInfo.__struct_fields__ if hasattr(node, name)}
     fields |= {
         "leader": node.leader or "",

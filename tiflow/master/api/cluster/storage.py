@@ -32,8 +32,8 @@ log = structlog.get_logger()
 
 
 class StorageService:
-    """With `restore`, a new cluster takes over the jobs in the metadata database. Raises InvalidArgument if the
-    settings of that database are invalid."""
+    """Runs a master's archive and backups. With `restore`, a new cluster takes over the jobs in the metadata
+    database. Raises InvalidArgument if the settings of that database are invalid."""
 
     def __init__(self, context: Context, copy: ArchiveCopy, *, restore: bool) -> None:
         replica = context.replica
@@ -73,7 +73,7 @@ class StorageService:
         return self._copy.missing
 
     def status(self) -> dict[str, Any]:
-        """Return the fields of `MetadataInfo`, or an empty dict on a follower."""
+        """Describe the archive, the backups and the database as fields of `MetadataInfo`; {} on a follower."""
         if self.archive is None:
             return {}
         # nothing brings lost jobs back, so their loss needs attention for only as long as a failure does
@@ -199,7 +199,7 @@ class StorageService:
 
 
 def _refuse_download(reason: str) -> None:
-    """A download is not verified afterwards, so it must fail instead of being incomplete."""
+    """Fail the download of a backup that would be incomplete, because nothing verifies a download afterwards."""
     raise FailedPrecondition(
         f"the backup would be incomplete: {reason}; `tiflow cluster backup FILE` saves the rest, and names the jobs"
     )

@@ -36,7 +36,7 @@ ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES
 
 
 class _Metadata(Struct, frozen=True):
-    """See OpenID Connect Discovery 1.0, section 3."""
+    """The endpoints that an identity provider publishes; see OpenID Connect Discovery 1.0, section 3."""
 
     issuer: str
     authorization_endpoint: str
@@ -62,7 +62,7 @@ def derive(purpose: str, secret: str) -> str:
 
 
 class Provider:
-    """The provider, for one step of one login. The constructor already sends a request.
+    """A client of the OpenID Connect provider, for one step of one login. The constructor sends a request.
 
     Raises:
         Unavailable: The provider does not answer, or its answer cannot be read.

@@ -54,7 +54,7 @@ class _Begin(Parameters, frozen=True):
 
 
 class _Finish(Parameters, frozen=True):
-    """The secret that the page has kept, and the provider's answer."""
+    """The request that completes a login: the secret that the page has kept, and the provider's answer."""
 
     secret: Annotated[str, Meta(pattern="^([0-9a-f]{64})?$")] = ""
     state: str = ""
@@ -63,8 +63,8 @@ class _Finish(Parameters, frozen=True):
 
 
 class SingleSignOn:
-    """The constructor raises FailedPrecondition if a file of the settings is unusable. It does not contact the
-    provider, because a master must start while the provider is down."""
+    """Serves the dashboard's login through OpenID Connect. The constructor raises FailedPrecondition if a configured
+    file is unusable. It does not contact the provider, because a master must start while the provider is down."""
 
     def __init__(self, config: MasterConfig, master: MasterApi, gate: GrpcGate) -> None:
         self._config = config.sso
@@ -81,7 +81,7 @@ class SingleSignOn:
             provider.tls_context(self._config)
 
     def routes(self) -> list[Route]:
-        """Return the routes. They are next to the page, like /login, so that the cookie gets the same path."""
+        """Return the HTTP routes of single sign-on. They are beside /login, so the cookie gets the same path."""
         handlers = {"begin": self._begin, "finish": self._finish, "token": self._create_command_line_token}
         return [Route(f"/sso-{name}", partial(self._serve, one), methods=["POST"]) for name, one in handlers.items()]
 

@@ -40,7 +40,7 @@ SEND_AGAIN = ""  #: see `CallsNews.answers`
 
 
 class Submitter(Struct, frozen=True):
-    """Who sends the messages of a stream."""
+    """The client that submits calls through a stream, and its authenticated identity."""
 
     client: str
     principal: Principal
@@ -54,7 +54,7 @@ class Submitter(Struct, frozen=True):
 
 
 class Findings(Struct, frozen=True):
-    """What the leader finds out about a part beforehand, because an action can neither wait nor take long."""
+    """What the leader prepares for a `CallsPart` before its action, which can neither wait nor take long."""
 
     template: Admitted | Rejected | None = None  #: if the part has a task spec, the result of `admit_template`
     sources: tuple[InputSource, ...] = ()  #: if the part has jobs among its arguments, the result of `find_sources`
@@ -75,7 +75,7 @@ def admit_job(request: OpenCalls, by: str) -> Admitted:
 
 
 def admit_template(task: TaskSpec, project: str) -> Admitted | Rejected:
-    """Check the template of a part. An error is returned, because it must not fail the other parts."""
+    """Admit the template of submitted calls. An error is returned, so that the rest of the message can succeed."""
     try:
         _check_attached(task)
         return admission.admit_task_spec(task, project)
@@ -101,7 +101,7 @@ def add_parts(
     task: Call | None = None,
     may_repeat: bool = True,
 ) -> tuple[str | Refusal, ...]:
-    """Add the parts of a message to their jobs, and return `CallsNews.answers`.
+    """An action that adds submitted calls to their jobs. Return an answer for each part; see `CallsNews`.
 
     Args:
         findings: One for each part.
@@ -139,7 +139,7 @@ def add_parts(
 def refuse_parts(
     state: State, submitter: Submitter, parts: Sequence[CallsPart], error: TiflowError
 ) -> tuple[str | Refusal, ...]:
-    """Return the answers to parts that cannot be proposed now. An earlier stream may have added some of them."""
+    """Refuse submitted calls that cannot be proposed now, except for parts that an earlier stream has added."""
     answers: list[str | Refusal] = []
     for part in parts:
         known = submissions.find_submitted(state, part.uid, part.position)
@@ -194,7 +194,7 @@ def _add_part(
 
 
 def _check_traveling(options: dict[str, Any]) -> None:
-    """The options are checked within the action, so they must be few and small."""
+    """Raise InvalidArgument unless a submitted call's own options are few and small, as an action checks them."""
     for name in options.keys() - TRAVELING:
         raise InvalidArgument(f"{name[:100]}: cannot be set for a single submitted call; set it in the template")
     if len(msgpack.encode(options)) > TRAVELING_BYTES_MAX:
@@ -202,7 +202,7 @@ def _check_traveling(options: dict[str, Any]) -> None:
 
 
 def _check_not_held(state: State, task: Call, call: Call, arguments: EncodedArguments) -> None:
-    """A task cannot end before its calls, so they must not need a limit that the task holds."""
+    """Refuse a call that needs a limit which its submitting task holds, because the two would deadlock."""
     keys = dict(zip(arguments.keywords, arguments.keys, strict=False))
     for limit in options_of(state, call).limits:
         buckets = tuple((limit.name, key) for key in keys.get(limit.key, ("",)))
@@ -213,13 +213,13 @@ def _check_not_held(state: State, task: Call, call: Call, arguments: EncodedArgu
 
 
 def has_changes(message: SubmitCalls) -> bool:
-    """Whether `change_calls` has anything to do."""
+    """Whether a message asks for anything besides new calls, such as canceling or releasing earlier calls."""
     return bool(message.cancel or message.lost or message.read or message.close or message.abort)
 
 
 @ends_work
 def change_calls(state: State, submitter: Submitter, message: SubmitCalls) -> tuple[tuple[int, int, int], ...]:
-    """Carry out all of a message except its parts, and return `CallsNews.spared`.
+    """An action that cancels, reruns and releases submitted calls. Return the ranges too late to cancel.
 
     Raises:
         Unavailable: A call is still being processed.
@@ -245,7 +245,7 @@ def change_calls(state: State, submitter: Submitter, message: SubmitCalls) -> tu
 
 
 def _settled(state: State, read: ReadParts) -> list[int]:
-    """Leave out the parts whose end is still being processed. The client releases them again after their news."""
+    """Return the positions of the read calls that can be released now. The client releases the others later."""
     positions = []
     for position in read.positions:
         call = submissions.find_submitted(state, read.uid, position)

@@ -30,7 +30,7 @@ _decode_one_small_result = msgpack.Decoder(tuple[Annotated[bytes, Meta(max_lengt
 
 
 class Feed:
-    """Remembers which parts have changed, and reads their outcomes only when a message is sent.
+    """Tracks which submitted calls have news for a client, and reads their outcomes only to send a message.
 
     Args:
         wake: Is called when there is news. Its argument says whether the news has outcomes, for which a client waits.
@@ -84,7 +84,7 @@ class FollowedJob:
         feed.jobs[uid] = feed.due[uid] = self
 
     def note_change(self, uid: int) -> None:
-        """Note that a part may have new outcomes, or that the job itself may have ended."""
+        """Note that some submitted calls may have new outcomes, or that their job may have ended."""
         if uid in self.delivered:
             self.delivered.remove(uid)
             return
@@ -161,7 +161,7 @@ class FollowedJob:
         return replace(news, state=job_state(state, job), error=error)
 
     def _catch_up(self, state: State, position: int) -> None:
-        """Look at the next parts that were submitted before this stream began."""
+        """Queue news for the next of the calls that were submitted before this stream began."""
         keys = state.index.owned.with_prefix((self.uid,), CATCH_UP_PARTS, (position,))
         self._catch_up_at = keys[-1][1] + 1 if len(keys) == CATCH_UP_PARTS else None
         for _, _, uid in keys:
@@ -176,7 +176,7 @@ class FollowedJob:
                     self.note_grant(state.calls[items_uid], part.position)
 
     def _new_results(self, state: State, part: Call, room_bytes: int) -> Iterator[ResultRange]:
-        """Yield the results of a part that were not sent, with their positions in the job."""
+        """Yield the results of submitted calls that the client has not been sent, with their positions."""
         if part.kind is not Kind.MAP:
             if part.outcome is not None:
                 yield ResultRange(part.position, 1, part.outcome, part.attempts)

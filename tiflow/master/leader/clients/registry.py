@@ -25,7 +25,7 @@ class _Client:
 
 
 class Clients:
-    """`clock` returns monotonic seconds.
+    """Tracks the sessions and the streams of clients during one term. `clock` returns monotonic seconds.
 
     Attributes:
         awaited: By the uid of a started job, the function that receives the job when it has ended.

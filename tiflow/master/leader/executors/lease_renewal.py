@@ -34,7 +34,7 @@ log = structlog.get_logger()
 
 
 class ExecutorLeases:
-    """Connects the pure bookkeeping of `Leases` to the clock, the sessions and the log."""
+    """Renews and expires the leases of executors, by connecting `Leases` to the clock, the sessions and the log."""
 
     def __init__(self, term: Term) -> None:
         config = term.config
@@ -60,7 +60,7 @@ class ExecutorLeases:
         return self.table.ages_ms(self._now_s())
 
     def age_s(self) -> float:
-        """See `Leases.age_s`."""
+        """Return the longest time since any executor's lease was renewed; 0 if there are no leases."""
         return self.table.age_s(self._now_s())
 
     def renew(self, uid: str, incarnation: int) -> bool:
@@ -68,7 +68,7 @@ class ExecutorLeases:
         return self.table.grant(uid, incarnation, self._now_s(), self.stretch_ms)
 
     def resume(self, uid: str, incarnation: int) -> bool:
-        """Like `renew`, for a new session of a known incarnation. A silence beyond the lease counts as a fault."""
+        """Try to renew the lease of an executor that has reconnected. A silence beyond the lease is a fault."""
         was_silent = uid in self.table.postponed
         is_renewed = self.renew(uid, incarnation)
         if was_silent and is_renewed and not self.is_excused(incarnation):
@@ -76,7 +76,7 @@ class ExecutorLeases:
         return is_renewed
 
     def is_excused(self, incarnation: int) -> bool:
-        """See `Absence.excuses`."""
+        """Whether an executor is not to blame for losing its lease, because the masters could not renew leases."""
         return self._absence.excuses(self._machine.state, incarnation, self._now_s())
 
     def take_heartbeat(self, session: Session, beat: pb.Heartbeat) -> None:
@@ -110,7 +110,7 @@ class ExecutorLeases:
             self._proposer.wake_planner()
 
     def has_missed_heartbeat(self, uid: str) -> bool:
-        """See `Conditions.has_missed_heartbeat`. If the answer is True, the next heartbeat wakes the planner."""
+        """Whether an executor's heartbeat is overdue. If so, its next heartbeat wakes the planner."""
         session = self._term.sessions.get(uid)
         if session is None or self._now_s() < session.silent_from_s:
             return False

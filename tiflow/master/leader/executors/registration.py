@@ -36,7 +36,7 @@ class LeaseNotEnded(Unavailable):
 
 
 class Registration:
-    """`masters` lists the addresses of all masters, which are sent to each executor."""
+    """Opens and closes the sessions of executors. Each executor is sent the addresses in `masters`."""
 
     def __init__(self, term: Term, leases: ExecutorLeases, dispatcher: Dispatcher, masters: tuple[str, ...]) -> None:
         self._term = term

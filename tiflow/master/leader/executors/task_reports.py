@@ -39,7 +39,7 @@ class TaskReports:
             self._propose(batch)
 
     def _propose(self, batch: pb.Events) -> None:
-        """Each event is an action of its own, so an event that fails does not undo the others."""
+        """Propose each reported event as a separate action, so that a failing event does not undo the others."""
         session, enqueue = self._session, self._term.proposer.enqueue
         record = partial(record_event, executor=session.executor_uid, incarnation=session.incarnation)
         events = batch.events or [pb.TaskEvent()]  # an empty batch is acknowledged in order too

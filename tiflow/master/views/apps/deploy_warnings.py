@@ -46,7 +46,7 @@ async def check_waiting_calls(state: State, job_index: JobIndex, new: AdmittedVe
 async def deploy_warnings(
     state: State, job_index: JobIndex, new: AdmittedVersion, old: AppVersion | None
 ) -> tuple[str, ...]:
-    """Return `Deployment.warnings` before the version `new` replaces the version `old`."""
+    """Return warnings about the calls, schedules and workflows that replacing `old` with `new` may break."""
     await job_index.catch_up()
     app = new.release.app
     workflows = await job_index.workflows_of_other_versions(app, new.version.id)
@@ -63,7 +63,7 @@ async def deploy_warnings(
 
 
 def load_warnings(sessions: Iterable[Session], app: str, version: str) -> tuple[str, ...]:
-    """Return `AppInfo.warnings`, which a deploy of the unchanged version repeats."""
+    """Return a warning for each executor that cannot load this version of an app."""
     return tuple(
         f"executor {session.name} cannot load this version: {session.load_failures[app, version]}"
         for session in sessions
@@ -72,7 +72,7 @@ def load_warnings(sessions: Iterable[Session], app: str, version: str) -> tuple[
 
 
 class _Check:
-    """Compares stored arguments with a new version."""
+    """Checks whether a new version of an app accepts the arguments of existing calls."""
 
     def __init__(self, state: State, new: AdmittedVersion, old: AppVersion | None) -> None:
         self._current = state.index.current
@@ -128,7 +128,7 @@ def _startable(state: State, release: Release) -> Iterator[Template]:
 
 
 async def _of_starts(state: State, new: AdmittedVersion, started: Counter[str], reported: set[str]) -> list[str]:
-    """A job that an old workflow starts gets the current version. Other warnings have `reported` some functions."""
+    """Warn of incompatible changes to functions that older workflows may start, unless already `reported`."""
     templates = {template.name: template for template in new.functions}
     releases = [state.releases[new.release.app, version] for version in started if version != new.version.id]
     changes = Counter[str]()
@@ -196,7 +196,7 @@ def _of_schedules(check: _Check, state: State, app: str) -> Iterator[str]:
 
 
 def _of_workflows(check: _Check, started: Counter[Shape]) -> Iterator[str]:
-    """The arguments of a future `continue_as_new` are unknown, so a run's present arguments stand in for them."""
+    """Warn of workflows that may be unable to move to the new version, judging by their present arguments."""
     problems = Counter[str]()
     for shape, runs in started.items():
         for problem in check.problems(shape):

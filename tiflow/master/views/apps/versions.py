@@ -34,7 +34,7 @@ decode_summary = msgpack.Decoder(tuple[tuple[Change, ...], int]).decode
 
 
 def app_info(state: State, app: App, job_index: JobIndex, running: Counter[str]) -> AppInfo:
-    """`running` is the result of `running_calls`."""
+    """Return the view of an app, with its versions and functions. `running` is the result of `running_calls`."""
     releases = [state.releases[app.name, version] for version in app.versions]
     current, jobs = releases[0], job_index.jobs_of_app(app.name)
     jobs[current.version] += jobs.pop("", 0)
@@ -115,7 +115,7 @@ def encode_summary(found: tuple[Change, ...]) -> bytes:
 
 
 class _Part(NamedTuple):
-    """Something that a version declares."""
+    """One declaration of an app version, in the form in which two versions are compared."""
 
     text: str  #: its description for people
     content: Any  #: the value to compare; for a dict, the names of the differing entries are shown instead of `text`
@@ -151,7 +151,7 @@ def _difference(old: _Part, new: _Part) -> str:
 
 
 def _entry_text(key: str, *values: object) -> str:
-    """Name an entry that differs. Add its old and its new value only if it is an option, and both are harmless."""
+    """Name a setting that differs between two app versions. Add both values only if they are harmless options."""
     texts = []
     for value in values:
         if value is None:
