@@ -209,7 +209,7 @@ class ExecutorProcess:
             context.tasks.spawn(enrollment.renew(context, lambda: self._session.is_open))
 
     def _has_tasks(self) -> bool:
-        """Another thread calls this method, so it must not iterate over the agent's state."""
+        """Whether the executor has leases or busy slots. Another thread calls this, so it must not iterate."""
         agent = self._context.agent
         return bool(agent.leases.by_fence or agent.slots.busy)
 
@@ -306,7 +306,7 @@ class ExecutorProcess:
         await self._blobs.holder.hand_over(lambda: self._session.is_open)
 
     async def _hand_over(self, deadline_s: float) -> None:
-        """Pass on the reports, the data and the logs. Even after `deadline_s`, each step gets a moment."""
+        """Send off the reports, blobs and logs at a shutdown. Even after `deadline_s`, each step gets a moment."""
         session = self._session
 
         def left_s() -> float:
@@ -324,7 +324,7 @@ class ExecutorProcess:
             await self._context.task_logs.flush(HANDOVER_S_MAX)
 
     async def _wait(self, until: Coroutine[Any, Any, None], timeout_s: float) -> bool:
-        """Wait until the coroutine ends, the time is up, or a further signal arrives. Return True for a signal."""
+        """Wait until the coroutine ends, the time is up, or another signal arrives. Return True for a signal."""
         ended = self._context.tasks.spawn(until)
         signaled = self._context.tasks.spawn(self._signals.acquire())
         done, _ = await asyncio.wait([ended, signaled], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)

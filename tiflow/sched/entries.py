@@ -35,7 +35,7 @@ class UnfitForLog(Exception):
 
 class UnreadableEntry(Exception):
     """An entry or a snapshot is damaged, or was written by a newer release. The master must stop, because skipping an
-    entry would make its state differ from that of the other masters."""
+    entry would make its state differ from the state of the other masters."""
 
 
 _encode = msgpack.Encoder().encode
@@ -43,7 +43,7 @@ _decode = msgpack.Decoder(Entry).decode
 
 
 def encode_entry(state: State, changes: dict[str, list[Change]]) -> bytes:
-    """Return the entry of the open transaction. Raises UnfitForLog."""
+    """Encode the changes of the open transaction as a log entry. Raises UnfitForLog."""
     data = _encode(Entry(state.revision + 1, state.next_uid, state.clock, encode_changes(state, changes)))
     if len(data) > ENTRY_BYTES_MAX:
         raise UnfitForLog(f"the entry has {len(data)} bytes")
@@ -51,7 +51,7 @@ def encode_entry(state: State, changes: dict[str, list[Change]]) -> bytes:
 
 
 def encode_changes(state: State, changes: dict[str, list[Change]]) -> tuple[tuple[str, Raw], ...]:
-    """Return `Entry.tables`. Raises UnfitForLog."""
+    """Encode changed rows for a log entry, as pairs of a table's name and its data. Raises UnfitForLog."""
     tables = []
     for name, rows in changes.items():
         try:
@@ -144,7 +144,7 @@ def decode_snapshot(data: bytes) -> Iterator[Entry]:
 
 
 def cluster_of(snapshot: bytes) -> cluster.Cluster:
-    """Return `State.cluster_row` without decoding the whole snapshot. Raises UnreadableEntry."""
+    """Return the `Cluster` row of a snapshot without decoding the other tables. Raises UnreadableEntry."""
     state = State(cluster.Bounds())
     for entry in islice(decode_snapshot(snapshot), 1):
         head = Entry(entry.revision, entry.next_uid, entry.clock, entry.tables[:1])

@@ -50,7 +50,7 @@ class Proposal(Struct, frozen=True):
 
 
 class SchedulerLeader:
-    """Lives for one term, and is used in a loop: call `next_entry`, commit and apply the entry, and repeat.
+    """Makes the log entries of one leader's term: call `next_entry`, commit and apply the entry, and repeat.
 
     Each entry is made from the state after the previous entry, so the first call must wait until the master has
     applied its whole log. If an entry is not committed, discard this object.
@@ -224,13 +224,13 @@ class SchedulerLeader:
         self._next_deadlock_slice_ms = state.clock.now_ms + DEADLOCK_SLICE_EVERY_MS
 
     def _may_have_deadlock(self) -> bool:
-        """Whether a search is worthwhile. A deadlock has a call in a queue or a line, and begins with an entry."""
+        """Whether to search for deadlocks: some calls wait, and the state has changed or a search is unfinished."""
         state = self._state
         has_news = self._deadlock_cursor or self._searched_revision != state.revision
         return bool(has_news and (state.index.sched_classes or state.places))
 
     def _run_chores(self, transaction: Transaction, writes: int) -> None:
-        """`writes` is the number of rows that the chores need to keep up. They get these even in a late entry."""
+        """Do chores within an entry's budget. Even in a late entry they may write `writes` rows, to keep up."""
         state = self._state
         writes_min = len(state.undo_log) + writes
         writes_max = writes_min + CHORE_WRITES_MIN

@@ -71,7 +71,7 @@ class AttemptStore:
             self._writing = self._tasks.spawn(self._write_soon())
 
     async def read(self, request: pb.AttemptsRequest) -> bytes:
-        """Return a list of `Attempt` as msgpack. Raises Unavailable."""
+        """Return the recorded attempts that a request selects, as `Attempt`s in msgpack. Raises Unavailable."""
         job = request.job_uid, crc32(request.cluster_id.encode())
         select = _of_tasks if request.tasks else _of_period
         await self.flush()

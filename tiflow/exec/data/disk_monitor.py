@@ -60,7 +60,7 @@ def used_bytes(directory: str, uid: int) -> int:
 
 
 class DiskMonitor:
-    """Checks the disk. `on_change(problem)` is called when the health changes."""
+    """Notices when the executor's disk is full or hangs. It calls `on_change(problem)` when the health changes."""
 
     def __init__(self, data_dir: str, retention: RetentionConfig, on_change: Callable[[str], None]) -> None:
         self._data_dir = data_dir
@@ -103,7 +103,7 @@ class DiskMonitor:
             canceled.set()
 
     def _write_probe(self) -> None:
-        """There is no `fsync`, which can take minutes on a disk that is only busy."""
+        """Write a byte to see whether the disk hangs. `fsync` is omitted, as it can take minutes on a busy disk."""
         with suppress(OSError), open(layout.probe_path(self._data_dir), "wb") as file:  # `check` reports a full disk
             file.write(b"\n")
 

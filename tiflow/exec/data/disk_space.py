@@ -61,7 +61,7 @@ class Cache(NamedTuple):
 
 
 class DiskSpace:
-    """`running` returns the indexes of the unfinished tasks by job, whose logs stay."""
+    """Frees disk space by removing old logs and caches. `running` returns the tasks whose logs stay, by job."""
 
     def __init__(
         self,
@@ -81,14 +81,14 @@ class DiskSpace:
         self._removing = asyncio.Lock()
 
     async def keep_room(self) -> None:
-        """Call `make_room` periodically, until canceled."""
+        """Periodically remove the logs and caches that exceed the disk's limits, until canceled."""
         await self._index.has_joined.wait()
         while True:
             await self.make_room()
             await next_round(CHECK_S)
 
     async def watch_projects(self) -> None:
-        """Keep `full_projects` up to date, until canceled."""
+        """Periodically list the projects that exceed their share of the disk in `full_projects`, until canceled."""
         while True:
             with suppress(OSError):  # the disk monitor reports a disk that fails
                 self.full_projects = self._find_full_projects()
@@ -124,7 +124,7 @@ class DiskSpace:
         return room_bytes(os.statvfs(self._data_dir), self._reserve_bytes)
 
     async def _remove_some(self, needed_bytes: int) -> bool:
-        """Take one step toward the limits. Return False if there is nothing more to do."""
+        """Remove some logs or a cache if the disk needs room. Return False if there is nothing more to do."""
         disk = os.statvfs(self._data_dir)
         if needed_bytes and needed_bytes > disk.f_bavail * disk.f_frsize + self._removable_bytes():
             return await self._scan()  # which may find more logs
@@ -183,7 +183,7 @@ class DiskSpace:
         return bool(caches)
 
     async def _scan(self) -> bool:
-        """Continue the scan of the index without its usual rest. Return False if there is nothing to scan."""
+        """Index more of the data directory at once, to find data to remove. Return False if nothing is left."""
         if self._index.is_complete:
             return False
         try:

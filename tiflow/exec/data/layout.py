@@ -130,7 +130,7 @@ def tmp_dir(sandbox: str) -> str:
 
 
 def container_dir(sandbox: str) -> str:
-    """A privileged process fills this directory, so no running task may be able to change it."""
+    """Return the directory of a sandbox's container. A privileged process fills it, so no task may change it."""
     if is_member(sandbox):
         return _beside(sandbox, "container")
     return f"{sandbox}/container"

@@ -35,12 +35,12 @@ _FILE_NAME = re.compile(r"([0-9]{1,10})\.([0-9]{1,10})\.(out|err)(\.at|\.[0-9]{1
 
 
 def log_name(index: int, attempt: int, stream: str) -> str:
-    """Return the file name of the first segment. `stream`: stdout or stderr."""
+    """Return the file name of the first segment of an attempt's log. `stream` is "stdout" or "stderr"."""
     return f"{index}.{attempt}.{STREAMS[stream]}"
 
 
 def log_path(data_dir: str, job_uid: int, index: int, attempt: int, stream: str) -> str:
-    """Return the path of the first segment. `stream`: stdout or stderr."""
+    """Return the path of the first segment of an attempt's log. `stream` is "stdout" or "stderr"."""
     return f"{data_dir}/logs/{job_uid}/{log_name(index, attempt, stream)}"
 
 
@@ -61,12 +61,12 @@ def write_worker_log(data_dir: str, data: bytes, bytes_max: int) -> None:
 
 
 def chunk(data: bytes, at_ms: int) -> bytes:
-    """Return what a write of at most SHORT_BYTES_MAX bytes adds to a short log. `at_ms` is in ms since 1970."""
+    """Encode a write of at most SHORT_BYTES_MAX bytes for a log kept in the index. `at_ms` is in ms since 1970."""
     return _CHUNK.pack(at_ms, len(data)) + data
 
 
 def chunks(short_log: bytes) -> Iterator[tuple[bytes, int]]:
-    """Yield the data and the time of each write to a short log."""
+    """Yield the data and the time of each write to a log that is short enough to be kept in the index."""
     end = 0
     while end + _CHUNK.size <= len(short_log):
         at_ms, size = _CHUNK.unpack_from(short_log, end)

@@ -42,7 +42,7 @@ def task_of(run: Run, index: int) -> AttemptKey:
 def store_result(
     sandbox: str, task: AttemptKey, result: Result | None, tally: Tally, *, is_exception: bool = False, fence: int = 0
 ) -> None:
-    """See `layout.new_result` for `fence`."""
+    """Move a large result from its sandbox to permanent storage. Pass `fence` if jobs share the sandbox."""
     if not isinstance(result, KeptResult):
         return
     data_dir = layout.data_dir_of(sandbox)
@@ -76,7 +76,7 @@ def store_files(sandbox: str, task: AttemptKey, tally: Tally) -> None:
 def store_ends(
     sandbox: str, first: AttemptKey, ends: list[End], tally: Tally, *, has_outputs: bool, fence: int = 0
 ) -> list[End]:
-    """Store the results and files of a worker process's consecutive tasks, and return their Ends.
+    """Store the results and files of a worker's consecutive tasks, and return the outcomes of these tasks.
 
     A task whose result or files cannot be stored is returned as failed."""
     kept = list(ends)

@@ -51,7 +51,7 @@ class LineageStore:
         self._joined: tuple[str, Lineage] | None = None
 
     def has_joined(self, cluster_id: str, lineage: Lineage) -> bool:
-        """Whether `join` has nothing to do. Does not block."""
+        """Whether the data in use already belongs to this cluster and these histories. Does not block."""
         return self._joined == (cluster_id, lineage)
 
     def join(self, cluster_id: str, lineage: Lineage, replaces: str = "") -> range:

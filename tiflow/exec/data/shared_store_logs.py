@@ -44,7 +44,7 @@ class StoredLogs:
         self._threads = ThreadPoolExecutor(COPIERS, thread_name_prefix="tiflow-logs")
 
     def add(self, task: tuple[int, int, int]) -> None:
-        """Queue the log of an attempt. `task` is the uid of the job, the index and the attempt."""
+        """Queue a log for copying to the shared store. `task` is the job's uid, the index and the attempt."""
         if not self.url:
             return
         try:

@@ -35,7 +35,7 @@ from tiflow.spec.data.logs import END_BYTES_MAX, LogEnd, StreamEnd
 KEPT_MAX = 10_000  #: logs of submitted calls that have succeeded
 KEPT_BYTES_MAX = 256 << 20
 GROWTH_BYTES = 1 << 20  #: the index learns the size of a running log whenever it has grown by this much
-STALE_MS = 1_000  #: the age of a log counts from the end of its attempt, if that is so much later than its last write
+STALE_MS = 1_000  #: the age of a log counts from the end of its attempt, if that is this long after its last write
 UNENDED_MAX = 20_000  #: an attempt whose end is never recorded must not stay in memory
 LINE_CHARS_MAX = 200  #: of the line that is added to an error
 PRINTED_LINE_BYTES_MAX = 16 << 10  #: an incomplete line is printed once it has this length
@@ -129,7 +129,7 @@ class TaskLogs:
 
 
 class _Stream:
-    """The stdout or the stderr of one attempt. It is a short log until it outgrows that form."""
+    """The stdout or the stderr of one attempt. It is kept in the index while it is short, and then in files."""
 
     def __init__(self, logs: TaskLogs, task: Assignment, index: int, name: Any) -> None:
         self.name = name

@@ -143,12 +143,12 @@ def mark_end(directory: str) -> None:
 
 
 def unmark_end(directory: str) -> None:
-    """Undo `mark_end`. Raises OSError."""
+    """Remove the record that a directory is completely unpacked. Raises OSError."""
     os.unlink(f"{directory}.unpacked")
 
 
 def end_ns(directory: str) -> int | None:
-    """Return the time of `mark_end`, if it was called."""
+    """Return the time at which a directory was completely unpacked; None if it has not been."""
     try:
         return os.lstat(f"{directory}.unpacked").st_ctime_ns
     except OSError:

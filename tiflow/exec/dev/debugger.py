@@ -68,7 +68,7 @@ class _Terminal(io.StringIO):
 
 
 class Debugger(pdb.Pdb):
-    """`note_stop` learns whether the process is stopped. `on_skip` is called if there is no terminal."""
+    """Runs pdb in the terminal of `tiflow dev`, or calls `on_skip` if there is none. `note_stop` learns of pauses."""
 
     def __init__(self, address: str, note_stop: Callable[[bool], None], on_skip: Callable[[], None]) -> None:
         self._terminal = _Terminal(address, note_stop)
@@ -91,7 +91,7 @@ class Debugger(pdb.Pdb):
         super().user_return(frame, return_value)
         caller = frame.f_back
         if caller is not None and self.is_skipped_module(caller.f_globals.get("__name__", "")):
-            self.set_continue()  # a further step would stop in the libraries that tiflow uses
+            self.set_continue()  # another step would stop in the libraries that tiflow uses
 
     def dispatch_exception(self, frame: FrameType, arg: Any) -> Any:
         # A workflow that must wait, or a task that was stopped, has only a moment to unwind.

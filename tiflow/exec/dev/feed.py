@@ -21,7 +21,7 @@ def dropped_notice(count: int) -> str:
 
 
 class Feed:
-    """Passes each event as a line to `write`, which must not block."""
+    """Tells `tiflow dev` what calls print and how they end, as lines passed to `write`, which must not block."""
 
     def __init__(self, write: Callable[[str], object]) -> None:
         self._write = write
@@ -68,7 +68,7 @@ class Feed:
 
 
 def _origin(task: Assignment, index: int) -> tuple[float, str, str, int | None, str]:
-    """Return the fields of `CallEvent`."""
+    """Return the fields that all events of a call share: time, function, job id, index and source directory."""
     spec, source = task.spec, ""
     if spec.files is not None and APP_VARIABLE not in spec.env:
         source = spec.files.working_dir

@@ -41,7 +41,7 @@ class Ended(CallEvent, frozen=True):
 
 
 class Dropped(Struct, frozen=True, tag=True):
-    """The terminal was too slow for this many events."""
+    """Tells `tiflow dev` how many events were dropped because its terminal was too slow."""
 
     count: int
 

@@ -25,7 +25,7 @@ def developer_variables(settings: DevSettings) -> dict[str, str]:
 
 
 def _is_text(value: str) -> bool:
-    """A shell may have any bytes in its variables, but the messages to workers carry only UTF-8."""
+    """Whether a variable's value is valid UTF-8. A shell allows any bytes, but the messages to workers do not."""
     try:
         value.encode()
     except UnicodeEncodeError:

@@ -141,7 +141,7 @@ class Cgroups:
 
     @property
     def needs_sweep(self) -> bool:
-        """Whether `sweep` must be called again."""
+        """Whether some cgroups of exited children are still waiting for `sweep` to remove them."""
         return bool(self._remaining)
 
     def make(self, token: str, memory_bytes: int) -> str:
@@ -161,7 +161,7 @@ class Cgroups:
             return False
 
     def lend(self, token: str) -> tuple[int, ...]:
-        """Like `enter`, for a process that learns its memory limit only after it has lost access to the cgroup.
+        """Move this process into a new cgroup, whose memory it can limit even after losing access to the path.
 
         Return descriptors for `limit_lent`, or an empty tuple if memory cannot be limited."""
         if not self.enter(token, 0):
@@ -221,7 +221,7 @@ def limit_memory(path: str, memory_bytes: int) -> None:
 
 
 def limit_lent(fds: tuple[int, ...], memory_bytes: int) -> bool:
-    """Like `limit_memory`, using and closing the descriptors from `Cgroups.lend`. Return whether a limit is set."""
+    """Limit a cgroup's memory through the descriptors from `Cgroups.lend`, and close them. Return whether it did."""
     try:
         if memory_bytes:
             for fd, value in zip(fds, (memory_bytes, 0), strict=False):

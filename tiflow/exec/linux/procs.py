@@ -197,7 +197,7 @@ def is_running(pid: int, since_ns: int = 0) -> bool:
 
 
 def name(pid: int) -> str:
-    """Return the name and pid for messages. (Reading the command line could block if the process hangs.)"""
+    """Return a process's name and pid for messages. (Reading its command line could block if it hangs.)"""
     try:
         return f"{read(f'/proc/{pid}/comm').decode(errors='replace').strip()} (pid {pid})"
     except OSError:

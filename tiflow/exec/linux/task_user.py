@@ -120,7 +120,7 @@ def default_user() -> TaskUser | None:
 def of_project(project: str, uid: int) -> TaskUser | None:
     """Return the user of a project, or None for the executor's own user. Raises UnusableUser.
 
-    `uid` comes from the masters, and is 0 if the project has none."""
+    `uid` comes from the masters, and is 0 if the project has no uid."""
     if _users is None:
         return None
     user = _users.by_project.get(project, _users.default)
@@ -231,7 +231,7 @@ def make_shared_dir(path: str, uid: int) -> None:
 
 
 def give(fd: int, uid: int) -> None:
-    """Make tasks the owner of an open file. Raises OSError."""
+    """Make the user of tasks with this uid the owner of an open file. Raises OSError."""
     if _users is not None:
         os.fchown(fd, uid, -1)
 

@@ -21,7 +21,7 @@ _ENDED = "the ticket is no longer valid; get a new one from the leader"
 
 
 class Gate:
-    """Admits or refuses each call. `key` signs tickets and the tokens of tasks."""
+    """Admits or refuses each call to the executor's gRPC port. `key` signs tickets and the tokens of tasks."""
 
     def __init__(self, uid: str, key: bytes, connections: Connections, *, is_insecure: bool) -> None:
         self.key = key
@@ -45,7 +45,7 @@ class Gate:
 
     @asynccontextmanager
     async def admit(self, method: str, context: Any) -> AsyncIterator[Any]:
-        """Guard a call; see `GuardedServer`. A stream that follows output ends when its ticket expires."""
+        """Authorize a gRPC call for `GuardedServer`. A stream that follows output ends when its ticket expires."""
         ticket = self._identify(context)
         if ticket is None:
             yield None

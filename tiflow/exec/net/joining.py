@@ -37,7 +37,7 @@ class _NeedsToken(Unauthenticated):
 
 
 class Enrollment:
-    """Gets and renews the certificate."""
+    """Obtains the executor's certificate from the masters, and renews it."""
 
     def __init__(self, config: ExecutorConfig, data_dir: str) -> None:
         self._config, self._security = config, config.security
@@ -150,7 +150,7 @@ class Enrollment:
         return remedy
 
     def _has_token(self) -> bool:
-        """Whether the file has content. A shell creates it before the command that fills it has run."""
+        """Whether the join token's file has content. A shell creates the file before a command fills it."""
         try:
             return self._token_file.stat().st_size > 0 or not self._token_file.is_file()
         except FileNotFoundError:

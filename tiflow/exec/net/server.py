@@ -39,7 +39,7 @@ _Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
 
 
 class Server(ExecutorServicer):  # type: ignore[misc]
-    """The gRPC service. `GuardedServer` sends the TiflowErrors of its methods to the caller.
+    """Serves an executor's results, files and logs over gRPC. `GuardedServer` sends its TiflowErrors to callers.
 
     `tls` is reported to the rotation of certificates."""
 
@@ -209,7 +209,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
 
 async def _reader(request: pb.LogsRequest, stream: str, content: logs.Content) -> logs.LogReader:
-    """Return a reader that begins where the request says."""
+    """Return a reader of a log that begins at the position that the request asks for."""
     reader = logs.LogReader(content)
     if stream in request.offsets:
         reader.offset = request.offsets[stream]

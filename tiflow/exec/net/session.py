@@ -545,7 +545,7 @@ class LeaderSession:
                 await next_round(timing.keepalive_s / 4)
 
     async def _leave_relay(self, leader: str) -> None:
-        """End a relayed stream as soon as the leader can be reached."""
+        """End a session that another master relays, as soon as the leader can be reached directly."""
         while True:
             await asyncio.sleep(PROBE_S)
             self._unreachable[leader] = now()

@@ -25,7 +25,7 @@ PATH = "/tiflow.internal.Sessions/Session"
 
 
 class SessionStream(asyncio.Protocol):
-    """`send` never waits and never fails; a broken stream shows in `read` and `deliver`, which raise CallError.
+    """An executor's stream to the leader. `send` never waits or fails; `read` and `deliver` raise CallError.
 
     Messages that the leader does not accept yet are queued. They are few, because it must answer reports and
     heartbeats before many more are sent, and because the session ends if it is silent.

@@ -14,7 +14,7 @@ GUESS_S, GUESS_S_MAX = 2.0, 10.0  #: see `SessionTiming.take_timeout`
 
 
 class SessionTiming(Struct):
-    """The durations that the leader sent most recently. The defaults apply before the first session."""
+    """The intervals and timeouts of an executor's session, as the leader last sent them, or else the defaults."""
 
     ttl_s: float = 5.0
     keepalive_s: float = 0.5
@@ -26,12 +26,12 @@ class SessionTiming(Struct):
         return cls(welcome.ttl_ms / 1_000, welcome.keepalive_ms / 1_000, welcome.stretch_ms / 1_000, from_leader=True)
 
     def take_grant(self, grant: pb.LeaseGrant) -> float:
-        """Adopt the stretch factor of a grant, and return for how long the grant lets calls begin."""
+        """Adopt the heartbeat delay from a renewal of the executor's lease. Return for how long calls may begin."""
         self.stretch_s = grant.stretch_ms / 1_000
         return self.ttl_s + TTL_PER_STRETCH * self.stretch_s
 
     def take_timeout(self) -> None:
-        """Guess a larger stretch factor while it is unknown. The masters may be busy with many joining executors."""
+        """Lengthen the timeouts after one has passed, until a leader sets them. The masters may just be busy."""
         if not self.from_leader:
             self.stretch_s = min(self.stretch_s + GUESS_S, GUESS_S_MAX)
 
@@ -44,8 +44,8 @@ class SessionTiming(Struct):
         return WELCOME_S_MAX + self.stretch_s / 2
 
     def welcome_within_s(self, lease_left_s: float) -> float:
-        """Like `welcome_s_max`. After `patience_s` has run out, the next address may lead to the same hanging
-        master, which must then leave time for another attempt within the lease."""
+        """Return how long to wait for a master's welcome. Near the end of the lease, this leaves time for another
+        attempt, because the next address may lead to the same hanging master."""
         if 0 < lease_left_s <= self.ttl_s - self.patience_s:
             return max(lease_left_s / 2, WELCOME_S_MIN)
         return self.welcome_s_max
@@ -62,7 +62,7 @@ class SessionTiming(Struct):
 
     @property
     def patience_s(self) -> float:
-        """Like `silence_s_max`, for a leader that answers pings. The rest of the lease suffices to find another."""
+        """How long to wait for a silent leader that answers pings. The rest of the lease suffices to find another."""
         return max(self.silence_s_max, 0.6 * self.ttl_s + 1.5 * self.stretch_s)
 
     def spread_s(self, lease_left_s: float) -> float:

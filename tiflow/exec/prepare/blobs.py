@@ -94,7 +94,7 @@ class ExecutorBlobs:
             return output_files.open_kept(*os.path.split(layout.result_path(*task, exception=sha256)))
 
     async def prepare(self, assignment: Assignment) -> Assignment:
-        """See `step.py`."""
+        """Fetch the attachments of an assignment, and return the assignment with the directory of these blobs."""
         attachments = assignment.spec.attachments
         if not attachments:
             return assignment
@@ -169,7 +169,7 @@ class ExecutorBlobs:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
 
     async def _fetch_once(self, keys: list[Key]) -> bool:
-        """Try each source once. Return whether some are busy. Raises the error of the last source that failed."""
+        """Ask each holder of these blobs for them once. Return whether some are busy, or raise the last error."""
         project, blobs = keys[0].project, tuple(key.blob for key in keys)
         sources = await self._masters.call(FindBlobs(project, blobs, self.holder.id))
         failure = None

@@ -20,7 +20,7 @@ PORTS_TRIED_MAX = 1_000
 
 
 class Gangs:
-    """`prepare` is the last step of the preparation, because the other members start as soon as it has begun.
+    """Lets a gang's members wait for each other. This must be the last step of preparing, as the others then start.
 
     `secure` returns whether the members with a given fence have their slots and GPUs, and could start at once."""
 
@@ -58,7 +58,7 @@ class Gangs:
             self._claims.pop(fence).close()
 
     async def _join(self, request: JoinGang) -> tuple[str, int]:
-        """Poll the leader until the round starts. If the round fails first, a revocation cancels this call."""
+        """Poll the leader until the gang starts, and return rank 0's address. A revoked lease cancels the wait."""
         while True:
             with suppress(Unavailable, OutcomeUnknown, NoSpace):
                 address = await self._context.masters.call(request)

@@ -62,12 +62,12 @@ class Preparer:
         self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}
 
     def activities(self) -> dict[int, str]:
-        """Return what the steps are doing, by job uid."""
+        """Return what each running preparation is doing, such as "fetches 1 GiB", by the uid of its job."""
         found = {uid: activities[-1] for uid, activities in self._activities.values() if activities}
         return dict(islice(found.items(), ACTIVITIES_MAX))
 
     def reuse(self, assignments: Iterable[Assignment]) -> list[Assignment]:
-        """Return the assignments with the preparations of their templates, or unchanged if they need their own."""
+        """Return the assignments, already prepared where an earlier preparation of their template still holds."""
         checked: set[DecodedTemplate] = set()
         reused = []
         for assignment in assignments:
@@ -82,7 +82,7 @@ class Preparer:
         return reused
 
     def _is_intact(self, prepared: Assignment) -> bool:
-        """Whether the steps would have nothing to do. If in doubt, they run again and report what is wrong."""
+        """Whether a prepared assignment still has its blobs, its environment and disk space. False if in doubt."""
         spec = prepared.spec
         try:
             if prepared.user is not None:  # an operator may have removed a directory, which was then created again

@@ -14,7 +14,7 @@ from tiflow.exec.data import layout
 
 
 def close_all(data_dir: str) -> None:
-    """Close the directories that earlier agents have left, because the users of their projects may have changed."""
+    """Revoke the projects' access to the uploads and environments of earlier agents, as users may have changed."""
     for directory in Path(layout.public_dir(data_dir)).glob("*/*/"):
         with suppress(OSError):  # it is being removed
             _give(str(directory), os.getegid())

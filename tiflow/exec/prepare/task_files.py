@@ -15,7 +15,7 @@ from tiflow.spec.model import Blob, Command
 
 
 class TaskFiles:
-    """`in_use` returns the assignments of all tasks and worker processes."""
+    """Lists an assignment's packs of files, if they fit the disk. `in_use` returns all assignments still in use."""
 
     def __init__(self, context: ExecutorContext, in_use: Callable[[], list[Assignment]]) -> None:
         self._agent = context.agent
@@ -25,7 +25,7 @@ class TaskFiles:
         self._reserve_bytes = context.config.retention.disk_reserve.bytes
 
     async def prepare(self, assignment: Assignment) -> Assignment:
-        """See `step.py`. The attachments must have been fetched."""
+        """Return the assignment with the paths of its packs of files, which must have been fetched."""
         if assignment.spec.files is None:
             return assignment
         sent = (one for one in assignment.spec.attachments if one.role == "pack")
@@ -34,7 +34,7 @@ class TaskFiles:
         return replace(assignment, packs=tuple(found), reserve_bytes=2 * self._reserve_bytes)
 
     def has_room(self, assignment: Assignment) -> bool:
-        """Whether another copy of the common files would fit. Raises OSError."""
+        """Whether the disk has room for another copy of the files that a job's tasks share. Raises OSError."""
         return self._free_bytes() >= _common_bytes(assignment)
 
     async def _check_room_for_copy(self, assignment: Assignment) -> None:
@@ -58,7 +58,7 @@ class TaskFiles:
 
 
 def _can_reuse_copy(assignment: Assignment, other: Assignment) -> bool:
-    """A workflow keeps its own copy while its steps run, so a step needs another one, unless they share it."""
+    """Whether an assignment can use the files unpacked for another. Only in apps can a step use its workflow's."""
     if sharing_app(assignment.spec) and sharing_app(other.spec):
         return _common_packs(assignment) == _common_packs(other)
     if not other.packs or other.job_uid != assignment.job_uid:

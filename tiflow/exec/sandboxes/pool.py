@@ -63,7 +63,7 @@ class SandboxGroup:
 
 
 class Sandbox:
-    """If the disk is full, a sandbox may lack its directory or its token. A process can still run in it.
+    """The user and the directory of a task's process. On a full disk, it works without its directory or token.
 
     `directories` are created for the sandbox, and must be unchanged for it to be reused."""
 
@@ -100,7 +100,7 @@ class Sandbox:
 
     @property
     def spec(self) -> SandboxSpec:
-        """What the supervisor must know."""
+        """The description of this sandbox that the supervisor needs to start a process in it."""
         return SandboxSpec(self.path, self.user, self.is_reused, self.work_dir, self.shares_work_dir)
 
     def explain(self, error: str) -> str:
@@ -138,7 +138,7 @@ class Sandbox:
             task_user.give(self._token_fd, self.uid)
 
     def close(self) -> bool:
-        """Remove what `open` and the process created, if it is not much. Return whether the sandbox is clean."""
+        """Remove the token and the empty working directory. Return whether the sandbox is clean enough to reuse."""
         fd, self._token_fd = self._token_fd, -1
         if fd < 0:
             return False
@@ -203,7 +203,7 @@ class SandboxPool:
         return sandbox
 
     def take_for_app(self, assignment: Assignment, app: str, content: Hashable) -> Sandbox:
-        """Return a member of an app's group. The members with equal `content` share their working directory."""
+        """Return a sandbox in an app's sandbox group. Members with equal `content` share a working directory."""
         key = assignment.user, assignment.project, app
         group = self._groups_of_apps.get(key)
         if group is None or not group.exists:
@@ -213,7 +213,7 @@ class SandboxPool:
         return self._take_sharing(group, group.copies[content], has_image=assignment.container is not None)
 
     def take_for_server(self, assignment: Assignment) -> Sandbox:
-        """Return the first member of a new group, for the fork server of a script."""
+        """Return a sandbox in a new sandbox group, for the fork server of a script."""
         return self._take_private(self._new_group(assignment.user, assignment.project, ""))
 
     def take_for_fork(self, server: Sandbox) -> Sandbox:

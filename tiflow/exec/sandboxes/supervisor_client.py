@@ -144,8 +144,8 @@ class SupervisorClient:
             self._send(replace(command, has_secrets=True), [*fds, file.fileno()])
 
     async def run_helper(self, sandbox: Sandbox, call: protocol.HelperCall) -> list[str]:
-        """Run `helpers.run` in a new process, which is killed if this method is canceled. Raises InvalidArgument,
-        OSError."""
+        """Run a file operation in a sandboxed helper process, which is killed if this method is canceled. Raises
+        InvalidArgument, OSError."""
         await self.wait_for_lease()
         token = f"{protocol.HELPER_PREFIX}{next(self._helper_numbers)}"
         with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory

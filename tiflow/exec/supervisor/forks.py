@@ -32,7 +32,7 @@ _PID_BYTES_MAX = 9
 
 
 class Forks:
-    """The supervisor's record of fork servers and stand-ins."""
+    """Tracks the fork servers, and the stand-ins: children that hold a worker's place until its fork exists."""
 
     def __init__(self) -> None:
         self.servers: set[int] = set()  #: the pids of the running fork servers, which are also their process groups
@@ -42,7 +42,7 @@ class Forks:
         self._stand_ins[stand_in] = pipe, server
 
     def successor_of(self, pid: int) -> int | None:
-        """Forget an exited child. If it was a stand-in, return the pid of its fork, if there is one."""
+        """Forget an exited child. If it held the place of a forked worker, return the pid of that worker."""
         self.servers.discard(pid)
         if pid not in self._stand_ins:
             return None
@@ -58,7 +58,7 @@ class Forks:
         return fork if is_of_server else None
 
     def close(self) -> None:
-        """Close all descriptors in a new child."""
+        """Close the supervisor's pipes for the pids of forks, in a new child that has inherited them."""
         for pipe, _ in self._stand_ins.values():
             os.close(pipe)
 
@@ -67,7 +67,7 @@ class Forks:
 
 
 def order(orders_fd: int, pipe: int) -> socket.socket | None:
-    """Return a socket to a new fork, or None if the server provides none. Closes both descriptors."""
+    """Ask a fork server for a worker, and return a socket to it; None on failure. Closes both descriptors."""
     near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     near.settimeout(WAIT_S_MAX)
     with open(pipe, "wb", buffering=0) as supervisor, suppress(OSError, ValueError):
@@ -81,7 +81,7 @@ def order(orders_fd: int, pipe: int) -> socket.socket | None:
 
 
 def hand_over(fork: socket.socket, enter_cgroup: Recipe, fds: list[int], settings: Settings) -> Never:
-    """Give a fork the place of this process, and exit. `fds` are the worker's socket and shared memory."""
+    """Pass this process's descriptors and cgroup to a forked worker, and exit. `fds` are its socket and memory."""
     streams = [instruction(os.dup2, number, fd=number) for number in (1, 2)]
     recipe, used = recipes.encode([*streams, *enter_cgroup, instruction(recipes.die_with_parent, os.getppid())])
     kept = [*fds, *settings.lent]

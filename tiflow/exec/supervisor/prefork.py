@@ -86,7 +86,7 @@ class PreforkPool:
         return pid, self._launched[pid].child.cgroup
 
     def take_back(self, pid: int) -> tuple[StartCommand, list[int]] | None:
-        """Forget an exited child. If its recipe has failed, return its command, with descriptors to close."""
+        """Forget an exited preforked child. If it failed to execute, return its command and descriptors to close."""
         launched = self._launched.get(pid)
         if launched is None or not _has_failed(launched.child):
             self.forget(pid)
@@ -103,7 +103,7 @@ class PreforkPool:
             _close(fds)
 
     def adjust(self, until_ns: int) -> None:
-        """Order children after a command, or stop them if they are idle. `until_ns` is the end of the lease."""
+        """Prefork more children after a command, or stop idle ones. `until_ns` is the end of the lease."""
         if self._commands and time.monotonic() - self._last_command_s >= IDLE_S:
             self.stop()
         if not self._is_short:

@@ -76,7 +76,7 @@ def become(
 def recipe(
     command: StartCommand, fds: list[int], usual_files: int, enter_sandbox: Recipe, *, bounded: bool
 ) -> Recipe:
-    """Return a recipe with the effect of `become`, for a command that has no container and no files to unpack."""
+    """Return the recipe with which a preforked child executes a command that has no container and no files."""
     whole = [instruction(os.setsid), *_streams(command, fds), *enter_sandbox]
     if command.cwd:
         whole.append(instruction(recipes.enter_directory, command.directory, command.cwd))

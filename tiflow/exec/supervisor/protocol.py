@@ -165,7 +165,7 @@ class KillChildren(SupervisorMessage, frozen=True):
 
 
 class ListPids(SupervisorMessage, frozen=True):
-    """Ask for `Pids`."""
+    """Ask the supervisor for the pids of its children. It replies with `Pids`."""
 
 
 class SetFinalReport(SupervisorMessage, frozen=True):
@@ -199,7 +199,7 @@ class AllKilled(SupervisorMessage, frozen=True):
 
 
 class Pids(SupervisorMessage, frozen=True):
-    """The reply to `ListPids`."""
+    """The pids of the supervisor's children by their tokens, in reply to `ListPids`."""
 
     by_token: dict[str, int]
 

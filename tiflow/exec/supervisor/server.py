@@ -275,7 +275,7 @@ class Supervisor:
         return pid
 
     def _adopt_fork(self, pid: int, *, has_succeeded: bool) -> bool:
-        """If an exited child was the stand-in of a fork, let the fork take its place. Return whether it has."""
+        """If an exited child held the place of a forked worker, adopt that worker. Return whether it was adopted."""
         fork = self._forks.successor_of(pid)
         if fork is None or fork in self._tokens:
             return False

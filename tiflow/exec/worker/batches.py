@@ -50,7 +50,7 @@ class BatchRunner:
         worker.connection.notify()
 
     def _may_run_prefetched(self, end: End, began_ns: int) -> bool:
-        """Whether the call of another job may follow a call that has ended."""
+        """Whether this worker may run a prefetched call of another job right after a call with this outcome."""
         if type(end.result or end.exception) is KeptResult:
             return False  # the next call would store its result under the same name
         if self._worker.leftovers.must_end_with_job():
@@ -58,7 +58,7 @@ class BatchRunner:
         return boot_ns() - began_ns < BATCH_S * 1e9  # slower calls are worth spreading over the slots
 
     def _run_batch(self, batch: WorkerBatch, *, ends_message: bool) -> End | None:
-        """Run the tasks of a batch in order. Return the End of the last one, or None if some must run later."""
+        """Run the tasks of a batch in order. Return the last outcome, or None if some tasks must run later."""
         worker = self._worker
         for index in range(batch.start, batch.stop):
             if not self._begin_task(batch, index):
@@ -120,7 +120,7 @@ class BatchRunner:
         return end
 
     def _finish_files(self, batch: WorkerBatch, index: int, end: End, *, is_intact: bool, search: bool) -> End:
-        """Flush the open files of a task, store its outputs, and remove the rest. A failure changes the End."""
+        """Flush a task's open files, store its outputs, and remove the rest. A failure changes its outcome."""
         worker, workspace = self._worker, self._worker.workspace
         directory = workspace.directory
         has_files = directory is not None and (not is_intact or directory.go_back() or bool(batch.spec.outputs))

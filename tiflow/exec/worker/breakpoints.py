@@ -14,7 +14,7 @@ _stopped_threads: set[int] = set()
 
 
 def install(memory: SharedMemory | None = None) -> None:
-    """The agent learns of each pause through `memory`, and restarts the time limits. A fork server passes None."""
+    """Handle `breakpoint()`. Pauses are noted in `memory`, if given, so that the agent restarts the time limits."""
     sys.breakpointhook = partial(_on_breakpoint, memory)
 
 

@@ -41,11 +41,12 @@ class AgentConnection:
         return self._exchange(ASK + LENGTH.pack(len(request)) + request)
 
     def ask_about_start_up(self) -> bytes:
-        """Send START_UP, and return the reply."""
+        """Ask the agent whether this process must run its version's start-up, or report that it has done so."""
         return self._exchange(START_UP)
 
     def _exchange(self, question: bytes) -> bytes:
-        """If the agent has died, the process exits. A workflow would handle an exception, and might undo its work."""
+        """Send the agent a request, and return the reply. Exit if the agent has died, because a workflow would handle
+        an exception, and might undo its work."""
         data = memoryview(question)
         try:
             while data:

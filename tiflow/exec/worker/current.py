@@ -1,4 +1,4 @@
-"""Where a worker that runs one task at a time is in its work."""
+"""Tracks the current batch and task of a worker that runs one task at a time."""
 
 import time
 
@@ -7,8 +7,8 @@ from tiflow.exec.worker.protocol.messages import BatchTasks, Template, WorkerBat
 
 
 class CurrentTask:
-    """A parked workflow receives its next attempt in the middle of its function. So all of these fields can change
-    while a function runs, and a task may end in a later batch than it has begun in."""
+    """The template, the batch and the start time of the task that a worker runs. All of them can change while a
+    function runs, because a parked workflow receives its next attempt in the middle of its function."""
 
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory

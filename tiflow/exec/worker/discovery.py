@@ -106,7 +106,7 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
 
 
 def _describe_signals() -> tuple[Parameter, ...]:
-    """Raises InvalidArgument."""
+    """Return the names and types of the app's signals. Raises InvalidArgument if one name has two types."""
     by_name: dict[str, Parameter] = {}
     for signal in sorted(signals.declared, key=repr):
         parameter = describe_signal(signal.name, signal._type)
@@ -143,7 +143,7 @@ def _fork_warnings() -> list[str]:
 
 
 def _handler_warnings(functions: Mapping[str, Function]) -> list[str]:
-    """A team that is alerted by the app's default handler would not notice that some failures never reach it."""
+    """Return a warning if some functions replace the app's default `on_failure`, which then misses their failures."""
     default = app_defaults().get("on_failure")
     if not default:
         return []
@@ -255,7 +255,7 @@ def _imported_functions() -> Iterator[Function]:
 
 
 def _on_abort_of(function: Function) -> Function | None:
-    """See `AppFunction.on_abort`."""
+    """Return the task that runs after a call of this function fails without an exception, as in a crash; or None."""
     on_abort: Function | None = getattr(function, "tiflow_on_abort", None)
     if on_abort is not None or function.is_workflow or function.__module__.startswith("tiflow."):
         return on_abort

@@ -2,9 +2,8 @@
 
 Worker processes need msgspec and cloudpickle. These are removed from `sys.modules` and provided only to tiflow's
 modules, so the job imports its own versions, if it has any. The client needs more packages, such as grpc, whose
-native
-code looks up its modules in `sys.modules`. So the client uses the job's packages, and borrows the missing ones from
-the executor.
+native code looks up its modules in `sys.modules`. So the client uses the job's packages, and borrows the missing ones
+from the executor.
 """
 
 import builtins
@@ -32,7 +31,7 @@ _private: dict[str, ModuleType] = {}  #: by the name under which tiflow imports 
 
 
 def load_beside(present: Mapping[str, ModuleType], own_path: Sequence[str]) -> None:
-    """Like `separate`, in a process that may have imported modules of the job. `sys.path` must be `own_path`."""
+    """Load tiflow's own dependencies apart from the job's modules in `present`. `sys.path` must be `own_path`."""
     for name in filter(_is_private, present):
         del sys.modules[name]
     import_module("tiflow.python.pickling.pickler")
@@ -98,7 +97,7 @@ class _TiflowLoader(SourceFileLoader):
 
 
 class _TiflowFinder:
-    """Gives the private modules to the modules of tiflow that are imported later."""
+    """Lets the modules of tiflow that are imported later use tiflow's own msgspec and cloudpickle, not the job's."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path) if name.startswith("tiflow.") else None

@@ -43,7 +43,7 @@ _ORPHAN_CHECK_S = 0.0002
 
 
 class Fork(NamedTuple):
-    """The arguments of `main.serve`."""
+    """What a worker that a fork server has just forked needs to run: the arguments of `main.serve`."""
 
     fd: int
     memory_fd: int
@@ -52,7 +52,7 @@ class Fork(NamedTuple):
 
 
 class ForkServer:
-    """`fds` are the first three descriptors of `StartForkServer`."""
+    """Imports a program once, and forks its workers. `fds` are the first three descriptors of `StartForkServer`."""
 
     def __init__(self, fds: list[int], settings: Settings) -> None:
         self._agent, self._orders = socket.socket(fileno=fds[0]), socket.socket(fileno=fds[1])
@@ -71,7 +71,7 @@ class ForkServer:
         os.register_at_fork(after_in_child=self._on_fork)
 
     def serve(self) -> Fork:
-        """Return in each new worker. The server itself exits when the agent closes its socket."""
+        """Import the program, and fork workers until the agent closes its socket. Only the new workers return."""
         report = self._load()
         self._agent.send(msgpack.encode(report))
         self._agent.recv(1)  # the output of the imports is now in the log of a call
@@ -107,7 +107,7 @@ class ForkServer:
         return replace(report, resident_bytes=meter.resident_bytes())
 
     def _prepare(self) -> None:
-        """Give the imports the surroundings that they have in a worker, whether or not its calls share it."""
+        """Set up the limits, variables, directory and output that the imports would find in any worker."""
         batch, settings = self._batch, self._settings
         faulthandler.enable(file=2)
         log_at_info()
@@ -146,7 +146,7 @@ class ForkServer:
         return self._check.obstacle()
 
     def _take_order(self) -> None:
-        """If no process can be started, the stand-in finds its socket closed, and imports the program itself."""
+        """Fork a worker for the next request. If that fails, the requesting process imports the program itself."""
         _, fds, _, _ = socket.recv_fds(self._orders, 1, 1)
         if not fds:
             exiting.exit_process()
@@ -203,7 +203,7 @@ def _private_path(settings: Settings) -> str:
 
 
 def _await_adoption(order: socket.socket) -> tuple[Handover, list[int]]:
-    """Continue in a child of the supervisor. Also return the kept descriptors."""
+    """Fork again, and wait until the supervisor adopts the fork. Return the worker's settings and descriptors."""
     parent = os.getpid()
     if procs.fork_for_exec():  # Python's handlers are already running
         os._exit(0)

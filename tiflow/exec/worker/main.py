@@ -71,7 +71,7 @@ def _enable_stack_dumps() -> None:
 
 
 def warm_up() -> None:
-    """Run the code that the first task needs."""
+    """Exercise the code that runs tasks in advance, so that the first task of a worker starts faster."""
     template, (tasks,) = decode_batches(_EXAMPLE_MESSAGE)
     assert template is not None
     with suppress(CannotRun):  # the user of tasks may not read the files of tiflow

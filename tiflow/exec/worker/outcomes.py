@@ -151,7 +151,7 @@ class Outcomes:
 
 
 def end_of_leaving(run_us: int, error: str = "") -> End:
-    """Return the End of a workflow or step that continues in another attempt, or fails for good with `error`."""
+    """Return the outcome of a workflow or step that continues in another attempt, or fails for good with `error`."""
     if error:
         return End(None, run_us, error, final=True)
     return End(None, run_us, stopped=True, leaves=True)

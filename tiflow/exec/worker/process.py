@@ -80,7 +80,7 @@ class Worker:
         self.variables.apply(batch, is_new_template=is_new_template)
 
     def _adopt_program(self, batch: WorkerBatch) -> None:
-        """Make the changes that cannot be undone. The agent sends only batches that agree in them."""
+        """Bind this process for good to the directory, limits and packages of a batch. Later batches match them."""
         spec, settings = batch.spec, self._settings
         assert type(spec.work) is Python
         self.has_program = True
@@ -138,7 +138,7 @@ class Worker:
         return found
 
     def _once_per_version(self, start_up: Callable[[], object]) -> None:
-        """See `running.once_per_version`."""
+        """Call `start_up` if the agent chooses this worker for its version. No time limit runs meanwhile."""
         self.memory.enter_stage(Stage.TRANSFERRING)
         try:
             self.start_up_if_first(start_up, self.connection.ask_about_start_up)
@@ -146,7 +146,7 @@ class Worker:
             self.memory.begin_function()
 
     def start_up_if_first(self, start_up: Callable[[], object], ask: Callable[[], bytes]) -> None:
-        """`ask` sends the question START_UP to the agent, and returns the reply."""
+        """Call `start_up` if the agent chooses this worker for its version. `ask` sends START_UP to the agent."""
         if ask() != IS_FIRST:
             return
         try:

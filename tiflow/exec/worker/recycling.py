@@ -11,7 +11,7 @@ GAIN_BYTES_MIN, GAIN_MIN = 16 << 20, 0.1
 
 
 class Lifetime:
-    """What is left of the life of a process. It begins no further call if `calls_left` is 0 or it `is_too_large`."""
+    """Decides when a worker is replaced. It begins no further call if `calls_left` is 0 or it `is_too_large`."""
 
     def __init__(self, recycle_after: int) -> None:
         self.calls_left = recycle_after or CALLS_MAX
@@ -28,7 +28,7 @@ class Lifetime:
     def measure(
         self, function: str, resident_bytes: int, reserved_bytes: int, room_bytes: int, *, is_idle: bool
     ) -> str:
-        """Update `is_too_large` after a call. If it is set now, return a line for the call's log, otherwise "".
+        """Decide after a call whether the worker has grown too large. Return a line for the log if so, or "".
 
         Args:
             resident_bytes: The memory that the process does not share with others.

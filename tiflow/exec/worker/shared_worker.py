@@ -61,7 +61,7 @@ _thread_work: ContextVar[set[Future[Any]] | None] = ContextVar("thread_work", de
 
 
 class SharedWorker:
-    """Serves the agent after `messages.SHARE`. `worker` has the state that all kinds of worker processes have."""
+    """Runs several calls at once in one process. `worker` has the state that all kinds of workers have."""
 
     def __init__(self, worker: Worker) -> None:
         self.worker = worker
@@ -93,7 +93,7 @@ class SharedWorker:
         exit_process()
 
     def _run_until_message(self) -> None:
-        """Only this method watches the socket. A message must not stop the event loop while `setup` is running it."""
+        """Run the event loop until the agent sends a message. No message may stop the loop while `setup` runs it."""
         self.loop.add_reader(self.worker.connection.fd, self._receive)
         # asyncio lets these two escape from a task that a call has created; the call gets them from that task
         with suppress(SystemExit, KeyboardInterrupt):
@@ -166,7 +166,7 @@ class SharedWorker:
 
 
 class _WorkerCall:
-    """One call. Its code sees it as a `running.SharedCall` and, if it is a step, as a `running.WorkflowHost`."""
+    """One of a worker's concurrent calls. It implements `running.SharedCall` and `running.WorkflowHost`."""
 
     def __init__(self, shared: SharedWorker, begin: protocol.Begin, index: int) -> None:
         batch = begin.batch
@@ -246,7 +246,7 @@ class _WorkerCall:
         self._shared.end(self, end)
 
     async def _wait_for_threads(self, work: list[Future[Any]], end: End) -> None:
-        """The call must not be reported as ended while its work goes on, or the work could overlap with a retry."""
+        """Wait for the work that the call has left in threads, which could otherwise overlap with a retry."""
         if end.result is None and not end.leaves:
             print(WAITS, file=sys.stderr)
         if end.result is None and not end.stopped:
@@ -293,7 +293,7 @@ class _WorkerCall:
         return loaded
 
     async def _call(self) -> bytes:
-        """Return the encoded result."""
+        """Await the call's async function within its middleware, and return the encoded result."""
         _, (function, args, kwargs, batch) = self._take_loaded()
         if middleware.installed:
             function = middleware.surrounded(function, is_async=True)
@@ -330,7 +330,7 @@ class _WorkerCall:
         return (boot_ns() - self._sent_ns) // 1_000
 
     def stop(self, reason: str) -> None:
-        """Nothing interrupts a thread, so its outcome counts unless it notices a drain or a shutdown."""
+        """Ask the call to stop. In a drain or a shutdown, a thread's outcome counts unless it notices the stop."""
         running.notice_stop(self._key)  # a second stop lets the first one take effect
         if self.stopped:
             return
@@ -359,7 +359,7 @@ class _WorkerCall:
         return await asyncio.wrap_future(outcome)
 
     def _run_thread(self, outcome: Future[End]) -> None:
-        """The thread also handles a failure, because log handlers and the functions in `retry_on` may block."""
+        """Run the call in this thread, and set `outcome`. Failures are handled here, as `retry_on` may block."""
         if not outcome.set_running_or_notify_cancel():
             return
         is_calling = True
@@ -387,7 +387,7 @@ class _WorkerCall:
             raise
 
     def once_per_version(self, start_up: Callable[[], object]) -> None:
-        """See `running.once_per_version`."""
+        """Call `start_up` if the agent chooses this worker to run the start-up of its version."""
         ask = partial(self._exchange, protocol.StartUp(self.id))
         self._worker.start_up_if_first(start_up, ask)
         running.notice_stop(self._key)  # the task has not begun yet
@@ -422,7 +422,7 @@ class _WorkerCall:
     # ---- for a step, in its thread
 
     def run_coroutine(self, function: Coroutine[Any, Any, Any]) -> Any:
-        """See `running.SharedCall`."""
+        """Run a coroutine in the worker's event loop, from the call's thread, and return its value."""
 
         async def outcome() -> tuple[Any, BaseException | None]:
             try:
@@ -439,34 +439,34 @@ class _WorkerCall:
         return value
 
     def ask(self, request: bytes, *, may_yield: bool = False) -> bytes:
-        """See `running.WorkflowHost`."""
+        """Send a step's encoded request to the leader, and return the reply."""
         return self._exchange(protocol.Ask(self.id, request))
 
     def park(self) -> None:
-        """See `running.WorkflowHost`. Only the function of a workflow is suspended."""
+        """Do nothing, because only workflows are parked, and they never share a worker."""
 
     def tell(self, request: bytes) -> None:
-        """See `running.WorkflowHost`. Only the function of a workflow records steps."""
+        """Do nothing, because only workflows record steps, and they never share a worker."""
 
     def mark_step(self, number: int) -> None:
-        """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
+        """Do nothing, because a call in a shared worker runs no steps that a crash could be blamed on."""
 
     def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
-        """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
+        """Do nothing, because a call in a shared worker runs no steps that would need timing."""
 
     def mark_transfer(self, *, is_active: bool) -> None:
-        """See `running.WorkflowHost`."""
+        """Tell the agent whether a large value is being stored or read. No time limit expires meanwhile."""
         self._shared.send(protocol.Transfer(self.id, is_active))
 
     def end_leftovers(self, error: str = "", retry_after_ms: int = 0, *, is_snooze: bool = False) -> None:
-        """See `running.WorkflowHost`. Only the function of a workflow runs other steps in its process."""
+        """Do nothing, because a call in a shared worker runs no steps that could leave threads behind."""
 
     def retire(self) -> None:
-        """See `running.WorkflowHost`."""
+        """Let this worker process begin no more calls."""
         self._worker.retire()
 
     def leave(self, error: str = "") -> Never:
-        """See `running.WorkflowHost`."""
+        """Raise `Leaving`, so that the call continues in another attempt, or fails for good if `error` is set."""
         error = cut(self.batch.mask(error))
         self._left = end_of_leaving(self._run_us(), error)
         self.is_leaving = True
@@ -512,7 +512,7 @@ class _Threads(ThreadPoolExecutor):
 
 
 class Loop(asyncio.SelectorEventLoop):
-    """An event loop whose default executor is always a `_Threads`, even if the user's code chooses the pool."""
+    """An event loop that attributes the work in its default thread pool to calls, even if the user sets the pool."""
 
     has_executor = False
 

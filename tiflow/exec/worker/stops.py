@@ -44,7 +44,7 @@ class StopHandler:
             self.install()
 
     def watch(self, target: running.WorkflowHost) -> None:
-        """Set `target`. Raises TaskStopped if the stop has arrived just before."""
+        """Make `target` the task that SIGTERM stops. Raises TaskStopped if the stop has arrived just before."""
         self.target = target
         if self._memory.stop_reason:
             self._has_interrupted = True

@@ -34,7 +34,7 @@ LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another ste
 
 
 class ProcessHost:
-    """The `running.WorkflowHost` of a task that has the process to itself. That protocol documents the methods."""
+    """What a worker does for a workflow that has the process to itself. `running.WorkflowHost` has the details."""
 
     def __init__(self, worker: Worker, current: CurrentTask) -> None:
         self._worker = worker
@@ -118,13 +118,13 @@ class ProcessHost:
         return self._resume(body)
 
     def _holds_something(self) -> bool:
-        """Whether leaving would release what the workflow holds: a `with` block, threads, processes or files."""
+        """Whether unwinding the workflow would release a `with` block, threads, processes or files."""
         if handlers.stack_has_handlers() or self._worker.leftovers.are_working(is_strict=True):
             return True
         return self._worker.workspace.was_changed()
 
     def _end_parked_attempt(self) -> None:
-        """End the attempt as if the workflow had left."""
+        """Report to the agent that a waiting workflow's attempt has ended, while its stack stays in this process."""
         worker = self._worker
         worker.stops.target = None
         running.at_end_of_task().close()

@@ -45,7 +45,7 @@ def deploy(
         summary: The changes, for the app's history.
 
     Raises:
-        FailedPrecondition: Another deploy has come first, or a limit conflicts with that of another app.
+        FailedPrecondition: Another deploy has come first, or a limit conflicts with another app's limit.
     """
     app = state.apps.get(release.app)
     stored = state.releases.get((release.app, release.version))

@@ -61,7 +61,7 @@ def archive_batch(state: State, is_entry_late: Callable[[], bool] = lambda: Fals
 
 
 def counted_as(state: State, job: Call) -> str:
-    """Return the key of an ended job in `Cluster.archived`: the state that users see, or NOTIFICATION."""
+    """Return the name under which an archived job is counted: the state that users see, or NOTIFICATION."""
     if job.request.cause is not None:
         template = template_of(state, job)
         if template is not None and template.is_notification:
@@ -106,7 +106,7 @@ def remove_archived(state: State, job_id: str, uid: int, action: Literal["expire
 
 
 def abandon_unarchiving(state: State, uid: int) -> None:
-    """Delete the rows of an archived job that has only partly returned; see `recovery.unarchiving`."""
+    """Delete the rows of a job whose return from the archive to the state was not completed."""
     state.unarchivings.delete(uid)
     if uid in state.workflows:
         state.workflows.delete(uid)
@@ -125,7 +125,7 @@ def _add_changes(state: State, uids: Sequence[int], action: Literal["store", "ex
 
 
 def purge_slice(state: State, uid: int) -> None:
-    """Delete some parts of a call that has left the state."""
+    """Delete a slice of the remaining rows, such as steps and results, of a call that has left the state."""
     parts = state.index.parts.with_prefix((uid,), state.bounds.slice_rows)
     steps = state.index.steps.with_prefix((uid,), state.bounds.slice_rows - len(parts))
     for _, table, key in parts:

@@ -24,7 +24,7 @@ _LOST_WRITES = Outcome(Code.NOT_REPEATED, message="the cluster was restored or r
 
 
 def after_attempt(outcome: Outcome) -> Outcome | None:
-    """Return the failure of a call whose attempt has not succeeded; None if the usual rules apply."""
+    """Return the final failure of an `at_most_once` call after an unsuccessful attempt; None to decide as usual."""
     if outcome.code in _REPEATABLE:
         return None
     if outcome.code is Code.PREEMPTED:  # its message is only the id of a job

@@ -98,7 +98,7 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
 
 
 def _with_long_lease(state: State, call: Call, lease: Lease) -> Lease:
-    """Give an attempt that has begun the lease of its options, or else the timer for the automatic long lease."""
+    """Return a begun attempt's lease with the duration from its options, or else with a timer that extends it."""
     ttl_ms = options_of(state, call).lease_ms
     if ttl_ms:
         return replace(lease, ttl_ms=ttl_ms)
@@ -132,7 +132,7 @@ def set_blocked(state: State, uid: int, fence: int, items: int, is_stalled: bool
 
 
 def may_block(state: State, lease: Lease, items: int) -> bool:
-    """Whether these items of a lease may be its blocked items. Each blocked allocation keeps a process in memory."""
+    """Whether an executor has room for these items to wait for other jobs, which keeps their process in memory."""
     load = state.index.loads[lease.seat.executor]
     use = load.allocations[lease.seat.id]
     blocked = use.blocked - lease.blocked.bit_count() + (items & lease.left).bit_count()
@@ -143,7 +143,7 @@ def may_block(state: State, lease: Lease, items: int) -> bool:
 
 
 def _update_run_time(state: State, call: Call, lease: Lease, report: Report, code: Code) -> None:
-    """Keep the estimate that decides how many calls are prefetched. It rises at once, and falls by half per item."""
+    """Update a function's estimated run time, which guides prefetching. It rises at once, and halves per item."""
     function = call.request.function
     known = state.run_times.get(function)
     if code is Code.GIVEN_BACK and lease.stop is None and known is not None:
@@ -214,7 +214,7 @@ def _end_attempt(state: State, call: Call, lease: Lease, report: Report, outcome
     # again, because a first attempt does not read the recorded steps.
     has_steps = call.kind is Kind.WORKFLOW and state.workflows[call.uid].order > 0
     if lease.prefetched and call.attempt > 1:
-        has_steps = False  # the steps are those of earlier attempts
+        has_steps = False  # the steps belong to earlier attempts
     if lease.expires_at_ms and outcome.code not in _BEGUN and not (report.run_us or has_steps):
         call = _with_expiry(call, lease)
     if outcome.code is Code.GIVEN_BACK and not (lease.begun & report.items or has_steps):
@@ -259,7 +259,7 @@ def _blame_step(state: State, workflow: Call, lease: Lease, report: Report, outc
 
 
 def _fails_with_its_cleanup(state: State, call: Call) -> bool:
-    """Whether a call is a canceled job or step. Nobody waits for the outcome of any other canceled call."""
+    """Whether a call is a canceled job or step, whose outcome must show a failure of its cleanup."""
     if call.kind is not Kind.CALL or call.stop is None or call.stop.code not in CANCELLATIONS:
         return False
     return bool(call.request.id) or call.owner in state.workflows
@@ -283,7 +283,7 @@ def _attempt_of(state: State, call: Call, lease: Lease, report: Report, outcome:
 
 
 def _with_expiry(call: Call, lease: Lease) -> Call:
-    """Let `expires` apply again. A lost call may have begun unreported, but even then it must not begin late."""
+    """Return a call with the `expires` time from before its lease, so that the next attempt cannot begin late."""
     if call.stop is not None or call.cleanup_from:
         return call
     return replace(call, expires_at_ms=lease.expires_at_ms)

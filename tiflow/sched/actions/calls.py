@@ -100,7 +100,7 @@ def wait(state: State, call: Call) -> Call:
 
 
 def _queue_keys(state: State, call: Call) -> tuple[str, ...]:
-    """Return the keys for the current version. The planner checks them again, because a deploy may come first."""
+    """Return the limit keys that select a call's queue. The planner checks them again, in case of a deploy."""
     template = template_of(state, call)
     if template is None:
         return ()
@@ -137,7 +137,7 @@ def interrupt(state: State, call: Call, reason: Code) -> None:
 
 
 def withdraw_prefetched(state: State, call: Call, items: int = 1) -> None:
-    """Cancel the prefetched ones among these items, if their executor confirms that they have not begun."""
+    """Cancel these items of a call if they are prefetched, and their executor confirms that they have not begun."""
     lease = call.lease
     if lease is None or call.attempt > 1 or not items & lease.prefetched:
         return
@@ -194,14 +194,14 @@ def close(state: State, call: Call, outcome: Outcome) -> Call:
 
 
 def has_unfinished_work(state: State, owner: Call) -> bool:
-    """Whether an owner must wait before it ends. A workflow does not wait for its children, which are jobs."""
+    """Whether a map or a workflow owns calls that must end first. Children do not count, because they are jobs."""
     if owner.kind is Kind.WORKFLOW:
         return owner.uid in state.index.owned_calls or (owner.uid, Work.PASS_ON_SIGNALS, WHOLE, "") in state.chores
     return state.maps[owner.uid].unfinished > 0
 
 
 def end(state: State, call: Call, outcome: Outcome) -> Call:
-    """Give a call its outcome, and return it. Use `close` unless the call is known to own no unfinished work."""
+    """Give a call its final outcome, and return the call. Use `close` if it may still own unfinished calls."""
     request, wall_ms = call.request, state.clock.wall_ms
     if outcome.code is Code.SUCCEEDED:
         phase = Phase.SUCCEEDED
@@ -230,7 +230,7 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
 
     has_dependents = call.uid in state.index.dependent_counts
     if call.owner and phase is Phase.SUCCEEDED and not has_dependents and _is_open_submission(state, call):
-        result = ResultRange(call.position, 1, outcome, call.attempts)  # counting it is all that settling would do
+        result = ResultRange(call.position, 1, outcome, call.attempts)  # settling would only count it
         state.maps.put(results.counted(state, state.maps[call.owner], result))
     elif call.owner or has_follow_up or request.schedule or has_dependents:
         state.chores.put(Chore(call.uid, Work.SETTLE))
@@ -251,7 +251,7 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
 
 
 def _leave_lines(state: State, ended: Call) -> None:
-    """Let the calls proceed that were next behind a call. A chore does that, because they may end in turn."""
+    """Let chores wake the calls that are next in line for the `unique` key or the ordered limits of an ended call."""
     place = state.places.get(ended.uid)
     if place is not None:
         state.places.delete(ended.uid)
@@ -308,7 +308,7 @@ def is_unsettled(state: State, call: Call) -> bool:
 
 
 def is_given_up(job: Call) -> bool:
-    """Whether a job was canceled or is being stopped, so that nobody can count on it to do its work."""
+    """Whether a job was canceled or is being stopped, so that it may never do its work."""
     if job.lease is not None and job.lease.is_being_withdrawn:
         return True
     return job.phase is Phase.CANCELED or job.stop is not None or bool(job.cleanup_from)
@@ -345,7 +345,7 @@ def with_note(state: State, call: Call, event: Event, by: str = "", text: str = 
 
 
 def review_owned(state: State, uid: int) -> None:
-    """Make the calls of an owner follow a change of the owner. A review that is in progress begins again."""
+    """Start or restart the chore that stops, pauses or resumes the calls of a map or workflow that has changed."""
     if uid in state.maps or state.index.owned.with_prefix((uid,), 1):
         state.chores.put(Chore(uid, Work.REVIEW_OWNED))
 

@@ -13,7 +13,7 @@ from tiflow.sched.state.state import State
 
 
 def cancellation(*, force: bool, running: bool) -> Callable[..., None]:
-    """Return the action for the arguments of `Job.cancel`."""
+    """Return the action that cancels a job. Without `running`, the action spares a job that has begun."""
     return partial(cancel if running else withdraw, force=force)
 
 

@@ -88,7 +88,7 @@ def _cause_of(job: Call) -> Cause:
 
 
 def _reason_of(job: Call) -> str:
-    """Return `FollowUpEvent.reason`."""
+    """Return the word that tells a follow-up why a job has ended, such as "exception", "crash" or "canceled"."""
     outcome = job.outcome
     assert outcome is not None
     if job.phase is Phase.CANCELED:

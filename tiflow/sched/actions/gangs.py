@@ -25,7 +25,7 @@ def open_attempt(state: State, uid: int, size: int) -> None:
 
 
 def join(state: State, uid: int, fence: int, port: int = 0) -> None:
-    """Record that a member is ready to start. `port` is a free port of its executor, which counts only for rank 0."""
+    """Record that a member of a gang is ready. `port` is a free port of its executor, used only for rank 0."""
     member = leased_call(state, uid, fence)
     if member is None or member.lease is None or member.lease.is_ready or member.owner not in state.maps:
         return

@@ -55,7 +55,7 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
 
 
 def _move_if_too_costly(state: State, call: Call, template: Template, options: CallOptions) -> bool:
-    """Give a first item that exceeds a whole rate its own row, and fail such a call if it cannot wait."""
+    """Split off a call's first item if it costs more than a whole rate allows, and fail it if it can never fit."""
     misfits = limit_costs.misfits(state, call, template, options)
     if misfits and call.count > 1:
         calls.wait(state, replace(call, count=1))
@@ -68,7 +68,7 @@ def _move_if_too_costly(state: State, call: Call, template: Template, options: C
 
 
 def _sort_by_keys(state: State, items: Call) -> None:
-    """Move the first items of a row to the queues of their keys.
+    """Move the first items of a map's queued row to the queues of their limit keys.
 
     Only the keys that have a queue take turns, so further items follow the first one, unless their rows would take
     too much memory.
@@ -121,7 +121,7 @@ def _has_mixed_keys(call: Call, options: CallOptions) -> bool:
 
 
 def _without_first(state: State, call: Call, count: int) -> Call:
-    """Return a row for the other items. It gets the newest uid, so that items which wait for a retry come first."""
+    """Return a row of a map without its first `count` items. Its uid is new, so that retried items come first."""
     return replace(call, uid=state.new_uid(), position=call.position + count, count=call.count - count)
 
 

@@ -19,7 +19,7 @@ COPIED_BYTES_MAX = 4 << 20
 
 
 class InputSource(Struct, frozen=True):
-    """What a new call waits for."""
+    """A job, an item or a step whose outcome a new call waits for."""
 
     uid: int
     position: int = WHOLE  #: an item of a map, or a step of the workflow that owns the call
@@ -97,7 +97,7 @@ def with_outcome(row: Input, outcome: Outcome | None) -> Input:
 
 
 def update_failures(state: State, uid: int, sources: Sequence[InputSource]) -> None:
-    """Give the unsuccessful inputs of a call the newest outcomes of those sources that are in the archive."""
+    """Refresh the unsuccessful inputs of a call with the newest outcomes of the archived jobs among `sources`."""
     outcomes = {source.uid: source.outcome for source in sources if source.uid not in state.calls}
     for row in failed_inputs(state, uid):
         outcome = outcomes.get(row.source)

@@ -2,7 +2,7 @@
 
 A start with such a call is refused. Steps and submitted calls are checked only when they reach the head of their
 queue, so that one bad call does not fail the others in its batch. A call that fits the rate in the code, but not
-an operator's lower rate, neither fails nor is refused. It waits in a separate queue, where it holds up nobody.
+an operator's lower rate, neither fails nor is refused. It waits in a separate queue, where it blocks no other call.
 """
 
 from collections.abc import Iterator
@@ -42,7 +42,7 @@ class Charge(NamedTuple):
 
 
 def _charges(state: State, call: Call, template: Template, options: CallOptions, items: int = 1) -> Iterator[Charge]:
-    """Yield the charges of the first items of a call."""
+    """Yield what each of the first items of a call costs under each of its limits that counts a cost."""
     specs = [spec for spec in options.limits if spec.name in state.index.limits_with_cost]
     if call.holds or not specs:
         return
@@ -62,7 +62,7 @@ def _charges(state: State, call: Call, template: Template, options: CallOptions,
 
 
 def _assumed_cost(own: Rate | None, limit: LimitRow) -> int:
-    """Return the cost with which code from before a limit had a cost keeps to its own rate of starts."""
+    """Return a cost for a call whose code predates its limit's cost, so that the call keeps to the rate `own`."""
     if own is None or limit.rate is None:
         return 1
     usual = limit.declared.rate or limit.rate
@@ -84,13 +84,13 @@ def check_fits(state: State, job: Call, template: Template, options: CallOptions
 
 
 def misfits(state: State, call: Call, template: Template, options: CallOptions) -> list[Charge]:
-    """Return the charges of the first item of a call that exceed a whole rate."""
+    """Return the costs of a call's first item that exceed what their limit allows in a whole window of its rate."""
     charges = _charges(state, call, template, options)
     return [charge for charge in charges if charge.exceeds(limit_of(state, charge.bucket).rate)]
 
 
 def final_error(state: State, charges: list[Charge]) -> str:
-    """Return why a call with these `misfits` must fail; "" if it fits the rates in the code."""
+    """Return the error for a cost that exceeds even the rate declared in the code; "" if all these costs fit."""
     for charge in charges:
         limit = limit_of(state, charge.bucket)
         if charge.exceeds(limit.declared.rate):
@@ -99,7 +99,7 @@ def final_error(state: State, charges: list[Charge]) -> str:
 
 
 def queue_keys(state: State, call: Call, template: Template, options: CallOptions) -> tuple[str, ...] | None:
-    """Return `Call.keys`: the result of `keys_of`, followed by the costs that exceed a whole rate, if any."""
+    """Return the keys that select a call's queue: its limit keys, and any costs that exceed a whole rate."""
     keys = keys_of(state, call, template, options)
     if keys is None or call.count > 1:
         return keys

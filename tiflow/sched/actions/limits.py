@@ -42,7 +42,7 @@ def define(state: State, project: str, specs: Iterable[LimitSpec], app: str = ""
 
     Raises:
         NotFound: A limit is only referred to by its name, and does not exist.
-        FailedPrecondition: A definition conflicts with that of an app, or with the calls that hold the limit.
+        FailedPrecondition: A definition conflicts with an app's definition, or with the calls that hold the limit.
         ResourceExhausted: The project would have too many limits.
     """
     for spec in specs:
@@ -66,14 +66,14 @@ def define(state: State, project: str, specs: Iterable[LimitSpec], app: str = ""
 
 
 def _with_cost_of(old: LimitSpec, new: LimitSpec) -> LimitSpec:
-    """Only a deploy removes a cost. One call of an older script must not let all waiting calls start at once."""
+    """Return a limit's new definition with its old cost, if it names no cost. Only a deploy may remove a cost."""
     if old.cost and not new.cost:
         return replace(new, cost=old.cost, rate=old.rate)
     return new
 
 
 def undeclare(state: State, app: str, ids: Iterable[str]) -> None:
-    """Remove an app's claim on limits. Their values stay, so that waiting calls do not all start at once."""
+    """Record that an app no longer declares these limits. Their values stay, so waiting calls remain limited."""
     for limit_id in ids:
         limit = state.limits.get(limit_id)
         if limit is not None and app in limit.apps:
@@ -196,7 +196,7 @@ def _check_compatible(state: State, limit: LimitRow, spec: LimitSpec, app: str) 
 
 
 def _check_no_rate_is_set(state: State, limit: LimitRow) -> None:
-    """Refuse to add or remove a cost if that would turn an operator's 50,000 tokens into 50,000 starts, or back."""
+    """Refuse to add or remove a limit's cost if that would turn an operator's 50,000 tokens into starts, or back."""
     if limit.declared.is_reference:  # the operator has created the limit for this code
         return
     name = bare(limit.id)
@@ -240,7 +240,7 @@ def pause_held(state: State, call: Call, ids: tuple[str, ...], duration_ms: Mill
         has_room = state.index.limit_key_counts[limit_id, False] < state.bounds.snoozed_keys_max
         if not limit.declared.key:
             state.limits.put(replace(limit, paused_until_ms=until_ms))
-        elif has_room or (limit_id, key) in state.limit_keys:  # otherwise, each call of the key snoozes by itself
+        elif has_room or (limit_id, key) in state.limit_keys:  # otherwise, each call of the key snoozes separately
             state.limit_keys.put(replace(_settings_of(state, limit, key), paused_until_ms=until_ms))
 
 
@@ -277,7 +277,7 @@ def _store_settings(state: State, row: KeySettings) -> None:
 
 
 class _Column(Struct, array_like=True):
-    """The keys of one argument. A map may have 50,000 keys, so one key can be read without decoding the others."""
+    """The limit keys that one argument gives to the items of a map. A key can be read without decoding the rest."""
 
     text: memoryview  #: all keys in UTF-8, one after another
     starts: memoryview  #: for each key except the first, its position in `text` as a 32-bit number
@@ -308,7 +308,7 @@ def _column_of(keys: Sequence[str]) -> _Column:
 
 
 def encode_keys(keys: Mapping[int | str, Sequence[str]]) -> bytes:
-    """Return `CallRequest.limit_keys`.
+    """Encode the limit keys that a call's arguments provide, for `CallRequest.limit_keys`.
 
     The caller of a deployed function cannot know which arguments a later version will use as keys, so it sends a key
     for every argument that can be one.
@@ -320,14 +320,14 @@ def encode_keys(keys: Mapping[int | str, Sequence[str]]) -> bytes:
 
 
 def decode_keys(data: bytes) -> dict[int | str, tuple[str, ...]]:
-    """Return the keys that `encode_keys` has encoded."""
+    """Decode `CallRequest.limit_keys` into the limit keys of each argument, by its position or name."""
     if not data:
         return {}
     return {argument: tuple(map(column.key, range(column.count))) for argument, column in _decode_columns(data)}
 
 
 def keys_of(state: State, call: Call, template: Template, options: CallOptions) -> tuple[str, ...] | None:
-    """Return the keys of a call; None if the arguments lack a key.
+    """Return the limit keys of a call, such as its customer; None if the arguments lack a key.
 
     The result has one key for each of `options.limits`. It is empty if the call needs no keys, or if the call has
     several items whose keys may differ.
@@ -387,7 +387,7 @@ def is_key_hidden(options: CallOptions, spec: LimitSpec) -> bool:
 
 
 def note_hidden_keys(state: State, options: CallOptions) -> None:
-    """Set `LimitRow.hides_keys` for a call that acquires its limits."""
+    """Mark the limits whose keys a call takes from masked arguments, so that users are not shown these keys."""
     for spec in options.limits:
         limit = state.limits[spec.name]
         if not limit.hides_keys and is_key_hidden(options, spec):
@@ -431,7 +431,7 @@ def count_start(state: State, call: Call) -> None:
 
 
 def delete_if_expired(state: State, key: tuple[str, str, int]) -> None:
-    """Delete starts that have left their window, which may have become longer since they were recorded."""
+    """Delete a record of starts once it has left the window of its limit's rate, or else check it again later."""
     starts = state.starts[key]
     rate = limit_of(state, (starts.limit, starts.key)).rate
     left_ms = -1

@@ -36,7 +36,7 @@ def find_project(state: State, name: str) -> Project:
 
 
 def project_uid(state: State, name: str) -> int:
-    """Return the Unix uid of a project's tasks, or 0 if the project has none."""
+    """Return the Unix uid of a project's tasks, or 0 if the project has no uid."""
     return state.projects.get(name, _DEFAULT_PROJECT).uid
 
 
@@ -121,7 +121,7 @@ def jobs_with_key(state: State, request: CallRequest) -> list[Call]:
 
 
 def find_callee(state: State, function: str) -> Callee:
-    """Return what the template with this name runs."""
+    """Return the function or command that the template with this name runs."""
     return state.index.callees.get(function) or Callee(function)  # a deployed function is identified by its name
 
 
@@ -132,20 +132,20 @@ def duplicates_of(state: State, request: CallRequest) -> list[Call]:
 
 
 def handler_key(state: State, function: str) -> str:
-    """Return the entry in `CallRequest.handlers` for the template with this name."""
+    """Return the digest that identifies a failure handler in `CallRequest.handlers`, given its template's name."""
     callee = find_callee(state, function)
     return derive_key(callee.function, *callee.words())
 
 
 def handlers_above(state: State, starter: CallRequest) -> tuple[str, ...]:
-    """Return `CallRequest.handlers` for the work that a job starts."""
+    """Return the failure handlers that have led to a job, including itself. The work that it starts skips them."""
     if starter.cause is None or starter.cause.outcome.code is Code.SUCCEEDED:
         return starter.handlers
     return (*starter.handlers, handler_key(state, starter.function))
 
 
 def with_origins(state: State, request: CallRequest, origins: tuple[int, ...]) -> CallRequest:
-    """Return a request with further `CallRequest.origins`, and without the origins whose attempts have ended."""
+    """Return a request that also lists these `at_most_once` attempts as its origins, without the ended attempts."""
     if state.cluster_row.format < 4:
         return request
     running = sorted({fence for fence in (*request.origins, *origins) if fence in state.index.fences})
@@ -153,7 +153,7 @@ def with_origins(state: State, request: CallRequest, origins: tuple[int, ...]) -
 
 
 def started_by(state: State, request: CallRequest, task: Call) -> CallRequest:
-    """Return a request with the `CallRequest.origins` of the work that a running task starts or submits."""
+    """Return a request of a running task with its origins: the running `at_most_once` attempts that led to it."""
     origins = task.request.origins
     if task.lease is not None and options_of(state, task).at_most_once:
         origins += (task.lease.fence,)
@@ -163,13 +163,13 @@ def started_by(state: State, request: CallRequest, task: Call) -> CallRequest:
 
 
 def runs_beside_origin(state: State, call: Call, executor: str) -> bool:
-    """Whether one of the `CallRequest.origins` of a call still runs on the executor with this uid."""
+    """Whether an `at_most_once` attempt that has started a call, even indirectly, still runs on this executor."""
     leased = state.index.loads[executor].calls
     return any(state.index.fences.get(fence) in leased for fence in call.request.origins)
 
 
 def first_in_lines(state: State, request: CallRequest, place: LinePlace | None) -> list[int]:
-    """Return the uids of the oldest job with a request's key, and of the first call in each line of a place."""
+    """Return the uids of the calls that are first in line for a request's `unique` key and its ordered limits."""
     index = state.index
     entries: list[tuple[object, object, int]] = []
     if request.unique:
@@ -203,7 +203,7 @@ def template_of(state: State, call: Call) -> Template | None:
 
 
 def options_of(state: State, call: Call) -> CallOptions:
-    """Return the options of the call's template, overridden by those of its caller."""
+    """Return the options of a call's template, overridden by the caller's options."""
     template = template_of(state, call)
     options = _NO_OPTIONS if template is None else template.options
     if call.request.overrides is None:

@@ -52,7 +52,7 @@ def count_ended(state: State, owner: Call, call: Call) -> None:
 
 
 def _end_of_slice(state: State, call: Call, outcome: Outcome) -> int:
-    """Return the position up to which the items of a row are counted now. Millions of items may end together."""
+    """Return the position up to which one slice counts a row's ended items. Millions of items may end together."""
     most = state.bounds.slice_rows
     stop = call.position + call.count
     if outcome.code is Code.SUCCEEDED:  # only the few items of a lease succeed together
@@ -79,7 +79,7 @@ def _count_submitted(state: State, submitted: Call, own: ResultRange) -> None:
 
 
 def _failed_items(submitted: Call, own: ResultRange) -> bytes:
-    """Return `ResultRange.items`, so that users can still see the arguments once the client has released the call."""
+    """Return the encoded arguments of a submitted call's failed items, for users to see; b"" if too large."""
     with suppress(ValueError, IndexError):  # the scheduler has not checked the arguments
         blocks = decode_arguments(submitted.request.arguments).items
         items = items_slice(blocks, own.position, own.position + own.count)
@@ -167,7 +167,7 @@ def _isolate(state: State, call: Call, start: int, stop: int) -> Call:
 
 
 def requeue_slice(state: State, uid: int) -> None:
-    """Queue the unsuccessful items of the next part of `Map.unqueued`. The retry has already reset their counts."""
+    """Queue a slice of the unsuccessful items of a retried map. The retry has already reset their counts."""
     owner, progress = state.calls[uid], state.maps[uid]
     (start, stop), *later = progress.unqueued
     slice_stop = min(stop, start - start % CHUNK_ITEMS + CHUNK_ITEMS)

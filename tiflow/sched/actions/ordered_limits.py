@@ -4,7 +4,7 @@ Each bucket of such a limit has a line. A call takes a `LinePlace` at the end of
 when a user retries it. It keeps that place until it ends, so also during a delay, a pause or a backoff. `calls.wait`
 queues only a call that is first in all its lines, and the planner therefore knows nothing about the order.
 
-A call that was accepted before its limit became ordered never takes a place. It would stand behind later calls, which
+A call that was accepted before its limit became ordered never takes a place. It would wait behind later calls, which
 may be waiting for its result.
 """
 
@@ -65,7 +65,7 @@ def check_schedule(state: State, request: CallRequest) -> None:
 
 
 def line_up(state: State, call: Call, template: Template | None) -> Call:
-    """Put a stored call, or the items of a map, at the end of their lines. Return the row of the call."""
+    """Put a stored call, or the items of a map, last in line for their ordered limits. Return the call's row."""
     if template is None or call.outcome is not None or call.request.schedule or call.kind is Kind.SUBMISSIONS:
         return call
     options = _options_of(template, call.request)
@@ -92,7 +92,7 @@ def _options_of(template: Template, request: CallRequest) -> CallOptions:
 
 
 def _has_ordered_items(owner: Call) -> bool:
-    """Whether a map would pass `check_can_be_ordered`. Its limit may have become ordered since its creation."""
+    """Whether an ordered limit can apply to a map's items. The limit may have become ordered after the map began."""
     return owner.count <= ITEMS_MAX and not owner.request.schedule and not owner.owner
 
 
@@ -107,7 +107,7 @@ def _take_place(state: State, call: Call, template: Template, options: CallOptio
 
 
 def _check_not_awaited(state: State, step: Call, buckets: tuple[Bucket, ...]) -> None:
-    """Raise FailedPrecondition if a step would stand behind a call that directly waits for the step's workflow."""
+    """Raise FailedPrecondition if an ordered limit would put a step behind a call that awaits the step's workflow."""
     workflow = state.calls.get(step.owner)
     while workflow is not None:
         dependents = state.index.dependents.with_prefix((workflow.uid, WHOLE), state.bounds.slice_rows)

@@ -136,7 +136,7 @@ def is_only_call(state: State, call: Call) -> bool:
 
 
 def level_of_start(earlier: int) -> Level:
-    """Return the level of a job that running work starts after this many earlier starts or steps."""
+    """Return how full a project may become through a job that running work starts after `earlier` starts or steps."""
     if earlier < RESERVED_STARTS_MAX:
         return Level.RESERVE
     return Level.ADDED
@@ -153,7 +153,7 @@ def check_code_quota(state: State, name: str, memory_bytes: int) -> None:
 
 
 def has_room_to_run(state: State, call: Call) -> bool:
-    """Whether a call may be granted, and whether a workflow function may go on."""
+    """Whether a call's project has enough memory left to grant the call, or to let a workflow function go on."""
     index, name = state.index, call.request.project
     usage = index.usage[name]
     quota_bytes = memory_quota(state, state.projects.get(name) or Project(name))
@@ -167,7 +167,7 @@ def has_room_to_run(state: State, call: Call) -> bool:
 
 
 def has_room_for_run(state: State, name: str) -> bool:
-    """Whether a new run of a workflow may begin.
+    """Whether a project has enough memory left for a new run of a workflow to begin.
 
     A backlog beyond `Level.NEW` does not count, or else a lowered quota would let only one run at a time drain it.
     """
@@ -184,14 +184,14 @@ def has_room_for_run(state: State, name: str) -> bool:
 
 
 def allows_extra_run(state: State, name: str) -> bool:
-    """Whether a new run may begin without room. Only one such run exists at a time, because further runs would take
-    the memory that the begun runs need once they wake."""
+    """Whether a project that is short of memory may still begin a workflow run. Only one such run exists at a time,
+    because further runs would take the memory that the begun runs need once they wake."""
     usage = state.index.usage[name]
     return not usage.working and not usage.extra_runs
 
 
 def is_crowded(state: State, name: str) -> bool:
-    """Whether begun work alone has nearly filled the quota."""
+    """Whether the work that has begun, without the backlog, has nearly filled a project's memory quota."""
     usage = state.index.usage[name]
     return usage.memory_bytes - usage.backlog_bytes >= _bytes_at(state, name, Level.CROWDED)
 
@@ -200,12 +200,12 @@ def is_crowded(state: State, name: str) -> bool:
 
 
 def is_short_of_memory(state: State, name: str) -> bool:
-    """Whether a project should keep nothing that it does not need."""
+    """Whether a project has so little of its memory quota left that it should keep only what it needs."""
     return state.index.usage[name].memory_bytes > _bytes_at(state, name, Level.AMPLE)
 
 
 def has_much_code(state: State, name: str) -> bool:
-    """Whether a project should keep no unused templates."""
+    """Whether a project's code takes so much memory that its unused templates should be deleted at once."""
     return state.index.usage[name].code_bytes > _bytes_at(state, name, Level.UNUSED_CODE)
 
 

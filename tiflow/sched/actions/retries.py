@@ -33,7 +33,7 @@ FAILURES = _FAULTS | {Code.RAISED, Code.CRASHED, Code.TIMED_OUT}
 
 
 def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
-    """Decide what follows an attempt. Its executor is that of the call's newest `PastAttempt`."""
+    """Queue a call again or end it, after an attempt that must already be the call's newest `PastAttempt`."""
     code = outcome.code
     if code is Code.SUCCEEDED:
         calls.close(state, call, outcome)

@@ -46,7 +46,7 @@ def _tell_owner(state: State, call: Call) -> None:
 
 
 def review_owned_slice(state: State, chore: Chore) -> None:
-    """Stop, pause or resume some of the calls of an owner, as the owner now requires."""
+    """Stop, pause or resume a slice of the calls of a map, a workflow or a client, after that owner has changed."""
     most = state.bounds.slice_rows
     keys = state.index.owned.with_prefix((chore.uid,), most, chore.cursor)
     for _, _, uid in keys:

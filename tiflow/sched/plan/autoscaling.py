@@ -5,7 +5,7 @@ busy executors evidently have no room for them, so the group needs all its busy 
 waiting calls. While nothing waits, the group needs only the sum of the shares of its running calls.
 
 The waiting calls are counted by their queues. If a function has many scheduling classes or a class has many keys, a
-sample stands for all of them, so the cost depends only on the numbers of functions and of running calls.
+sample represents all of them, so the cost depends only on the numbers of functions and of running calls.
 """
 
 from collections import defaultdict
@@ -53,7 +53,7 @@ def group_loads(
 
     Args:
         classes_by_function: The result of `Planner.classes_by_function`.
-        now_ms: The present log time, which is later than that of the state if the log is idle.
+        now_ms: The present log time, which is later than the state's clock if the log is idle.
     """
     backlog = _Backlog(state, conditions, groups)
     for classes in sorted(classes_by_function, key=lambda classes: next(iter(classes)).priority, reverse=True):
@@ -130,7 +130,7 @@ class _Backlog:
             self.executors_apart[group.name] = max(self.executors_apart[group.name], apart)
 
     def _take_limits(self, demand: Demand, keys: tuple[str, ...], calls: float, weight: float) -> float:
-        """Return how many of these calls their limits allow. The bucket of a key stands for `weight` buckets."""
+        """Return how many of these calls their limits allow. The bucket of a key represents `weight` buckets."""
         options = demand.options
         costs = {limit: cost for (limit, _), cost in demand.costs(self._state).items()}  # the first call is typical
         if len(keys) != len(options.limits):  # a deploy has changed the limits

@@ -33,7 +33,7 @@ _priority = attrgetter("priority")
 
 
 class Contenders:
-    """Finds contenders in the planner's tree of queues. This class has no state of its own."""
+    """Finds the waiting work that has a better claim to a busy slot than its holder. It keeps no state."""
 
     def __init__(self, state: State, conditions: Conditions, tree: RoundRobinTree) -> None:
         self._state = state
@@ -46,7 +46,7 @@ class Contenders:
         """Return up to CLASSES_MAX scheduling classes that may be next to start, highest priority first.
 
         These classes wait only for room, as far as the planner knows. Classes that wait for the same kind of room
-        stand in one line. For example, if ten classes wait for a GPU, only the first of them is returned.
+        wait in one line. For example, if ten classes wait for a GPU, only the first of them is returned.
         """
         tree = self._tree
         heads_of_lines = islice(tree.closed_heads(Awaited.ROOM), CLASSES_MAX)
@@ -60,7 +60,7 @@ class Contenders:
         return classes[:CLASSES_MAX]
 
     def classes(self) -> list[SchedulingClass]:
-        """Return the scheduling classes that may be contenders, highest priority first.
+        """Return the scheduling classes that may have a claim to a busy slot, highest priority first.
 
         These are `first_classes`, and the classes further back in their lines. A class in second place is a contender
         too if, for example, its project has no slot at all.
@@ -78,7 +78,7 @@ class Contenders:
     # ---- who must give way
 
     def want_slot(self, allocation: Allocation, holder: SchedulingClass, is_in_quantum: bool) -> bool:
-        """Whether a slot has a contender, so that it must take no further calls of its holder."""
+        """Whether waiting work has a better claim to a slot, which must then take no more calls of its holder."""
         if len(self._state.index.sched_classes) == 1:  # only the holder's own calls wait
             return False
         classes = self.classes()
@@ -89,7 +89,7 @@ class Contenders:
         return self.first_contender(allocation, holder, others, is_in_quantum) is not None
 
     def want_slot_of_workflow(self, workflow: Call) -> bool:
-        """Whether the slot of a running workflow has a contender."""
+        """Whether waiting work has a better claim to the slot of a running workflow."""
         lease = workflow.lease
         if lease is None:
             return False

@@ -27,7 +27,7 @@ QueueId: TypeAlias = tuple[SchedulingClass, tuple[str, ...]]
 
 
 class _Refused(Struct):
-    """A queue that a rate has refused since it was last served."""
+    """A queue whose first call has not fit the rate of a limit since the queue was last served."""
 
     ticket: int  #: is lower for a queue that was refused earlier
     needs: set[Bucket] = set()  #: the buckets of all its limits, including those before a deploy
@@ -42,7 +42,7 @@ class _Claim(Struct, frozen=True):
 
 
 class CostClaims:
-    """All claims. They exist only in the memory of the leader, and only the planner changes them."""
+    """The parts of rates that are held back so that costly calls do not starve. Only the planner keeps them."""
 
     def __init__(self) -> None:
         self.refused: dict[QueueId, _Refused] = {}
@@ -76,7 +76,7 @@ class CostClaims:
     def note_refusal(
         self, state: State, queue: QueueId, needs: tuple[Bucket, ...], obstacle: Obstacle, cost: int
     ) -> None:
-        """Let a queue age, and give it the claim unless a stronger claim has caused the obstacle."""
+        """Record that a rate has refused a queue, and hold back `cost` for it unless a stronger claim exists."""
         refused = self.refused.setdefault(queue, _Refused(next(self._tickets)))
         refused.needs.update(needs)
         for need in needs:
@@ -93,7 +93,7 @@ class CostClaims:
         self._claims[bucket] = _Claim(queue, cost, obstacle.until_ms + max(rate.window_ms, PATIENCE_MS))
 
     def release(self, queue: QueueId) -> list[Bucket]:
-        """Forget a refused queue whose first call has left. Return the buckets that have refused it."""
+        """End a queue's claims on rates, after its first call has left. Return the buckets that had refused it."""
         refused = self.refused.pop(queue)
         for need in refused.needs:
             del self._by_need[need][queue]

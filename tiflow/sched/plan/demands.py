@@ -22,15 +22,15 @@ ROUNDS_MIN = 4  #: see `Conditions.is_entry_late`
 
 
 class Warmth(Struct):
-    """Where the previous call under a limit has run; see `warmth`."""
+    """The executor that has run the previous call under a limit, and until when the next call waits for it."""
 
     executor: str
     until_ms: Millis = 0  #: log time until which the next call waits for that executor; 0 if no call has waited yet
 
 
 class Conditions(Struct, frozen=True):
-    """What only the leader knows. Call `Planner.wake_all` when an executor connects, a missed heartbeat
-    arrives, or a secret's key arrives."""
+    """The planner's inputs that are not replicated, such as the connected executors. Call `Planner.wake_all` when an
+    executor connects, a missed heartbeat arrives, or a secret's key arrives."""
 
     connected: Container[str]  #: the uids of the executors that have a session
     is_secret_usable: Callable[[str], bool] = lambda name: True
@@ -86,7 +86,7 @@ class Demand(Struct, frozen=True):
         return buckets_of(self.options, self.call.keys)
 
     def costs(self, state: State) -> dict[Bucket, int]:
-        """Return what the call costs in those of its buckets that count a cost, such as 900 tokens."""
+        """Return what the call costs in each of its buckets that counts a cost, such as 900 tokens."""
         return costs_of(state, self.call, self.template, self.options)
 
 

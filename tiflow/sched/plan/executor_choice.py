@@ -22,7 +22,7 @@ PREFETCH_MAX = 512
 #: Behind a task that is not short, but takes at most this long, one call is prefetched, so that the slot is not idle
 #: during a commit. Longer tasks would gain only a few percent.
 MEDIUM_US_MAX = 250_000
-#: Short calls are divided among allocations only in batches of this much work. A further batch costs a message and a
+#: Short calls are divided among allocations only in batches of this much work. Each batch costs a message and a
 #: wake-up of a process, which takes about as long.
 BATCH_US = 2_000
 #: How long a process for async calls takes new calls although other work waits for its slot.
@@ -138,7 +138,7 @@ def open_allocation(state: State, conditions: Conditions, load: Load, demand: De
 def _beside_reservation(
     state: State, conditions: Conditions, load: Load, demand: Demand
 ) -> tuple[Load, Reservation | None]:
-    """Return the load beside which a new allocation must fit, and the reservation that lends the room, if any."""
+    """Return an executor's load that a new call must fit beside, and any reservation whose room the call borrows."""
     assert load.executor is not None
     reservation = conditions.reservations.binding_on(state, load.executor.uid, demand.sched_class)
     if reservation is None:

@@ -17,7 +17,7 @@ from tiflow.sched.state.state import State
 
 
 class WaitAnalysis(Struct, frozen=True):
-    """If there is no obstacle and `room` is at least `slots`, the call only waits for the planner to reach it."""
+    """Why a call waits. With no obstacle and enough `room` for its `slots`, it waits only for the planner."""
 
     obstacle: Obstacle | None  #: what holds the call back on every executor
     executors: Counter[Obstacle]  #: how many live executors have each obstacle

@@ -38,7 +38,7 @@ _EXHAUSTED: WaitChannel = ("exhausted", None)  #: the line of the nodes that hav
 
 
 class _Node:
-    """Each child is in exactly one line. No line is empty, and no node except the root is without children."""
+    """A node in the tree of queues. Each child is in one line; no line, and no node but the root, is empty."""
 
     __slots__ = ("charged_at_ms", "debts_ms", "line_of", "lines", "open", "overtaken", "parent", "path")
 
@@ -56,12 +56,12 @@ class _Node:
         self.charged_at_ms: dict[Any, int] = {}
 
     def compared_names(self) -> Iterator[Any]:
-        """Return the first children in open lines."""
+        """Return the children that compete for the next slot: the first COMPARED_MAX that are not set aside."""
         names = chain.from_iterable(map(self.lines.__getitem__, self.open))
         return islice(names, COMPARED_MAX)
 
     def poorest_child(self, slots_at: Callable[[Path], int]) -> Path:
-        """Return the first of the children in open lines that have the fewest slots, and then the smallest debt."""
+        """Return the child to serve next: the first with the fewest slots, and then with the smallest debt."""
         ranks: dict[Path, tuple[int, float]] = {}
         for name in self.compared_names():
             path = (*self.path, name)
@@ -91,7 +91,7 @@ class _Node:
 
 
 class RoundRobinTree:
-    """The tree. All paths that are added must have the same length.
+    """The planner's tree of queues, which decides which queue is served next. All paths have the same length.
 
     Attributes:
         closed: By group and wait channel, the nodes in which the line of the channel is closed. The channel that was
@@ -99,7 +99,7 @@ class RoundRobinTree:
     """
 
     def __init__(self, fixed_levels: int) -> None:
-        """The nodes of the top `fixed_levels` levels are never set aside, so `choices` can list them."""
+        """Create an empty tree. Nodes in the top `fixed_levels` are never set aside, so `choices` lists them."""
         self._fixed_levels = fixed_levels
         self._nodes: dict[Path, _Node] = {(): _Node(None, ())}  #: without the leaves
         self.closed: dict[ChannelGroup, OrderedDict[WaitChannel, dict[_Node, None]]] = {}
@@ -152,7 +152,7 @@ class RoundRobinTree:
         return path
 
     def is_in_channel_line(self, path: Path) -> bool:
-        """Whether a node or queue of the tree, or a node above it, is in the open or closed line of a channel."""
+        """Whether a node or a queue, or a node above it, is in line for a wait channel, woken or not."""
         lines = (self._nodes[path[:depth]].line_of[name] for depth, name in enumerate(path))
         return any(line not in (_READY, _WOKEN, _EXHAUSTED) for line in lines)
 
@@ -183,14 +183,14 @@ class RoundRobinTree:
             yield self._nodes[path].line_of
 
     def closed_heads(self, group: ChannelGroup) -> Iterator[Path]:
-        """Yield the path of the first queue in each closed line of a group. The tree must not change meanwhile."""
+        """Yield the first queue of each line blocked on a group of wait channels. The tree must not change."""
         for channel, nodes in self.closed.get(group, {}).items():
             for node in nodes:
                 path = (*node.path, next(iter(node.lines[channel])))
                 yield self.first(path) or path
 
     def closed_names(self, group: ChannelGroup, depth: int) -> Iterator[Any]:
-        """Yield the names at a depth that wait in the closed lines of a group. The tree must not change meanwhile."""
+        """Yield the names at a depth that are blocked on a group of wait channels. The tree must not change."""
         for channel, nodes in self.closed.get(group, {}).items():
             for node in nodes:
                 for name in node.lines[channel]:
@@ -205,7 +205,7 @@ class RoundRobinTree:
         return self._nodes[path[:-1]].debts_ms.get(path[-1], 0)
 
     def charge(self, path: Path, time_ms: float, wall_ms: int) -> None:
-        """Add to the debt of a node or a queue, unless nothing waits below its parent."""
+        """Add time spent in slots to the debt of a node or a queue, unless nothing waits below its parent."""
         parent, name = self._nodes.get(path[:-1]), path[-1]
         if parent is None:
             return
@@ -264,7 +264,7 @@ class RoundRobinTree:
         self._move(node, path[-1], channel)
 
     def wake(self, channel: WaitChannel) -> None:
-        """Open the lines of a channel. They go before the ready children, but overtake the same child only once."""
+        """Let the queues of a wait channel be tried again. They overtake each ready sibling at most once."""
         channels = self.closed.get(channel[0])
         if channels is None:
             return

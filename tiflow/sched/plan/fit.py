@@ -122,7 +122,7 @@ def capacity_of(capacity: Mapping[str, int], resource: str) -> int:
 def room_on(
     state: State, conditions: Conditions, load: Load, demand: Demand, shunned: Container[str]
 ) -> int | Obstacle:
-    """Like `free_room`, but also check that the executor suits the call, and that its room is not reserved."""
+    """Return how many such calls an executor can take now, or the obstacle, such as a mismatch or a reservation."""
     executor = load.executor
     assert executor is not None
     obstacle = mismatch(state, conditions, executor, demand)

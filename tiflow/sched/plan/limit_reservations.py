@@ -30,7 +30,7 @@ class LimitReservation(Struct):
 
 
 class LimitReservations:
-    """All limit reservations. They exist only in the memory of the leader.
+    """The places in limits that are held back for blocked queues. They exist only in the leader's memory.
 
     Attributes:
         by_class: A scheduling class has at most one reservation, which is for the queue that was blocked first.
@@ -56,7 +56,7 @@ class LimitReservations:
         return reservation
 
     def add(self, reservation: LimitReservation, next_allocation: int) -> None:
-        """Store a reservation, and begin to watch its needs."""
+        """Store a limit reservation, and begin to watch for a free place in each of its buckets."""
         self.by_class[reservation.sched_class] = reservation
         reservation.first_new_allocation = next_allocation
         for bucket in reservation.buckets:

@@ -201,7 +201,7 @@ class Planner:
         return path
 
     def _keep_order_at_limits(self, project: Path, poorest: Path) -> Path:
-        """Choose a queue again. Of the queues that have waited for the same limit, only the first may compete."""
+        """Return the queue to serve, `poorest` if possible. Queues that waited for one limit keep their order."""
         candidates = []
         taken: set[WaitChannel] = set()
         for path in chain(islice(self._tree.open_queues(project), COMPARED_MAX), [poorest]):
@@ -388,7 +388,7 @@ class Planner:
                 self._wake_bucket(bucket)
 
     def _follow_key(self, bucket: Bucket, old: KeySettings | None) -> None:
-        """Snoozes pause keys often, so only a user's change wakes the whole limit, including its too costly calls."""
+        """Wake the queues of a limit's key whose settings have changed. Only a new rate wakes the whole limit."""
         self._wake_bucket(bucket)
         self._waker.wake_groups(Awaited.ROOM)
         for freed in self._conditions.cost_claims.step_aside(bucket):  # the key may be paused now

@@ -78,7 +78,7 @@ def vacancies_on(state: State, load: Load, demand: Demand, may_stop: MayStop) ->
 
 
 def in_the_way(load: Load, demand: Demand, vacancies: list[Vacancy]) -> list[Occupant]:
-    """Return the occupants that must really leave for the first vacancies of an executor.
+    """Return the running calls that must really leave an executor to make the room of these vacancies.
 
     For example, a call with 1 GPU is spared if a call with 4 GPUs must leave anyway, and frees enough.
     """
@@ -102,7 +102,7 @@ def _count(load: Load, occupant: Occupant, sign: int) -> None:
 
 
 def _occupants_of(state: State, load: Load, demand: Demand, may_stop: MayStop) -> list[Occupant]:
-    """Return the occupants in the order in which they should leave."""
+    """Return the calls in an executor's busy slots, in the order in which they should make room for `demand`."""
     assert load.executor is not None
     calls_by_allocation: dict[int, list[Call]] = {}
     for uid in state.index.leased_on(load.executor.uid):
@@ -132,7 +132,7 @@ def _occupants_of(state: State, load: Load, demand: Demand, may_stop: MayStop) -
 
 
 def _ending(state: State, use: AllocationUse, calls: list[Call]) -> Occupant:
-    """Return an occupant that runs to its end. Without a timeout, it is expected to run as long again as it has."""
+    """Describe a slot whose calls are not preempted. Without a timeout, they are assumed to be half done."""
     lease, options = calls[0].lease, options_of(state, calls[0])
     assert lease is not None
     if not options.timeout_ms or use.allocation.sharing_key:

@@ -30,7 +30,7 @@ MISSES_MAX = 512
 
 
 class Recalls:
-    """Frees at most one slot for each waiting call, so that one urgent call does not disturb a whole cluster."""
+    """Takes back prefetched calls if other work should get their slot, at most one slot for each waiting call."""
 
     def __init__(self, state: State, contenders: Contenders) -> None:
         self._state = state
@@ -39,7 +39,7 @@ class Recalls:
         self._priority = 0  #: the highest priority that the previous plan has left waiting
 
     def plan(self, transaction: Transaction) -> None:
-        """Call this after the slots have been granted."""
+        """Take back the prefetched calls whose slots other work should get. Call this after granting slots."""
         classes, now_ms = self._contenders.classes(), self._state.clock.now_ms
         if not classes:
             return
@@ -103,7 +103,7 @@ def take_back_slow(state: State) -> bool:
 
 
 def _queues_behind(sched_class: SchedulingClass, holder: SchedulingClass) -> bool:
-    """Whether a class has only later calls of the same work. Submitted batches wait in a class without a map."""
+    """Whether a scheduling class has only later calls of the same work as a slot's holder, including its batches."""
     is_same_work = (sched_class.priority, sched_class.function) == (holder.priority, holder.function)
     return is_same_work and sched_class.map in (0, holder.map)
 

@@ -11,7 +11,7 @@ from tiflow.sched.state.state import State
 
 
 def follow_writes(state: State) -> None:
-    """Review the allocations whose leases have changed in this transaction."""
+    """Pass each slot whose running call has ended in this transaction to its oldest prefetched call."""
     index = state.index
     changed: dict[int, Allocation] = {}
     for table, _, old in state.undo_log:

@@ -69,7 +69,7 @@ class SlotMeter:
         self.idle_until_ms: Millis = 0  #: wall clock until which no call has waited; earlier time is not charged
 
     def note_grants(self, queue: Path, first_uid: int) -> None:
-        """Remember that the leases whose fences are `first_uid` or higher have gone to a queue with keys."""
+        """Remember the queue of the leases from fence `first_uid` on, so that its limit keys are charged."""
         for fence in range(first_uid, self._state.next_uid):
             if call_with_fence(self._state, fence) is not None:
                 self.keyed_queues[fence] = queue
@@ -81,7 +81,7 @@ class SlotMeter:
             self.keyed_queues = {fence: queue for fence, queue in self.keyed_queues.items() if fence in fences}
 
     def charge(self, calls: Iterable[Call]) -> None:
-        """Charge the allocations of some calls, given the rows that the calls had before they changed."""
+        """Add the time for which calls have held slots to the debts, given their rows before they changed."""
         state = self._state
         seen: set[int] = set()
         for call in calls:

@@ -67,7 +67,7 @@ class Reservation(Struct, frozen=True):
 
 
 class Reservations:
-    """All reservations. A scheduling class has at most one, and so has an executor.
+    """The room that is held back for waiting calls. A scheduling class or an executor has at most one reservation.
 
     Attributes:
         waiting_since_ms: For each class that has found no room since it was last served, the log time at which that
@@ -91,7 +91,7 @@ class Reservations:
         return any(self.goes_before(sched_class, other) for other in self.by_class)
 
     def add(self, reservation: Reservation) -> bool:
-        """Add the reservation of a class that has none. Return whether other reservations had to give way."""
+        """Add a scheduling class's only reservation. Return whether other reservations had to give way."""
         displaced = {self.by_executor[uid].sched_class for uid in reservation.allocations if uid in self.by_executor}
         if not displaced and len(self.by_class) >= RESERVATIONS_MAX:
             least_urgent = max(self.by_class, key=lambda owner: (-owner.priority, self.waiting_since_ms[owner]))
@@ -103,7 +103,7 @@ class Reservations:
         return bool(displaced)
 
     def release(self, sched_class: SchedulingClass) -> Reservation | None:
-        """Remove the reservation of a scheduling class, and return it; None if the class has none."""
+        """Remove the reservation of a scheduling class, if it has one, and return that reservation."""
         reservation = self.by_class.pop(sched_class, None)
         if reservation is not None:
             for uid in reservation.allocations:

@@ -174,7 +174,7 @@ class _VacancySearch:
         )
 
     def _has_equal_running(self) -> bool:
-        """Whether the function has running calls, and the end of a single call would make room for this call."""
+        """Whether the blocked call's function is running, and one call's end would make room for the blocked call."""
         state, demand = self._state, self._demand
         if demand.slots > 1 or (demand.sched_class.function, Phase.RUNNING) not in state.index.counts:
             return False
@@ -199,7 +199,7 @@ class _VacancySearch:
         return vacancies if len(vacancies) >= demand.slots else []
 
     def _old_vacancies(self) -> list[Vacancy]:
-        """Return the vacancies of the old reservation, unless they no longer exist or the reservation may move."""
+        """Return the room that the call has already reserved; empty if it is gone or the reservation may move."""
         demand, old = self._demand, self._old
         if old is None or old.options != demand.options or self._state.clock.now_ms >= old.stays_until_ms:
             return []
@@ -209,7 +209,7 @@ class _VacancySearch:
         return vacancies if len(vacancies) == demand.slots == old.allocation_count else []
 
     def _new_vacancies(self) -> list[Vacancy]:
-        """Return the vacancies with the shortest wait, unless the call needs no reservation to be served."""
+        """Return the room that the blocked call can get soonest; empty if there is none or it needs none reserved."""
         demand, loads = self._demand, self._state.index.loads
         if demand.slots == 1 and not demand.options.resources:
             return []

@@ -28,7 +28,7 @@ ERROR_PAUSE_MS = 1_000
 
 
 def plan(transaction: Transaction, conditions: Conditions) -> Millis | None:
-    """Grant the calls that no other executor has taken, so call this after the ordinary queues have been served.
+    """Grant stopping executors the calls that their blocked tasks have started. Serve the ordinary queues first.
 
     Return the log time at which another plan is due; None if only a change of the state can help.
     """
@@ -42,7 +42,7 @@ def plan(transaction: Transaction, conditions: Conditions) -> Millis | None:
 
 
 def _blocked_origins(state: State, conditions: Conditions) -> Iterator[Conditions]:
-    """For each blocked attempt that an executor waits for, yield the conditions for the attempt's descendants.
+    """For each blocked attempt on a stopping executor, yield the conditions for placing its descendants there.
 
     Reservations and claims do not apply, because their owners cannot run on this executor.
     """

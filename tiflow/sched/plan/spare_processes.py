@@ -50,7 +50,7 @@ class Spares:
         self._unfit: set[SchedulingClass] = set()
 
     def earliest_ms(self, other_ms: Millis | None) -> Millis | None:
-        """Return the log time of the next plan, if another alarm is set for `other_ms`."""
+        """Return the log time at which spare processes must be planned again, or `other_ms` if that is earlier."""
         if self._alarm_ms is None:
             return other_ms
         if other_ms is None:
@@ -155,7 +155,7 @@ def _with_free_spare(state: State) -> Iterator[Executor]:
 
 
 def _choose(state: State, conditions: Conditions, demand: Demand, free: dict[str, Executor]) -> Executor | None:
-    """Prefer the executor of the previous attempt, which has the code, and may have parked the function."""
+    """Choose the executor whose spare process a workflow gets. The previous one is best, as it has the code."""
     shunned = fit.shunned_executors(state, conditions, demand)
     previous = [attempt.executor for attempt in demand.call.attempts[-1:]]
     for uid in (*previous, *free):

@@ -3,7 +3,7 @@
 For example, the queues that need a GPU wait in one **wait channel**, and the queues that need the limit "api" wait in
 another. The planner skips them until a call ends, or until that limit has room again.
 
-Within a project and a priority, the queues of a channel stand in one line, and only the first of them is tried. So a
+Within a project and a priority, the queues of a channel wait in one line, and only the first of them is tried. So a
 channel must be specific enough that no queue in its line can start if the first one cannot. There are four
 exceptions, in which a queue waits longer than it must:
 
@@ -81,7 +81,7 @@ def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
 
 
 def claim_channel(bucket: Bucket) -> WaitChannel:
-    """The queue that has the claim on a bucket must not wait behind the queues that its claim holds back."""
+    """Return the wait channel of the queue with a claim on a bucket's rate, apart from the queues it holds back."""
     limit_id, key = bucket
     return limit_id, (Reason.COST, key)
 

@@ -26,7 +26,7 @@ def serial_bucket(state: State, demand: Demand) -> Bucket | None:
 
 
 def obstacle_of(state: State, conditions: Conditions, demand: Demand, bucket: Bucket) -> Obstacle | None:
-    """Return the busy executor for which a call should wait. The first such answer starts the time of waiting."""
+    """Return an obstacle if a call should briefly wait for the busy executor of the previous call under its limit."""
     warmth = conditions.warmth.get(bucket)
     _, key = bucket
     if warmth is None or key or not state.index.free:  # a function with keys runs in many processes anyway
@@ -48,7 +48,7 @@ def obstacle_of(state: State, conditions: Conditions, demand: Demand, bucket: Bu
 
 
 def prefer(conditions: Conditions, loads: list[Load], bucket: Bucket) -> None:
-    """Move the executor of the previous call to the front."""
+    """Move the executor that has run the previous call under a limit to the front of `loads`."""
     warmth = conditions.warmth.get(bucket)
     if warmth is not None:
         loads.sort(key=lambda load: load.executor is None or load.executor.uid != warmth.executor)

@@ -71,7 +71,7 @@ class Secret(Record, frozen=True):
 
     @property
     def is_for_jobs(self) -> bool:
-        """False for the URL of a `Destination`."""
+        """Whether jobs can use this secret. They cannot use the URL of a destination of alerts."""
         return ":" not in self.name
 
 
@@ -86,7 +86,7 @@ class Destination(Record, frozen=True):
 
     @property
     def secret_name(self) -> str:
-        """No job or request can name this secret, because their names cannot contain a colon."""
+        """The name of the secret with the URL. It contains a colon, so no job or request can refer to it."""
         return f"{self.project or DEFAULT_PROJECT}/alert:{self.name}"
 
 
@@ -117,8 +117,8 @@ class OpenJoin(Record, frozen=True):
 
 
 class Access(Record, frozen=True):
-    """The only row of its table. It changes whenever a token changes or a right is revoked, so a master can keep
-    what it has derived from the tokens for as long as `State.access` is the same object."""
+    """The cluster's state of access control. This single row changes whenever a token changes or a right is revoked,
+    so a master can cache what it derives from the tokens while `State.access` is the same object."""
 
     key: int = 0
     tokens_revision: int = 0  #: the revision that last changed a token

@@ -13,7 +13,7 @@ _NO_WORDS = Raw(msgpack.encode(()))
 
 
 class Callee(Struct, frozen=True):
-    """The fields of `spec.model.Python` and `spec.model.Command` that say what runs."""
+    """The function or command that a template runs: some fields of `spec.model.Python` and `spec.model.Command`."""
 
     function: str = ""
     identity: str = ""
@@ -42,7 +42,7 @@ _decode = msgpack.Decoder(_Payload).decode
 
 
 def callee_of(template: Template) -> Callee:
-    """Return what a template runs."""
+    """Return the function or command that a template runs."""
     if template.version or not template.payload:
         return Callee(template.name)
     try:

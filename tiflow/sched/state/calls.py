@@ -24,7 +24,7 @@ class Kind(IntEnum):
 
 
 class Phase(IntEnum):
-    """Where a call is. The comments say what moves a call out of each phase."""
+    """The stage of a call in its life cycle. The comments say what moves a call out of each phase."""
 
     DELAYED = 0  #: the wall clock reaches `Call.start_at_ms`
     AWAITING_INPUTS = 1  #: its last input ends
@@ -296,7 +296,7 @@ class Lease(Record, frozen=True):
 
     @property
     def is_being_withdrawn(self) -> bool:
-        """Whether a `withdrawal` can still take effect, because nothing is known to have begun."""
+        """Whether the call is to be canceled unless it has begun, and nothing is known to have begun."""
         return self.withdrawal is not None and not self.begun
 
 

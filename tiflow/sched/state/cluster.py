@@ -59,7 +59,7 @@ class DisputedOutage(Record, frozen=True):
 
 
 class Cluster(Record, frozen=True):
-    """The only row of its table."""
+    """The facts about the whole cluster, such as its log format and its restores. This is its table's only row."""
 
     key: int = 0
     origin: str = ""  #: the root of all idempotency keys, which survives a restore
@@ -220,7 +220,7 @@ class LimitRow(Record, frozen=True):
 
 
 class KeySettings(Record, frozen=True):
-    """What applies to one key of a limit. The fields are those of `LimitRow`; see `actions.limits.limit_of`."""
+    """The overrides and the pause of one key of a limit. `LimitRow` describes the fields."""
 
     limit: str
     key: str
@@ -232,7 +232,7 @@ class KeySettings(Record, frozen=True):
 
     @property
     def is_set(self) -> bool:
-        """Whether a user has set anything. Otherwise, the row is deleted when its pause ends."""
+        """Whether a user has overridden or paused this key. Otherwise, the row is deleted when its pause ends."""
         return self.is_paused or self.set_concurrency is not None or self.set_rate is not None
 
 
@@ -379,7 +379,7 @@ class ArchiveChange(Record, frozen=True):
 
 
 class Unarchiving(Record, frozen=True):
-    """An archived job whose rows are returning to the state. Its call comes last, so nobody sees a partial job."""
+    """An archived job whose rows are returning to the state. Its call comes last, so no partial job is visible."""
 
     uid: int
     ticket: int  #: identifies this row, and thus the copy in the archive from which the rows are read

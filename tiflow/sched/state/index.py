@@ -74,7 +74,7 @@ shared_step_key = lru_cache(maxsize=1_024)(tuple[int, int])
 
 
 class Timer:
-    """What is due. `actions.timers_and_chores` has the handler of each timer.
+    """The kinds of timers. `actions.timers_and_chores` has the handler of each kind.
 
     These are plain numbers, because the garbage collector ignores a tuple of numbers. With the member of an enum in
     each `Alarm`, every waiting job would lengthen the collector's pauses.
@@ -109,7 +109,7 @@ Alarm: TypeAlias = tuple[Millis, int, Any]  #: a time, the `Timer` that is due t
 
 
 class ProjectUsage(Struct):
-    """What a project uses."""
+    """The jobs, slots, memory and other things that a project uses, which count against its quotas."""
 
     jobs: int = 0  #: jobs that have not ended, without follow-ups
     children: int = 0  #: the part of `jobs` that workflows own
@@ -135,7 +135,7 @@ class ProjectUsage(Struct):
 
 
 class PublishedUsage(Struct):
-    """What a job has published."""
+    """How much a job has published, which counts against the bounds on published values."""
 
     size_bytes: int = 0
     bytes_by_name: dict[str, int] = {}
@@ -150,7 +150,7 @@ class _AlikeJobs(Struct):
 
 
 class Index:
-    """All indexes. Only the `count_*` and `move_*` methods and `add_long_queues` write to them."""
+    """The lookups and counts derived from the rows. Only `count_*`, `move_*` and `add_long_queues` change them."""
 
     def __init__(self) -> None:
         self.jobs: dict[str, int] = {}  #: uids by id
@@ -430,8 +430,8 @@ class Index:
             self.timers.update((call.expires_at_ms, Timer.EXPIRY, call.uid), sign)
 
     def _count_run(self, run: Call, sign: int) -> None:
-        """A run stays in the queue until its end is settled, so that no later run begins before a backfill has seen
-        the outcome. A manual run joins the queue only when nothing else holds it back, such as a delay."""
+        """Add a run to its schedule's queue, or remove it. It stays until its end is settled, so that a backfill sees
+        the outcome before a later run begins. A manual run joins only when nothing else holds it back."""
         name = run.request.schedule
         if run.has_turn:
             self.active_runs.update((name, run.uid), sign)
@@ -492,7 +492,7 @@ class Index:
             del self.woken[sched_class]
 
     def _count_lease(self, call: Call, lease: Lease, items: int, sign: int) -> None:
-        """`items` is the number of items that are left, multiplied by `sign`."""
+        """Add a lease to the indexes, or remove it. `items` is the number of its unended items times `sign`."""
         allocation = lease.seat
         load = self.loads.get(allocation.executor)
         if load is None:
@@ -846,8 +846,8 @@ def _set_entry(entries: dict[Any, Any], key: Any, value: Any, sign: int) -> None
 
 
 def _rank_of_run(run: Call) -> float:
-    """Retried runs go first, in the order of their scheduled times. Their uids do not give that order, because a
-    backfill may have created the run for an early time long after the runs for later times."""
+    """Return the sort key of a schedule's waiting run. Retried runs go first, by their scheduled times and not by
+    their uids, because a backfill may have created the run for an early time last."""
     time = run.scheduled_time
     if time is not None and run.is_retried_run:
         return time.at_ms

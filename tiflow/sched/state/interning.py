@@ -25,7 +25,7 @@ def _shared_spec(spec: StepSpec) -> StepSpec:
 
 
 def _keys_of_queue(state: State, call: Call) -> tuple[str, ...]:
-    """Return the object that the other calls of a queue use. There may be far more queues than a cache holds."""
+    """Return a call's limit keys as the tuple that its queue already uses. A cache could not hold all queues."""
     queue = state.index.sched_classes.get(sched_class_of(call), {}).get(call.keys)
     if queue is None:
         return shared_keys(call.keys)

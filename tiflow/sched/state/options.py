@@ -1,4 +1,4 @@
-"""The options that the scheduler acts on, and the rule by which a caller's options override those of a template."""
+"""The options that the scheduler acts on, and the rule by which a caller overrides the options of a template."""
 
 from typing import Any, Literal, TypeAlias
 
@@ -58,7 +58,7 @@ class CallOptions(Record, frozen=True):
     on_success: FollowUp | None = None
     on_abort: FollowUp | None = None  #: see `AppFunction.on_abort`
 
-    #: Those of `selectors` and `limits` that a caller cannot replace, such as the selectors of the function's app,
+    #: The `selectors` and `limits` that a caller cannot replace, such as the selectors of the function's app,
     #: and the limit that its option `concurrency` has created.
     fixed_selectors: tuple[Selector, ...] = ()
     fixed_limits: tuple[LimitSpec, ...] = ()

@@ -115,7 +115,7 @@ class Input(Record, frozen=True):
 
 
 class LinePlace(Record, frozen=True):
-    """Where a call stands in the lines of its ordered limits. The row is deleted when the call ends.
+    """The position of a call in the lines of its ordered limits. The row is deleted when the call ends.
 
     A call has the same ticket in all its lines, so the call with the lowest ticket is always free to run.
     """
@@ -151,7 +151,7 @@ class Grace(Record, frozen=True):
 
 
 class WorkflowRow(Record, frozen=True):
-    """What a workflow has in addition to its call and its steps."""
+    """The progress of a workflow that neither its call nor its steps record, such as the step that it waits for."""
 
     uid: int
     order: int = 0  #: increases whenever a step begins or ends

@@ -13,7 +13,7 @@ VALUE_BYTES = 40
 
 
 def history_bytes(call: Call) -> int:
-    """Return what a call takes in addition to CALL_BYTES and its request."""
+    """Return the memory that a call's past attempts, notes and outcome count against its project's quota."""
     size = 0
     for attempt in call.attempts:
         size += RECORD_BYTES + len(attempt.message)

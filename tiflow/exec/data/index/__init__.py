@@ -8,7 +8,7 @@ of each project without listing a directory.
     tables      the SQLite file
     changes     the queue of changes that are not in the file yet, with a copy on the disk
 
-Whoever writes a log or stores a result queues a change, which costs one append to a file. Twice a second, and before
+Writing a log or storing a result queues a change, which costs one append to a file. Twice a second, and before
 each read, the thread applies the queued changes in one transaction; a few short logs wait for up to ten seconds. If
 the agent is killed, its successor applies the rest. Tasks never wait for the index, and never fail because of it.
 """

@@ -71,7 +71,7 @@ class ChangeBatch:
 
 
 class ChangeQueue:
-    """Any thread may call `add`. The methods after it block, and belong to the thread of the index."""
+    """The changes that wait for the job index. Any thread may `add`; the blocking methods are for its own thread."""
 
     def __init__(self, directory: str) -> None:
         self.has_dropped = False  #: set when a change is dropped
@@ -110,7 +110,7 @@ class ChangeQueue:
                 batch.is_copied = False
 
     def recover(self) -> None:
-        """Queue the batches that earlier agents have left. Call this first."""
+        """Queue the changes of the index that earlier agents have left on the disk. Call this first."""
         with suppress(OSError):
             os.makedirs(self._directory, 0o700, exist_ok=True)
         suffixes = [path.suffix[1:] for path in Path(self._directory).glob("changes.*")]

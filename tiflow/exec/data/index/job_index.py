@@ -1,4 +1,4 @@
-"""The index as the agent uses it."""
+"""The agent's interface to the index of the logs, results and files that an executor keeps for jobs."""
 
 import asyncio
 import os
@@ -47,7 +47,8 @@ class KeptJobs(NamedTuple):
 
 
 class JobIndex:
-    """Call `open` first. Coroutines raise Unavailable if the file cannot be used, unless they say otherwise."""
+    """The index of the logs, results and files that this executor keeps for jobs. Call `open` first. Coroutines raise
+    Unavailable if the file cannot be used, unless they say otherwise."""
 
     def __init__(self, data_dir: str) -> None:
         directory = layout.index_dir(data_dir)
@@ -66,11 +67,11 @@ class JobIndex:
         self._opened_ms = time.time_ns() // 1_000_000
 
     def history_of(self, job_uid: int) -> int:
-        """Return a hash of the history in which a job was submitted. Another history may use the same uid."""
+        """Return a hash of the cluster's `History` in which a job was submitted. A restore may reuse its uid."""
         return owner_of(self._histories, job_uid)
 
     def tally(self, task: Assignment) -> Callable[[int], None]:
-        """Return the function that any thread calls after it has stored so many bytes in a directory of the job."""
+        """Return a thread-safe function that adds a number of stored bytes to the disk usage of a task's job."""
         return lambda size_bytes: self.changes.add(Stored(task.job_uid, task.project, size_bytes))
 
     # ---- start and end
@@ -159,7 +160,7 @@ class JobIndex:
         return await self._run(read)
 
     def _streams(self, db: Connection, job_uid: int, index: int, attempt: int) -> list[tuple[str, bool, bytes]]:
-        """See `tables.streams`. Without rows there may still be files, if release 0.2 has continued a known job."""
+        """Return an attempt's logs as `tables.streams` does, including the unindexed files from release 0.2."""
         streams = tables.streams(db, job_uid, self.history_of(job_uid), index, attempt)
         if streams:
             return streams
@@ -273,7 +274,7 @@ class JobIndex:
     # ---- scans
 
     async def scan_slice(self) -> float:
-        """Continue the scan for a few milliseconds. Return the CPU time that this has taken, in seconds."""
+        """Index the data directory for a few more milliseconds. Return the CPU time taken, in seconds."""
 
         def scan_next(db: Connection) -> float:
             began_s = time.thread_time()
@@ -306,7 +307,7 @@ class JobIndex:
             self._listing = None
 
     def _scan_first(self, db: Connection, job_uid: int) -> None:
-        """Scan a job whose log is needed before its turn."""
+        """Index a job's directories now, because its log is needed before the background scan reaches it."""
         if not self.has_joined.is_set():
             raise Unavailable("this executor has not joined its cluster yet")
         if self.is_complete or tables.is_scanned(db, job_uid):
@@ -317,8 +318,8 @@ class JobIndex:
     # ---- transactions
 
     async def _run(self, work: Callable[[Connection], T]) -> T:
-        """Run `work` in the thread, after the queued changes. A full disk that keeps them waiting prevents no reads,
-        and no removals, which make room for them."""
+        """Run `work` in the index's thread, after the queued changes. If a full disk keeps these changes waiting,
+        `work` still runs, because it may make room for them."""
 
         def after_changes(db: Connection) -> T:
             self._apply_changes(db)

@@ -1,4 +1,4 @@
-"""Finds what the data directory contains without the knowledge of the index.
+"""Finds the directories of jobs that the index does not know yet, and adds their content to the index.
 
 That is the case after an upgrade from 0.2, after a crash, and after data that was set aside has been brought back. A
 scan first lists the directories of all jobs, and then looks into those that are new to the index, the oldest first.

@@ -109,7 +109,7 @@ def usage(db: Connection) -> Usage:
 
 
 def apply(db: Connection, batch: ChangeBatch, *, knows_all_directories: bool) -> None:
-    """Apply a batch, unless an agent has done so just before it was killed."""
+    """Write a batch of changes to the index, unless an agent has done so just before it was killed."""
     if not db.execute("UPDATE summary SET last_batch = ?1 WHERE last_batch != ?1", [batch.number]).rowcount:
         return
     written, dropped, stored = [], [], []
@@ -209,7 +209,7 @@ def remove_jobs(db: Connection, jobs: Sequence[tuple[int, int]], logs_max: int) 
 
 
 def listed_version(db: Connection) -> str:
-    """Return the version of the data directory of which the index knows all directories; see `scan.version_of`."""
+    """Return the `scan.version_of` the data directory at which the index last knew the directories of all jobs."""
     return str(db.execute("SELECT listed_version FROM summary").fetchone()[0])
 
 

@@ -53,7 +53,7 @@ _DEFAULT_INDEX = re.compile(rb"^[ \t]{0,80}(?:-i|--index-url)[ =]*(\S{1,2000})",
 
 
 class Build:
-    """One build in a sandbox. `variables` are the environment variables of tasks."""
+    """The build of one Python environment in a sandbox. `variables` are the environment variables of tasks."""
 
     def __init__(
         self, supervisor: SupervisorClient, sandbox: Sandbox, index: PackageIndex, variables: Mapping[str, str]

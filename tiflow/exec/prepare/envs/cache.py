@@ -59,7 +59,7 @@ class _Built(NamedTuple):
 
 
 class Environments:
-    """`prepare` is a step of the preparation. `in_use` returns the assignments of all tasks and worker processes."""
+    """Builds and caches Python environments. `in_use` returns the assignments of all tasks and worker processes."""
 
     def __init__(self, context: ExecutorContext, in_use: Callable[[], Iterable[Assignment]]) -> None:
         self._in_use = in_use

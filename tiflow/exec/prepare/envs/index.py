@@ -29,7 +29,7 @@ _URL = re.compile(
 
 
 class Opened(NamedTuple):
-    """The indexes of one build. An index that needs a login is replaced by a relay."""
+    """The package indexes of one build. An index that needs a login is replaced by a local proxy."""
 
     variables: dict[str, str]  #: environment variables for uv
     relays: dict[str, IndexProxy]  #: by the URL of their index, without the login
@@ -53,7 +53,7 @@ class PackageIndex:
 
     @contextmanager
     def opened(self, own_default: str) -> Iterator[Opened]:
-        """Open the indexes. `own_default` is the job's replacement for PyPI, if any. Raises OSError."""
+        """Provide a build's package indexes. `own_default` is the job's replacement for PyPI. Raises OSError."""
         by_url: dict[str, IndexProxy] = {}
 
         def relayed(url: re.Match[str]) -> str:

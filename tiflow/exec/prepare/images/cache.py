@@ -51,7 +51,7 @@ log = structlog.get_logger()
 
 
 class Images:
-    """`prepare` is a step of the preparation. `in_use` returns the assignments of all tasks and worker processes."""
+    """Pulls and caches container images. `in_use` returns the assignments of all tasks and worker processes."""
 
     def __init__(self, context: ExecutorContext, in_use: Callable[[], Iterable[Assignment]]) -> None:
         self._context, self._in_use = context, in_use
@@ -124,7 +124,7 @@ class Images:
         return self._load(image_id)
 
     def _load(self, image_id: str) -> bool:
-        """Put an image at the end of `_sizes`. Return whether it is unpacked."""
+        """Record an image's size as the newest entry of the cache. Return whether the image is unpacked."""
         size_bytes = self._sizes.pop(image_id, 0)
         try:
             os.stat(f"{self._directory}/{image_id}")
@@ -175,8 +175,8 @@ class Images:
         return image
 
     async def _run_pull(self, name: str, draft: str, output: IO[bytes], errors: IO[bytes]) -> int:
-        """Return the exit code of `pull.main`. Without a `draft`, it only looks for the image, which needs no space.
-        Raises NoSpace, OSError."""
+        """Pull an image in another process, and return its exit code. Without a `draft`, it only looks for the image,
+        which needs no space. Raises NoSpace, OSError."""
         engine = self._context.image_engine
         arguments = str(os.getpid()), engine, name, self._directory, draft, str(self._config.cache_size.bytes)
         argv = procs.tiflow_program("prepare.images.pull", *arguments)

@@ -99,7 +99,7 @@ class Engine:
 
 
 def main() -> None:
-    """Write the `Image` as JSON to stdout, or an error to stderr.
+    """Pull and unpack an image. Write its `Image` as JSON to stdout, or an error to stderr.
 
     Arguments: the pid of the agent, the engine, the full name of the image, the directory of the cache,
     the name of a draft in it, and the maximum size of the image in bytes. If the name of the draft is empty, an image

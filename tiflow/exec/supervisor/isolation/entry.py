@@ -69,7 +69,7 @@ class Isolator:
         return self._policy.changes_user
 
     def prepare(self, sandbox: SandboxSpec) -> None:
-        """Collect what earlier children have built. The supervisor calls this before it starts a child."""
+        """Collect the Landlock rulesets that earlier children have built. Call this before starting a child."""
         if self._is_per_sandbox and sandbox.is_reused and sandbox.path not in self._built:
             with suppress(BlockingIOError):
                 while True:
@@ -95,7 +95,7 @@ class Isolator:
         recipes.follow(self._restrictions(sandbox, rules, os.getppid(), in_container=container is not None))
 
     def recipe(self, sandbox: SandboxSpec) -> Recipe | None:
-        """Return a recipe with the effect of `enter` for a child of this process, or None if there is more to do."""
+        """Return the recipe that confines a child to a sandbox; None if its Landlock ruleset is not built yet."""
         rules = self._known_rules(sandbox)
         if rules is None:
             return None

@@ -81,7 +81,7 @@ def reopen(fd: int) -> None:
 
 @contextmanager
 def _as_socket(fd: int) -> Iterator[socket.socket]:
-    """Borrow a descriptor. A default timeout of the program would change its mode, also for other processes."""
+    """Yield a socket for a descriptor without closing it, or letting a default timeout change its shared mode."""
     default_s = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)
     try:

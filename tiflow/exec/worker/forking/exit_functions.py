@@ -28,7 +28,7 @@ def temporary_paths() -> set[str]:
 
 
 def leave_cleanup_to_server(shared_paths: set[str]) -> None:
-    """Call this in a new worker, with the `temporary_paths` that have appeared during the imports."""
+    """Keep a forked worker's exit functions from removing `shared_paths`, the temporary files of the imports."""
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False
     for remove in (shutil.rmtree, os.remove, os.unlink, os.rmdir):

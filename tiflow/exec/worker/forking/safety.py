@@ -34,7 +34,7 @@ _OWN_NUMBERS = "create it on first use, or use the functions of the module `rand
 
 
 class ForkCheck:
-    """Create it after the process has opened its own descriptors, and before any code of the user runs."""
+    """Decides whether a process can be forked. Create it after tiflow's descriptors, and before user code runs."""
 
     def __init__(self, spec: TaskSpec, functions: Functions) -> None:
         self._is_always = bool(spec.env.get(ALWAYS_FORK_VARIABLE))
@@ -113,7 +113,7 @@ class ForkCheck:
         return ""
 
     def _check_descriptor(self, fd: int, path: str) -> str:
-        """Return why a descriptor is an obstacle, or "". Forks share it, unless it is added to `_files`."""
+        """Return why a descriptor prevents forking, or "". Forks share it, unless it is added to `_files`."""
         is_regular = stat.S_ISREG(os.fstat(fd).st_mode) and not path.startswith("anon_inode:")
         if path == _EPOLL:  # forks would get each other's events
             return "an event loop, such as that of asyncio or gRPC"
@@ -131,14 +131,14 @@ class ForkCheck:
         return "" if self._is_always else obstacle
 
     def _memory_obstacle(self) -> str:
-        """A worker that is killed while it holds a shared lock would block all its siblings."""
+        """Describe the imports' shared memory, or return "". A fork that dies with a lock there blocks the rest."""
         for addresses, path in _shared_memory().items():
             if addresses not in self._own_memory:
                 return f"shared memory, such as a lock of multiprocessing, in {path}"
         return ""
 
     def _generator(self) -> str:
-        """The modules of an app are its deployed files, and the installed packages that define its functions."""
+        """Describe a random generator in the app's files or packages, which all forks would repeat; "" if none."""
         assert self._functions.modules is not None
         names = set(self._functions.modules.own_names())
         names.update(name for name in list(sys.modules) if name.partition(".")[0] in self._packages)
@@ -170,7 +170,7 @@ def _child_obstacle() -> str:
 
 
 def _lasting_native_threads() -> set[str]:
-    """Libraries such as NumPy's OpenBLAS end their threads before each fork, so only a trial fork can tell."""
+    """Return the native threads that outlast a trial fork. Libraries such as OpenBLAS end theirs before a fork."""
     if not _native_threads():
         return set()
     child = procs.fork_for_exec()

@@ -117,7 +117,7 @@ class Calls:
         return _Pickle(what, data, manifest.groups_in(data), package)
 
     def _load(self, pickled: _Pickle, loader: script.Loader, keys: set[str]) -> Any:
-        """`keys` names the variables that the call brings. The variables of its handles and futures are added."""
+        """Unpickle a part of a call. `keys` names the script's variables that it brings; its inputs add theirs."""
         what, content, groups, package = pickled
         if package is None:
             value = _load(what, loader.load, content)
@@ -136,7 +136,7 @@ class Calls:
         return value
 
     def _load_input(self, keys: set[str], pickled: bytes, buffers: Iterable[Any] = ()) -> Any:
-        """A handle or a future is older than its call, so it only provides the variables that the call lacks."""
+        """Unpickle a handle or a future. It is older than its call, so it sets only the variables not in `keys`."""
         groups = manifest.groups_in(pickled, without=keys)
         self._check(groups)
         value = script.load_input(pickled, buffers)
@@ -207,7 +207,7 @@ def _note_loaded(groups: list[dict[str, bytes]]) -> None:
 
 
 def _spend_if_shared(groups: list[dict[str, bytes]]) -> None:
-    """If a variable reaches an argument, no later call may see what this call does to the argument."""
+    """Make later calls load the script again if one of its variables refers to an argument of this call."""
     if any(manifest.VALUE in group for group in groups):
         script.current().is_spent = True
 

@@ -163,7 +163,7 @@ class Functions:
             self._pickle_loader().find(work, None)
 
     def _warn_if_plain(self, name: str, function: object) -> None:
-        """Warn once for each function that does not run the event loop."""
+        """Warn once for each function that is not async, because it pauses the asyncio tasks of `setup`."""
         if name not in self._examined and not is_async(function):
             sys.stderr.write(PAUSED)
         self._examined.add(name)
@@ -236,7 +236,7 @@ class Functions:
     def _durable(
         self, batch: WorkerBatch, work: Python, item: Any, process: WorkflowHost
     ) -> tuple[Callable[..., bytes], Any]:
-        """Return the client's replay function and its arguments. It is called like a user's function."""
+        """Return the function that runs a workflow or a step, and its arguments. It is called like a user's."""
         sent = _code_of(batch)[0]
         # A replay must not see what earlier replays and steps have changed in the script. Steps that share a process
         # load their arguments only when they run, so the classes in the arguments of two jobs must be kept apart.
@@ -381,7 +381,7 @@ def encode_result(value: object, batch: WorkerBatch) -> bytes:
 
 
 def long_preview(batch: WorkerBatch, loaded: tuple[Any, ...]) -> str:
-    """Return `Raised.arguments` for a call that has failed, given the arguments from `Functions.find`."""
+    """Return the arguments of a failed call as a text for users, or "". `loaded` comes from `Functions.find`."""
     spec, work = batch.spec, batch.spec.work
     assert type(work) is Python
     if not (loaded and spec.show_values and spec.has_durable_result and work.runs_as == "task"):

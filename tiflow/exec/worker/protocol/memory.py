@@ -161,7 +161,7 @@ class SharedMemory:
     # ---- the agent hands out tasks, and takes them back
 
     def assign(self, number: int, fence: int, start: int, *, may_park: bool = False) -> None:
-        """Prepare for a message to an idle worker. The arguments describe the first batch of the message."""
+        """Reset the memory before the agent sends an idle worker more batches. The arguments describe the first."""
         self._first_number = number
         self._seen = self._taken = 0
         self._words[_PUBLISHED] = 0  # first (rule 3)
@@ -170,7 +170,7 @@ class SharedMemory:
         self._words[_PARKING] = _MAY_PARK if may_park else 0
 
     def is_assigned(self, fence: int, start: int) -> bool:
-        """Whether the Ends belong to the message that begins with this task."""
+        """Whether the outcomes in this memory belong to the batches that begin with this task of this lease."""
         return self._words[_FENCE] == fence and self._words[_START] == start
 
     def charge_startup_to(self, number: int, index: int, stage: Stage) -> None:
@@ -185,15 +185,15 @@ class SharedMemory:
             self._words[_SKIP] = number
 
     def take_back(self, number: int) -> TaskPosition:
-        """Like `skip`, but also return the last task that may have begun (rule 2)."""
+        """Let the worker begin no more of the tasks sent with this batch. Return the last that may have begun."""
         self.skip(number)
-        with _barrier:
+        with _barrier:  # rule 2
             return self.position()
 
     def withdraw_first_task(self) -> bool:
         """Take back the message of a worker that is still loading its first task. Return False if it is too late.
 
-        The worker may skip the message even then, and leaves it without an End (rule 5)."""
+        The worker may skip the message even then, and publishes no outcome (rule 5 of `SharedMemory`)."""
         with _barrier:
             if self._words[_HAS_LOADED]:
                 return False
@@ -202,13 +202,13 @@ class SharedMemory:
             return not self._words[_HAS_LOADED]
 
     def stop(self, reason: str) -> None:
-        """Tell the running task why it must stop. The caller sends SIGTERM afterwards (rule 4)."""
+        """Tell the running task why it must stop. The caller must send SIGTERM only afterwards."""
         self._words[_STOP] = 1 + STOP_REASONS.index(reason)
 
     # ---- the worker runs tasks
 
     def begin_message(self, number: int) -> None:
-        """Begin the message whose first batch has this number."""
+        """Note that the worker begins the batches that the agent has just sent. `number` identifies the first."""
         self._first_number = number
         self._published = 0
 
@@ -218,8 +218,8 @@ class SharedMemory:
         self._words[_POSITION] = number << 32 | index
 
     def claim_task(self, number: int, index: int, stage: Stage = Stage.LOADING) -> bool:
-        """Move to a task, and return whether it may run (rule 2). It also needs room for its End."""
-        with _barrier:
+        """Move the worker to a task. Return False if the agent took it back, or its outcome might not fit."""
+        with _barrier:  # rule 2
             self._words[_STAGE] = stage
             self.reach_task(number, index)
         with _barrier:
@@ -228,8 +228,8 @@ class SharedMemory:
         return _ENDS_AT + (self._published & _LOW_HALF) + END_BYTES_MAX <= _SIZE_BYTES
 
     def keep_first_task(self) -> bool:
-        """Return whether the first task of the worker, which it has just loaded, may run (rule 5)."""
-        with _barrier:
+        """Announce that the worker has loaded its first task. Return False if the agent has withdrawn that task."""
+        with _barrier:  # rule 5
             self._words[_HAS_LOADED] = True
         with _barrier:
             return not self._words[_IS_WITHDRAWN]
@@ -270,24 +270,24 @@ class SharedMemory:
         self._words[_PUBLISHED_AT_EXIT] = self._write_end(end)
 
     def _write_end(self, end: End) -> int:
-        """Write an End after the published ones, and return the word that announces it (rule 1)."""
+        """Write a task's outcome after the published ones. Return the word to store for the agent to see it."""
         data = _encode(end)
         offset = _ENDS_AT + (self._published & _LOW_HALF)
         self._data[offset : offset + len(data)] = data
         return self._published + (1 << 32 | len(data))
 
     def finish_message(self) -> None:
-        """Show that the worker runs no more tasks of this message. The agent may `assign` the next one at once."""
+        """Show that the worker runs no more of the tasks that it was sent. The agent may send more at once."""
         self._words[_DONE] = self._first_number
 
     def finish_and_park(self, end: End) -> None:
-        """Finish the message with the End of a workflow whose stack the worker keeps."""
+        """Publish the outcome of a parked workflow's attempt, and show that the worker has finished its batches."""
         self.publish_end(end)
         self._words[_PARKING] = _IS_PARKED
         self.finish_message()
 
     def finish_and_retire(self, end: End) -> None:
-        """Finish the message with a last End. The worker must exit next. If two threads do this, one End results."""
+        """Publish a last outcome, after which the worker must exit. If two threads do this, one outcome results."""
         self._words[_PUBLISHED] = self._write_end(end)
         self.retire()
         self.finish_message()
@@ -320,18 +320,18 @@ class SharedMemory:
 
     @property
     def is_done(self) -> bool:
-        """Whether the worker has finished the message. Read it before `look_for_ends` (rule 1)."""
+        """Whether the worker has finished its batches. Read it before `look_for_ends`, to miss no outcome."""
         return self._words[_DONE] == self._first_number
 
     def look_for_ends(self) -> int:
-        """Decide which Ends `take_ends` returns next, and return their number.
+        """Return how many new outcomes the worker has published. `take_ends` then returns exactly these.
 
         Between the two calls, the agent collects the output and the request that must precede these Ends."""
         self._seen = self._words[_PUBLISHED]
         return (self._seen >> 32) - (self._taken >> 32)
 
     def take_ends(self, most: int, *, is_durable: bool) -> list[End]:
-        """Return the Ends that `look_for_ends` has found. Raises DamagedMemory, also for more than `most` Ends."""
+        """Return the outcomes that `look_for_ends` has counted. Raises DamagedMemory, also for more than `most`."""
         first, start = divmod(self._taken, 1 << 32)
         count, stop = divmod(self._seen, 1 << 32)
         if not (0 <= count - first <= most and start <= stop <= _SIZE_BYTES - _ENDS_AT):
@@ -350,7 +350,7 @@ class SharedMemory:
         return max(0, count - earlier)
 
     def note_exit(self) -> bool:
-        """Record that the worker and all its descendants are gone. Return whether that publishes a last End."""
+        """Record that the worker and its descendants are gone. Return whether that publishes a last outcome."""
         published = self._words[_PUBLISHED_AT_EXIT]
         if published:
             self._words[_PUBLISHED] = published
@@ -374,7 +374,7 @@ class SharedMemory:
         self._words[_HAS_LEFT_THREADS] = are_left
 
     def report_size(self, resident_bytes: int) -> int:
-        """Publish `resident_bytes`, and return the size that the agent allows."""
+        """Tell the agent how much memory the worker uses, and return how much the agent allows."""
         self._words[_RESIDENT_BYTES] = resident_bytes
         return self._words[_ALLOWED_BYTES]
 
@@ -432,7 +432,7 @@ class SharedMemory:
     # ---- the agent copies output to the log of the current task, and the worker waits for that; see `Streams`
 
     def begin_copying(self) -> None:
-        """Keep the worker at its task. Call this before reading a pipe, whose data then is in no pipe and no log."""
+        """Keep the worker at its task while the agent copies output to the log. Call this before reading a pipe."""
         self._words[_IS_COPYING] = True
 
     def end_copying(self, stream: int, size_bytes: int) -> None:
@@ -456,7 +456,7 @@ class SharedMemory:
         return self._words[_PARKING] == _MAY_PARK
 
     def begin_asking(self, *, may_yield: bool) -> None:
-        """Describe the request that the worker sends through the socket next."""
+        """Tell the agent whether other tasks may use the workflow's slot while its next request is unanswered."""
         self._words[_MAY_YIELD] = may_yield
 
     def leave_request(self, request: bytes) -> None:
@@ -467,14 +467,14 @@ class SharedMemory:
         self._words[_REQUEST] = self._request_count << 32 | len(request)
 
     def withdraw_request(self) -> None:
-        """Discard that request. The agent does this too, when the worker has become idle."""
+        """Discard the request that a workflow has left for the leader. The agent does this for an idle worker."""
         self._words[_REQUEST] = self._taken_request = 0
 
     def mark_step(self, number: int) -> None:
         self._words[_STEP] = number
 
     def clock_step(self, spec: StepSpec | None, timeout_ms: Millis = 0) -> None:
-        """Start the clock of the marked step, or stop the clock with None.
+        """Start timing the step that runs in the workflow's own process, or stop timing it with None.
 
         `tiflow.exec.agent.local_steps` explains why a timeout never hits the next step."""
         if spec is None:
@@ -498,7 +498,7 @@ class SharedMemory:
         return bool(self._words[_MAY_YIELD])
 
     def take_request(self) -> bytes:
-        """Return the request that the worker has left, once; otherwise b""."""
+        """Return the request that a workflow has left for the leader; b"" if there is none, or it was taken."""
         word = self._words[_REQUEST]
         if word in (0, self._taken_request):
             return b""

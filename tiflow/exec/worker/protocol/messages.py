@@ -67,7 +67,7 @@ class WorkerBatch(BatchTasks, frozen=True):
 
     @property
     def result_owner(self) -> int:
-        """See `layout.new_result`."""
+        """The fence that keeps this batch's result files apart from other jobs' in a shared worker; otherwise 0."""
         return self.fence if self.is_shared else 0
 
     @property

@@ -73,7 +73,7 @@ class Ask(WorkerMessage):
 
 
 class Transfer(WorkerMessage):
-    """See `WorkflowHost.mark_transfer`."""
+    """Tells the agent whether a step is storing or reading a large value, during which no time limit expires."""
 
     call: int
     is_active: bool
@@ -86,7 +86,7 @@ class InThread(WorkerMessage):
 
 
 class StartUp(WorkerMessage):
-    """Like `messages.START_UP`."""
+    """Asks the agent whether this worker must run its version's start-up, or reports that it has done so."""
 
     call: int
 

@@ -88,7 +88,7 @@ class _AsyncCall:
         self._disconnecting: asyncio.Task[None] | None = None
 
     def prepare_connections(self) -> None:
-        """Django has no hook before it connects, so this replaces the method in the objects of this thread."""
+        """Wrap this thread's Django connections, which lack a hook, so that they wait for a permit to connect."""
         for connection in connections.all():
             connection.connect = partial(self._connect, connection.connect)
             connection.execute_wrappers.append(self._note_query)

@@ -74,6 +74,6 @@ def set_for_task(variables: dict[str, str]) -> None:
 
 
 def _new_buffer(size_bytes: int) -> ctypes.Array[ctypes.c_char]:
-    """The memory is never freed, because C code may read the environment even after Python has shut down."""
+    """Allocate a buffer that is never freed, because C code may read the environment after Python has shut down."""
     address = _libc.calloc(1, size_bytes)
     return (ctypes.c_char * size_bytes).from_address(address)

@@ -11,7 +11,7 @@ from tiflow.spec.model import TaskSpec
 
 
 class Leftovers:
-    """The work that a failed task leaves must not overlap with its retry, and no work may outlive its job."""
+    """Tracks the threads and processes that tasks leave, which must not overlap with a retry or outlive their job."""
 
     def __init__(self, memory: SharedMemory, streams: Streams) -> None:
         self._memory = memory
@@ -52,7 +52,7 @@ class Leftovers:
             )
 
     def report_threads(self) -> None:
-        """Tell the agent whether any of `threads` still run, in which case a crash may not be the task's fault."""
+        """Tell the agent whether threads of earlier tasks still run, so that a crash may not be this task's fault."""
         self.threads.intersection_update(unfinished.threads.copy().values())
         self._memory.report_threads(are_left=bool(self.threads))
 

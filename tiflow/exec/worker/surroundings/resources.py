@@ -138,7 +138,7 @@ class Meter:
         return used_us, peak
 
     def add_usage(self, end: End) -> End:
-        """Return an End with the values of `read`."""
+        """Return a task's outcome with the CPU time since the last reading, and with the peak memory."""
         cpu_us, memory_bytes = self.read()
         return replace(end, cpu_us=cpu_us, memory_bytes=memory_bytes)
 

@@ -38,7 +38,7 @@ State: TypeAlias = dict[str, tuple[int, ...]]
 
 
 class SentDirectory:
-    """Like `WorkDirectory`. `root` is the process's own directory, and `start` is where tasks start inside it."""
+    """A worker's own copy of a job's files at `root`, cleaned after each task. Tasks start in its folder `start`."""
 
     def __init__(self, root: str, start: str) -> None:
         self.root, self.start = root, start
@@ -58,7 +58,7 @@ class SentDirectory:
         self._watcher = _Watcher(self._logs)
 
     def refresh(self) -> None:
-        """Handle the changes since the last task, which may come from a thread or a child that it has left behind."""
+        """Clean the directory if it has changed since the last task, which may have left a thread or a child."""
         if self._state and self._watcher.has_events():
             self.clear()
 
@@ -109,7 +109,7 @@ class SentDirectory:
             self.is_spent |= _maps_for_writing(self._inside)  # inotify does not report such writes
 
     def go_back(self) -> bool:
-        """Return whether the task may have changed something."""
+        """Check the directory after a task, and return whether the task may have changed its files."""
         if len(self._modules) != len(sys.modules) and self._new_modules():
             self._has_imported = True
             try:
@@ -140,7 +140,7 @@ class SentDirectory:
             self.is_spent = is_left or (bool(added) and _has_removed_file_open(self._inside))
 
     def _new_modules(self) -> bool:
-        """Return whether modules of the copy were imported since the last call."""
+        """Return whether modules were imported from this directory since the last check."""
         modules, is_found = sys.modules.copy(), False
         for module in (modules[name] for name in modules.keys() - self._modules):
             if issubclass(type(module), ModuleType):

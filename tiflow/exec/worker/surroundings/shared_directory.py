@@ -15,7 +15,7 @@ from tiflow.python import running
 
 
 class SharedDirectory:
-    """Like `SentDirectory`. `root` is the shared directory, and `start` is where tasks start inside it."""
+    """The copy of an app's files at `root`, which its workers share. Tasks start in its folder `start`."""
 
     def __init__(self, root: str, start: str) -> None:
         self._root = root
@@ -36,12 +36,12 @@ class SharedDirectory:
             running.working_dir = f"{os.path.realpath(self._root)}/"
 
     def keep_imports(self) -> None:
-        """Let later tasks start where the first imports have led, because they do not repeat the imports."""
+        """Let later tasks start in the directory that the imports have changed to, as they do not import again."""
         if not self._cwd:
             self._cwd = os.getcwd()
 
     def _unpack_once(self, batch: WorkerBatch) -> None:
-        """A process that dies halfway leaves no mark, so the next process unpacks all files again."""
+        """Unpack the app's files, unless another process has completely unpacked them already."""
         with open(f"{self._root}.lock", "ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if unpacking.end_ns(self._root) is not None and os.path.isdir(self._start):

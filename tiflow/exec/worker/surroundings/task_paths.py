@@ -9,7 +9,7 @@ from tiflow.spec.model import TaskSpec
 def completed(
     spec: TaskSpec, work_dir: str, variables: Mapping[str, str], prepared: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the variables to add to `variables`, where the job may have overridden the `prepared` variables.
+    """Return the variables, such as PATH, that lead to a task's packages and code even if its job overrides them.
 
     `work_dir` is the task's own directory."""
     added = {}

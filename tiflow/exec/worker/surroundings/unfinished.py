@@ -74,8 +74,8 @@ def is_busy(thread: threading.Thread) -> bool:
 
 
 def running_children(since_ns: int = 0) -> set[int]:
-    """Like `children`, without those that have exited, or have started before this time of CLOCK_BOOTTIME. The
-    resource tracker of multiprocessing is left out too, because it does no work for tasks."""
+    """Return the pids of the running children that have started since this time of CLOCK_BOOTTIME. The resource
+    tracker of multiprocessing is left out too, because it does no work for tasks."""
     tracker = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
     tracker_pid = getattr(tracker, "_pid", None)
     return {pid for pid in children() if pid != tracker_pid and procs.is_running(pid, since_ns)}
@@ -87,7 +87,7 @@ def children() -> set[int]:
 
 
 def children_of_this_thread() -> set[int]:
-    """Like `children`, but fast even in a process with many threads."""
+    """Return the pids of the calling thread's child processes. This is fast even in a process with many threads."""
     with suppress(OSError):  # no CONFIG_PROC_CHILDREN
         return set(map(int, procs.read("/proc/thread-self/children").split()))
     return set()
@@ -114,18 +114,18 @@ class OpenFiles:
         self._own_count = 0  #: number of all descriptors before the first task; 0 before Linux 6.2
 
     def of_tasks(self) -> set[int]:
-        """Return the descriptors that the last search has found."""
+        """Return the descriptors of the files that tasks had open for writing at the last search."""
         return {fd for fd, _ in self._descriptors - self._own}
 
     def inherit(self, fds: set[int]) -> None:
-        """Flush these files too, although they were open before. See `of_tasks`."""
+        """Flush these files after each task too. They were opened by the imports of the fork server."""
         present = self._descriptors
         self._descriptors = self._own = {(fd, inode) for fd, inode in present if fd not in fds}
         self._search(present)
 
     def watch(self) -> None:
-        """Call this before the first task. A new file gets the lowest free descriptor, so one system call shows
-        whether tasks have left anything open."""
+        """Note the lowest free descriptors before the first task. A new file gets the lowest free descriptor, so one
+        system call shows whether tasks have left anything open."""
         for fd in islice(filterfalse(_is_open, count()), WATCHED):
             self._watched.register(fd)
         self._all_free = self._watched.poll(0)

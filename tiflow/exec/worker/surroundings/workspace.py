@@ -19,7 +19,7 @@ class CannotCopyFiles(Exception):
 
 
 class Workspace:
-    """A process has either a `directory` of its own, which is restored after each task, or a `shared` directory."""
+    """The files of a worker's tasks: in its own `directory`, restored after each task, or in a `shared` directory."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -35,7 +35,7 @@ class Workspace:
         self.open_files.inherit(written_files)
 
     def enter(self, spec: TaskSpec) -> None:
-        """Choose the directory, before the first task of the process."""
+        """Choose the working directory of this process, before its first task."""
         work_dir = self._settings.work_dir
         if self._settings.shares_work_dir:
             self.shared = self.shared or SharedDirectory(work_dir, spec.files.start if spec.files else "")

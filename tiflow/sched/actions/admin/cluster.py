@@ -10,13 +10,13 @@ from tiflow.spec.model import Millis
 
 
 def set_origin(state: State, origin: str) -> None:
-    """Give a new cluster its origin. Later calls do nothing, because all idempotency keys derive from the origin."""
+    """Set the value from which all idempotency keys of a new cluster derive, unless it is already set."""
     if not state.cluster_row.origin:
         state.cluster.put(replace(state.cluster_row, origin=origin))
 
 
 def name_history(state: State) -> None:
-    """Give an id to the history that a restore has begun. This must happen before the first grant."""
+    """Give an id to the cluster's `History` that a restore has begun. This must precede the first lease."""
     histories = state.cluster_row.histories
     if not histories or histories[-1].id:
         return
@@ -42,8 +42,8 @@ def raise_format(state: State, format: int) -> None:
 
 
 def extend_hold(state: State, left_ms: Millis, masters: tuple[str, ...] = ()) -> Hold:
-    """Begin or extend a hold, and return it. This never shortens a hold, because executors already have leases for
-    its full length. Without `masters`, the hold keeps its addresses."""
+    """Begin or extend the period in which executors keep their calls without a leader, and return it. It never
+    shrinks, because executors have leases for its full length. Without `masters`, it keeps its addresses."""
     old = state.cluster_row.hold or Hold(0, 0)
     hold = Hold(state.revision + 1, max(old.left_ms, left_ms), masters or old.masters)
     state.cluster.put(replace(state.cluster_row, hold=hold))
@@ -51,7 +51,7 @@ def extend_hold(state: State, left_ms: Millis, masters: tuple[str, ...] = ()) ->
 
 
 def count_down_hold(state: State, revision: int, left_ms: Millis) -> None:
-    """Record how much is left of the hold with this revision; 0 ends it. A hold that was extended since stays."""
+    """Record the time left in which executors keep calls without a leader; 0 ends it. A newer revision is kept."""
     hold = state.cluster_row.hold
     if hold is None or hold.revision != revision:
         return

@@ -31,14 +31,14 @@ def add_destination(state: State, destination: Destination, url: Secret) -> Dest
 
 
 def remove_destination(state: State, name: str) -> None:
-    """Raises NotFound."""
+    """Delete a destination of alerts, and the secret with its URL. Raises NotFound."""
     destination = find_destination(state, name)
     state.destinations.delete(name)
     state.secrets.delete(destination.secret_name)
 
 
 def find_destination(state: State, name: str) -> Destination:
-    """Raises NotFound."""
+    """Return the destination of alerts that has this name. Raises NotFound."""
     if name not in state.destinations:
         raise NotFound(f"destination {name[:128]} not found; `tiflow alert test --dry-run` lists them")
     return state.destinations[name]

@@ -14,19 +14,19 @@ from tiflow.sched.state.access import BY_COMMAND_LINE, BY_LOGIN, AccessToken
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 
-VALID_MAX = 10  #: sessions of one person, and likewise tokens for the command line; a further one revokes the oldest
+VALID_MAX = 10  #: sessions of one person, and likewise tokens for the command line; one more revokes the oldest
 KEPT_MAX = 2 * VALID_MAX  #: the same, including the tokens that have ended
 ENDED_KEPT_MS = 60_000  #: an ended token stays this long, because each master must see it to end its streams
 TABLE_SHARE = 0.8  #: the part of `Bounds.tokens_max` that logins may fill
 
 
 def add_login(state: State, token: AccessToken) -> AccessToken:
-    """Add the token of a session, and return it. Raises ResourceExhausted, and the errors of `tokens.add_token`."""
+    """Store and return the token of a single sign-on. Raises ResourceExhausted, and the errors of `add_token`."""
     return _add(state, replace(token, by=BY_LOGIN))
 
 
 def add_command_line_token(state: State, login_id: str, id: str, digest: bytes, ttl_ms: Millis) -> AccessToken:
-    """Add a token with the rights of a session, and return it.
+    """Add a token for the command line with the rights of a single sign-on session, and return the token.
 
     Its lifetime counts from the login, and it cannot create further tokens, so only the provider can extend a
     person's access.
@@ -45,7 +45,7 @@ def add_command_line_token(state: State, login_id: str, id: str, digest: bytes, 
 
 
 def end_login(state: State, login_id: str) -> None:
-    """Revoke the token of a session. Any other token is left alone."""
+    """Revoke the token of a single sign-on session. Any other token is left alone."""
     login = state.tokens.get(login_id)
     if login is not None and login.by == BY_LOGIN and _is_valid(state, login):
         tokens.revoke_token(state, login)
@@ -58,7 +58,7 @@ def _add(state: State, token: AccessToken) -> AccessToken:
 
 
 def _make_room(state: State, new: AccessToken) -> None:
-    """Forget the person's ended tokens of this kind, and revoke the oldest valid token if there are too many."""
+    """Forget a person's ended login tokens of this kind, and revoke the oldest valid one if there are too many."""
     own = [token for token in state.tokens.values() if (token.name, token.by) == (new.name, new.by)]
     forgettable = [token for token in own if state.clock.wall_ms - _end_ms(token) > ENDED_KEPT_MS]
     if len(own) - len(forgettable) >= KEPT_MAX:

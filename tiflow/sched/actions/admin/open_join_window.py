@@ -12,7 +12,7 @@ EXECUTORS_MAX = 256
 
 
 def open_joining(state: State, until_ms: Millis, masters: tuple[str, ...] = ()) -> None:
-    """Open joining until this time on the wall clock. Nothing happens if joining was ever opened or closed."""
+    """Let executors join without a token until this wall-clock time, unless joining was ever opened or closed."""
     if state.access.open_join is not None or state.secrets:
         return
     clock = state.clock
@@ -21,7 +21,7 @@ def open_joining(state: State, until_ms: Millis, masters: tuple[str, ...] = ()) 
 
 
 def close_joining(state: State, reason: Closure, by: str = "") -> None:
-    """Close joining for good. The first reason counts."""
+    """Stop executors from ever joining without a token. Only the first reason is recorded."""
     window = state.access.open_join or OpenJoin()
     if not window.closed:
         _store(state, replace(window, closed=reason, closed_by=by))

@@ -156,7 +156,7 @@ def purge_project(state: State, name: str) -> bool:
 
 
 def _delete_some_rows(state: State, name: str) -> bool:
-    """Return whether there were any rows to delete."""
+    """Delete a slice of the rows of a deleted project. Return whether there were any."""
     found = list(islice(_rows_of(state, name), state.bounds.slice_rows))
     for table, key in found:
         table.delete(key)
@@ -164,7 +164,7 @@ def _delete_some_rows(state: State, name: str) -> bool:
 
 
 def _rows_of(state: State, name: str) -> Iterator[tuple[Table[Any, Any], Any]]:
-    """Projects are rarely deleted, so a search costs less than an index. No table here grows with waiting calls."""
+    # Projects are rarely deleted, so a search costs less than an index. No table here grows with waiting calls.
     for table_name, project_of in _PROJECT_OF.items():
         table = state.tables[table_name]
         for key, row in table.items():

@@ -1,7 +1,7 @@
 """The grace period of a canceled workflow, which counts only the time in which the cleanup can work.
 
 The period is **paused** while the workflow, a step or a child is queued or prefetched, and none of them runs. It does
-not matter why the queue stands still: slots, limits and paused apps all have the same effect. The period follows
+not matter why the queue is blocked: slots, limits and paused apps all have the same effect. The period follows
 `Clock.measured_ms`, which leaves out the time without a leader, so outages do not count either. Sleeps, backoffs and
 waits for signals do count, because the cleanup has chosen them.
 
@@ -27,7 +27,7 @@ FAMILY_MAX = 500
 
 
 def begin(state: State, job: Call) -> Call:
-    """Return a workflow whose whole grace period begins now. The caller must store the call."""
+    """Return a canceled workflow whose whole grace period for cleanup begins now. The caller must store it."""
     return _running(state, job, options_of(state, job).grace_ms)
 
 
@@ -42,12 +42,12 @@ def left_ms(state: State, job: Call) -> Millis:
 
 
 def is_paused(state: State, job: Call) -> bool:
-    """Whether a job is a canceled workflow whose grace period stands still."""
+    """Whether a job is a canceled workflow whose grace period is paused."""
     return job.uid in state.index.cleanups and not job.deadline_at_ms
 
 
 def run(state: State, job: Call) -> None:
-    """Set the timer for the time that is left."""
+    """Resume the grace period of a canceled workflow, with a timer for the time that is left."""
     state.calls.put(_running(state, job, left_ms(state, job)))
 
 

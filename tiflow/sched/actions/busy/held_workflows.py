@@ -1,10 +1,10 @@
 """Holds back new runs of workflows while their project is short of memory. `quotas` has the thresholds.
 
 A new run shares its queue with the children and the woken runs of its function. If it must wait when it reaches the
-head of that queue, it moves to a scheduling class of held runs, so that it is in nobody's way.
+head of that queue, it moves to a scheduling class of held runs, so that it blocks no other call.
 
 A run is never held back if begun work waits for it, whether directly, through inputs or in a line. Such calls are
-marked as `Hold.AWAITED`. The mark passes to the next call of a line, because the waiter may stand further behind.
+marked as `Hold.AWAITED`. The mark passes to the next call of a line, because the waiter may be further behind.
 """
 
 from msgspec.structs import replace
@@ -32,7 +32,7 @@ def is_new_run(state: State, call: Call) -> bool:
 
 
 def must_wait(state: State, call: Call) -> bool:
-    """Whether a queued call is a new run that cannot begin now."""
+    """Whether a queued call is a new run of a workflow that must wait until its project has more memory."""
     if not is_new_run(state, call):
         return False
     name = call.request.project
@@ -40,7 +40,7 @@ def must_wait(state: State, call: Call) -> bool:
 
 
 def move_if_held(state: State, call: Call) -> bool:
-    """Move the head of a queue to the held runs if it must wait, or would overtake them. Return whether it moved."""
+    """Hold back a new workflow run if memory is short or earlier runs are held. Return whether it left its queue."""
     if call.hold is Hold.HELD or not is_new_run(state, call):
         return False
     held = replace(call, hold=Hold.HELD, spare_at_ms=0)
@@ -52,14 +52,14 @@ def move_if_held(state: State, call: Call) -> bool:
 
 
 def released(state: State, run: Call) -> Call:
-    """Return the row of a held run that is about to be granted."""
+    """Return a workflow run that was held back for memory as it is granted: an extra run if memory is still short."""
     if quotas.has_room_for_run(state, run.request.project):
         return replace(run, hold=Hold.NONE)
     return replace(run, hold=Hold.EXTRA)
 
 
 def suspended(state: State, run: Call) -> Call:
-    """Return the row of a run that is about to be suspended.
+    """Return a workflow run with the `hold` that it has once it is suspended.
 
     A signal may never come, so an extra run that waits only for signals lets the next run begin.
     """
@@ -72,7 +72,7 @@ def suspended(state: State, run: Call) -> Call:
 
 
 def needs_mark(state: State, uid: int) -> bool:
-    """Whether a call could be held back, or wait for a run that is, unless it is marked as awaited."""
+    """Whether a call needs `Hold.AWAITED`, so that a lack of memory holds back neither it nor what it waits for."""
     call = state.calls.get(uid)
     if call is None or call.outcome is not None or call.hold is Hold.AWAITED:
         return False
@@ -80,7 +80,7 @@ def needs_mark(state: State, uid: int) -> bool:
 
 
 def mark_awaited(state: State, uid: int) -> None:
-    """Record that begun work waits for a call. Chores do the same for the calls that this call waits for."""
+    """Exempt a call that begun work waits for from being held back. Chores exempt the calls that it waits for."""
     if not needs_mark(state, uid):
         return
     call = state.calls.put(replace(state.calls[uid], hold=Hold.AWAITED))

@@ -7,28 +7,28 @@ from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 
 #: How long a woken workflow waits for a slot first. If its next step runs in its own process, a run in the spare
-#: process only costs a further replay.
+#: process only costs another replay.
 SLOT_WAIT_MS = 200
 LOAD_MS_MAX = 60_000  #: from the grant until the function begins, for packages and imports
 QUANTUM_MS = 2_000  #: from the beginning of the function
 
 
 def allowed_from_ms(state: State, workflow: Call) -> Millis:
-    """Return `Call.spare_at_ms` for a workflow that enters its queue."""
+    """Return the log time from which a newly queued workflow may use a spare process; 0 if it needs a slot."""
     if not workflow.attempt or state.workflows[workflow.uid].needs_slot_after == workflow.attempt:
         return 0
     return state.clock.now_ms + SLOT_WAIT_MS
 
 
 def require_slot(state: State, workflow: Call) -> None:
-    """Let the attempt after the running attempt wait for a slot."""
+    """Make the next attempt of a running workflow wait for a slot instead of using a spare process."""
     assert workflow.lease is not None
     if workflow.lease.fence >= workflow.cleanup_from:  # otherwise the function has yet to learn of a cancellation
         state.workflows.put(replace(state.workflows[workflow.uid], needs_slot_after=workflow.attempt))
 
 
 def end_quantum(state: State, uid: int) -> None:
-    """Stop a function that keeps other workflows from a spare process. This interrupts no step, and uses no retry."""
+    """Stop a workflow that has occupied a spare process for too long. This interrupts no step, and uses no retry."""
     workflow = state.calls[uid]
     lease = workflow.lease
     assert lease is not None

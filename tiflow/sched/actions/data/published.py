@@ -22,7 +22,7 @@ _LAST = 1 << 62
 
 
 def holder_of(state: State, call: Call) -> tuple[Call, int]:
-    """Return the holder of a call, and the number by which the holder knows the call or its first item."""
+    """Return the call that keeps a call's checkpoints (its workflow, its map or itself), and the position there."""
     owner = state.calls.get(call.owner)
     if call.request.id or owner is None or owner.kind is Kind.SUBMISSIONS:
         return call, 0
@@ -30,13 +30,13 @@ def holder_of(state: State, call: Call) -> tuple[Call, int]:
 
 
 def rows_from(state: State, uid: int, name: str, number: int, most: int) -> list[Published]:
-    """Return some rows of a name in order, beginning with the first row whose `Published.number` is not lower."""
+    """Return up to `most` rows that a job has published under a name, in order, from the number `number` on."""
     parts = state.index.parts.with_prefix((uid, "published"), most, ((uid, name, number),))
     return [state.published[key] for _, _, key in parts if key[1] == name]
 
 
 def row_before(state: State, uid: int, name: str, number: int = _LAST) -> Published | None:
-    """Return the last row of a name whose `Published.number` is lower; by default, its newest row."""
+    """Return the last row that a job has published under a name before `number`; by default, the newest row."""
     part = state.index.parts.last_below((uid, "published", (uid, name, number)))
     if part is None or part[:2] != (uid, "published") or part[2][1] != name:
         return None
@@ -52,7 +52,7 @@ def names_of(state: State, uid: int) -> list[str]:
 
 
 def publish(state: State, row: Published) -> None:
-    """Append values to those with the same name, unless the row is a repeat. This sets `number` and `restarts`.
+    """Append values to what a job has published under a name, unless repeated. Sets `number` and `restarts`.
 
     Raises:
         ResourceExhausted: The job has published too much. If it is a QuotaExceeded, the project is full.
@@ -128,7 +128,7 @@ def forget_checkpoints(state: State, uid: int, start: int = 0, stop: int = _LAST
 
 
 def forget_old_values(state: State, uid: int) -> bool:
-    """Delete a slice of the rows that the next round of a workflow does not need. Return whether there were any."""
+    """Delete some values or checkpoints that a workflow's next round does not need. Return False if none are left."""
     names = names_of(state, uid)
     for name in names:
         newest = row_before(state, uid, name)

@@ -18,7 +18,7 @@ decode_result = msgpack.Decoder(ResultRange).decode
 
 
 class Marks(NamedTuple):
-    """Bit sets of the items of one chunk, in which bit 0 is the item at position `first`."""
+    """Which items in one chunk of a map have succeeded or failed, as bit sets. Bit 0 is the item at `first`."""
 
     first: int
     items: int  #: the items that were asked for; the next two fields are subsets
@@ -52,7 +52,7 @@ def mark(state: State, owner: Call, result: ResultRange, page: int) -> None:
 
 
 def unmark(state: State, uid: int, start: int, stop: int) -> None:
-    """Remove the marks of the items [start, stop), because they will run again."""
+    """Forget whether the items [start, stop) of a map have succeeded or failed, because they will run again."""
     for chunk, items in _chunks(state, uid, start, stop):
         if chunk.pages:
             succeeded, failed = _without_bits(chunk.succeeded, items), _without_bits(chunk.failed, items)
@@ -60,7 +60,7 @@ def unmark(state: State, uid: int, start: int, stop: int) -> None:
 
 
 def marks(state: State, uid: int, start: int, stop: int) -> Iterator[Marks]:
-    """Yield the marks of the items [start, stop), one chunk at a time."""
+    """Yield which of the items [start, stop) of a map have succeeded or failed, one chunk at a time."""
     for chunk, items in _chunks(state, uid, start, stop):
         succeeded, failed = bitsets.from_bytes(chunk.succeeded), bitsets.from_bytes(chunk.failed)
         yield Marks(chunk.number * CHUNK_ITEMS, items, items & succeeded, items & failed)

@@ -19,7 +19,7 @@ _input_of = attrgetter("arguments", "items", "scheduled")  #: the time becomes t
 
 
 def update(state: State, job: Call, request: CallRequest, level: Level, *, has_inputs: bool) -> Call | None:
-    """Return the job with the arguments of a request, or None if the request needs a job of its own.
+    """Give a waiting job the arguments of a newer request, and return it; None if the request needs its own job.
 
     Raises:
         QuotaExceeded: The project has no room for the larger arguments.
@@ -65,7 +65,7 @@ def _are_exchangeable(old: Template, new: Template) -> bool:
 
 
 def _can_change(state: State, job: Call, request: CallRequest) -> bool:
-    """Whether nothing else depends on the job's arguments, and the new arguments mean the same in this job."""
+    """Whether a waiting job can take a request's arguments: nothing depends on the old ones, and the new ones fit."""
     old = job.request
     if old.items is not None or request.items is not None or inputs.inputs_of(state, job.uid):
         return False

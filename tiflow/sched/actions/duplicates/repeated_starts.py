@@ -24,7 +24,7 @@ class Token(Struct, frozen=True):
     number: int
     at_ms: Millis  #: log time at which the client first sent the request
     is_idempotency_key: bool = False
-    is_of_outbox: bool = False  #: whether that key stands for a row of an outbox; see `Receipt.is_of_outbox`
+    is_of_outbox: bool = False  #: whether that key identifies a row of an outbox; see `Receipt.is_of_outbox`
 
 
 def check_not_forgotten(state: State, request: CallRequest, token: Token, receipt: Receipt | None) -> None:
@@ -65,7 +65,7 @@ def take_id(state: State, request: CallRequest, joined: Call, level: Level) -> N
 
 
 def make_room(state: State, token: Token) -> None:
-    """Drop the oldest receipt of the token's kind, if there is no room for another receipt of that kind."""
+    """Drop the oldest receipt of a start if there is no room for another. Receipts of outboxes count separately."""
     receipts = state.index.outbox_receipts if token.is_of_outbox else state.index.receipts
     if receipts.size < state.bounds.receipts_max:
         return

@@ -53,8 +53,8 @@ def join_or_make_way(
 
 
 def join(state: State, job: Call, request: CallRequest) -> Call:
-    """Return the joined job. Its failure skips a handler only if all of the job's callers work for that handler,
-    whereas it has the origins of each caller."""
+    """Record that a request has joined an existing job, and return the job. The job gains the request's origins, and
+    its failure skips a failure handler only if that handler has started all of the job's callers."""
     if not (job.request.handlers or request.origins) or job.phase in ENDED:
         return job
     handlers = tuple(handler for handler in job.request.handlers if handler in request.handlers)

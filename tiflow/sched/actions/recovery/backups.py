@@ -14,7 +14,7 @@ from tiflow.spec.model import Millis
 
 
 def calls_in_doubt(state: State) -> list[int]:
-    """Return the uids of the calls that may have come further than the backup shows."""
+    """Return the uids of the restored calls that the lost cluster may have run after its backup was taken."""
     history = state.cluster_row.histories[-1]
     if not history.lacks_writes:
         return []
@@ -22,7 +22,7 @@ def calls_in_doubt(state: State) -> list[int]:
 
 
 def failure_of(state: State, uid: int, wall_ms: Millis) -> Outcome | None:
-    """Return the failure of a waiting call that has `at_most_once` and is due. Other calls need no log entry."""
+    """Return the failure of a restored `at_most_once` call that is due, and so may have run; None for other calls."""
     call = state.calls.get(uid)
     if call is None or call.kind not in (Kind.CALL, Kind.MAP):  # items stop with their map
         return None

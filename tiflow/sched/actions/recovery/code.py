@@ -42,7 +42,7 @@ def code_of(state: State, job: Call) -> Rows:
 
 
 def restore_code(state: State, job: Call, templates: Iterable[Template], releases: Iterable[Release]) -> Call:
-    """Store those of the rows from `code_of` that no longer exist, and return the job as it must be stored.
+    """Store the templates and releases that a job needs and the state lacks. Return the job as it must be stored.
 
     The functions of an app return only together with their release, and never become current.
     """

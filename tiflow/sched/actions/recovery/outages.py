@@ -55,14 +55,14 @@ class Readings(Struct, frozen=True):
 
 
 class Gap(Struct, frozen=True):
-    """The time since the newest log entry."""
+    """The time without a leader since the newest log entry, as far as the masters' clocks confirm it."""
 
     confirmed_ms: Millis = 0
     dispute: DisputedOutage | None = None  #: is set if further masters may confirm a longer time
 
 
 def measure_gap(state: State, readings: Readings) -> Gap:
-    """Return the gap that a new leader adds to log time. The offsets must be relative to the newest entry."""
+    """Return the outage that a new leader adds to log time. The readings must be relative to the newest entry."""
     clock, recorded_ms = state.clock, state.cluster_row.clock_offsets_ms
     # A master has no offset if it is new, if it was down during a dispute, or if 0.1.0 has written the data.
     usual_ms = median_high(recorded_ms.values() or [clock.wall_ms - clock.now_ms])
@@ -79,7 +79,7 @@ def measure_gap(state: State, readings: Readings) -> Gap:
 
 
 def _confirmed_growth(earlier_ms: Mapping[str, int], readings: Readings) -> tuple[Millis, bool]:
-    """Return by how much a majority of the offsets has grown at least, and whether that figure is final."""
+    """Return the length of an outage that a majority of the masters' clocks confirm, and whether it is final."""
     known = readings.offsets.keys() & earlier_ms.keys()
     growths_ms = sorted(max(0, readings.offsets[master].least_ms - earlier_ms[master]) for master in known)
     if len(growths_ms) < readings.majority:
@@ -90,7 +90,7 @@ def _confirmed_growth(earlier_ms: Mapping[str, int], readings: Readings) -> tupl
 
 
 def begin_term(state: State, gap: Gap, readings: Readings) -> None:
-    """Record that a gap has been counted. This must come before any action of the term that sets a timer."""
+    """Record that a new leader has added an outage to log time. This must precede any action that sets a timer."""
     cluster = state.cluster_row
     older = cluster.disputed_outage
     if older is None or older.offsets_ms.keys() != set(readings.masters):
@@ -102,7 +102,7 @@ def begin_term(state: State, gap: Gap, readings: Readings) -> None:
 
 
 def needs_record(state: State, readings: Readings) -> bool:
-    """Whether a clock was set or has drifted since `record_clocks`, or the readings decide a dispute."""
+    """Whether the masters' clocks must be recorded again: a clock has moved, or they now agree on an outage."""
     recorded_ms = state.cluster_row.clock_offsets_ms
     for master, offset in readings.offsets.items():
         if master not in recorded_ms or not offset.least_ms <= recorded_ms[master] <= offset.most_ms + SETBACK_MS:
@@ -111,7 +111,7 @@ def needs_record(state: State, readings: Readings) -> bool:
 
 
 def record_clocks(state: State, readings: Readings) -> None:
-    """Record the offsets of the clocks, and count the rest of a disputed outage if the readings confirm it."""
+    """Record how far each master's clock is ahead of log time, and count a disputed outage that they now confirm."""
     offsets_ms = _new_offsets_ms(state.cluster_row.clock_offsets_ms, readings)
     outage, uncounted_ms = state.cluster_row.disputed_outage, uncounted_ms_of(state, readings)
     if outage is not None and uncounted_ms:
@@ -123,7 +123,7 @@ def record_clocks(state: State, readings: Readings) -> None:
 
 
 def _new_offsets_ms(recorded_ms: Mapping[str, int], readings: Readings) -> dict[str, int]:
-    """A master that is down keeps its offset, plus the moment that log time has lost against the other clocks."""
+    """Return each master's clock offset to record. A master that is down keeps its offset, plus the others' gain."""
     offsets_ms = {master: offset.most_ms + DRIFT_MS for master, offset in readings.offsets.items()}
     growths_ms = [offsets_ms[master] - recorded_ms[master] for master in offsets_ms.keys() & recorded_ms.keys()]
     lost_ms = min(max([0, *growths_ms]), AGREEMENT_MS)
@@ -178,7 +178,7 @@ def _shorten(state: State, job: Call, timer: int, outage: DisputedOutage) -> Non
 
 
 def _shortened_ms(state: State, job: Call, at_ms: Millis, duration_ms: Millis, outage: DisputedOutage) -> Millis:
-    """Return the log time at which a period really ends, if its timer says `at_ms`."""
+    """Return the log time at which a job's timer for `at_ms` is due once the rest of an outage is counted."""
     if at_ms - duration_ms > outage.began_at_ms:  # the period has begun again since, as after a retry
         return at_ms
     # A period that follows a delay is dated back by the wall clock, so it may include the outage already.

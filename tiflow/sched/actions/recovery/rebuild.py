@@ -56,7 +56,7 @@ def finish(state: State) -> None:
 
 
 def resume(state: State, *, with_limits: bool = False) -> None:
-    """Let calls start. `with_limits` also resumes the limits that have values and that no user has paused."""
+    """Let a rebuilt cluster start calls. `with_limits` also resumes limits that have values and no user's pause."""
     state.cluster.put(replace(state.cluster_row, is_paused=False))
     if not with_limits:
         return

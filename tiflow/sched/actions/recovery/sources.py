@@ -8,7 +8,7 @@ from tiflow.sched.state.state import State
 
 
 def restore_input(state: State, row: Input) -> None:
-    """Store an input. An input that was waiting counts as canceled, unless its source is a job in the state.
+    """Store an input of a restored job. A waiting input counts as canceled, unless its source is in the state.
 
     A step that was waiting for a job loses its input, because a retry begins that step again.
     """

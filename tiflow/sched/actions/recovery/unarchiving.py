@@ -1,7 +1,7 @@
 """Returns an archived job to the state, so that it can be retried or adopted like any other job that has ended.
 
 The leader commits `begin`, reads the job from its archive, and then commits `add_batch` for each of `batches_of`. The
-archive is read after `begin`, so that the rows cannot be those of an older run of the job, or of a deleted job. The
+archive is read after `begin`, so that the rows cannot belong to an older run of the job, or to a deleted job. The
 archive keeps its copy, which is hidden while the job is in the state, and replaced when the job is archived again.
 
 If the masters are short of memory, they soon archive the job again. The request that needs the job should therefore
@@ -42,7 +42,7 @@ class ReturnedRows(Struct, frozen=True):
 
 
 def batches_of(rows: Rows) -> Iterator[ReturnedRows]:
-    """Divide the rows of an archived job. The same rows always give the same batches."""
+    """Divide the rows of an archived job into batches for the log. The same rows always give the same batches."""
     (job,) = rows["calls"]
     # The row of a workflow comes before its steps, because a sleep may end as soon as its step has returned.
     tables = sorted(rows.keys() - _LAST_TABLES, key=lambda table: (table != "workflows", table))
@@ -63,7 +63,7 @@ def _size_of(row: Any) -> int:
 
 
 def begin(state: State, uid: int) -> int:
-    """Return the ticket for `add_batch`; 0 if the job is in the state. Requests for one job share their ticket.
+    """Begin to unarchive a job. Return the ticket that all its requests pass to `add_batch`; 0 if not archived.
 
     Raises:
         Unavailable: A chore is still deleting the rows that the job had before it was archived.
@@ -78,7 +78,7 @@ def begin(state: State, uid: int) -> int:
 
 
 def add_batch(state: State, ticket: int, batch: ReturnedRows) -> None:
-    """Store the next batch of a job. After the last batch, the job is in the state. A repeat does nothing.
+    """Store the next rows of an archived job. After the last batch, it is in the state. A repeat does nothing.
 
     Raises:
         Unavailable: The job has left the archive, or an earlier batch is missing. Start again with `begin`.
@@ -104,7 +104,7 @@ def add_batch(state: State, ticket: int, batch: ReturnedRows) -> None:
 
 
 def abandon(state: State, uid: int, ticket: int) -> None:
-    """Delete the batches that have arrived, because the request that needed the job was rejected."""
+    """Delete the rows of a partly unarchived job, because the request that needed the job was rejected."""
     progress = state.unarchivings.get(uid)
     if progress is not None and progress.ticket == ticket:
         archive.abandon_unarchiving(state, uid)

@@ -128,7 +128,7 @@ def _recompute_submitted(state: State, owner: Call, call: Call, ranges: Ranges) 
 
 
 def _forget_successes(state: State, owner: Call, ranges: Ranges) -> int:
-    """Uncount the items in these ranges that have succeeded, and let a chore queue them. Return their number."""
+    """Forget the successes in these ranges of a map, and let a chore queue those items. Return their number."""
     progress = state.maps[owner.uid]
     if progress.unqueued or (options_of(state, owner).gang and owner.phase not in ENDED):
         raise Unavailable("the map is already running again; try again later")
@@ -160,7 +160,7 @@ def _selected(state: State, job: Call, ranges: Ranges) -> Ranges:
 
 
 def _requeue(state: State, job: Call, ranges: Ranges) -> None:
-    """Uncount the unsuccessful items in these ranges. A chore then queues them, because they may be scattered."""
+    """Forget the unsuccessful ends in these ranges of a map. A chore queues those items, as they may be scattered."""
     failed = canceled = rows = 0
     for start, stop in ranges:
         for marks in results.marks(state, job.uid, start, stop):
@@ -220,7 +220,7 @@ def reopen(state: State, job: Call, token: str, by: str = "", text: str = "") ->
 
 
 def _note_of_end(job: Call) -> Note:
-    """Return what the history keeps of an end that a retry removes."""
+    """Return the note that keeps a job's outcome in its history when a retry removes that outcome."""
     outcome, failure = job.outcome, None
     if outcome is not None and job.phase in (Phase.FAILED, Phase.SKIPPED):
         message = outcome.message[: calls.NOTE_CHARS_MAX]

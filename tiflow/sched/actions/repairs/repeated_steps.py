@@ -27,7 +27,7 @@ _LAST_STEPS = 3  #: enough for END, the position of a cancellation, and the newe
 
 
 def last_steps(state: State, uid: int) -> list[Step]:
-    """Return the few steps with the highest numbers, in ascending order. They tell how a function has ended."""
+    """Return the last few steps of a workflow, in ascending order. They tell how its function has ended."""
     steps: list[Step] = []
     step = newest_step(state, uid)
     while step is not None and len(steps) < _LAST_STEPS:
@@ -46,12 +46,12 @@ def cleanup_step(state: State, uid: int) -> StepSpec | None:
 
 
 def newest_taken(last: Sequence[Step]) -> Step | None:
-    """Return the newest step that the function itself has begun."""
+    """Return the newest of a workflow's last steps that is not the marker of its end or of its cancellation."""
     return next((step for step in reversed(last) if step.spec.kind not in (END, CANCELED)), None)
 
 
 class Selection:
-    """The rules of one retry. They look at one step at a time, so that a chore can apply them in slices."""
+    """Decides which steps the retry of a workflow repeats, step by step, so that a chore can work in slices."""
 
     def __init__(self, rewind: Rewind, last: Sequence[Step]) -> None:
         self._rewind = rewind
@@ -66,7 +66,7 @@ class Selection:
                 self._reacted_to = frozenset(end.spec.needs)
 
     def repeats(self, step: Step, *, has_lost_input: bool) -> bool:
-        """Whether a step is deleted. `has_lost_input` says whether one of the steps that it needs is deleted."""
+        """Whether the retry deletes and repeats a step. `has_lost_input` says that a step it needs is deleted."""
         spec, outcome = step.spec, step.outcome
         if self.is_later(step.number):
             return not spec.begins_round  # that step holds the arguments
@@ -89,8 +89,8 @@ class Selection:
         return self._is_ignored(step) or (has_lost_input and not step.attempts)
 
     def renews(self, step: Step) -> bool:
-        """Whether a step that is repeated gets a new key. A call that has failed may still have had its effect, which
-        must not be repeated, so such a call keeps its key."""
+        """Whether a repeated step gets a new idempotency key. A call that has failed may still have had its effect,
+        which must not be repeated, so such a call keeps its key."""
         if not self.is_later(step.number) or step.spec.kind == AWAIT:
             return False
         return bool(step.job_id) or (step.spec.kind in (CALL, SEND) and _has_succeeded(step))
@@ -103,7 +103,7 @@ class Selection:
         return 0 < self._rewind.from_step <= number
 
     def _may_lose_its_cause(self, abandoned: Step) -> bool:
-        """Whether the next replay may not cancel a step again, and no later step depends on its cancellation."""
+        """Whether a replay may not cancel this abandoned step again, and no later step relies on the cancellation."""
         newest = self._newest_taken
         if newest is None or abandoned.canceled_by > newest.number:  # the job was canceled
             return True
@@ -120,7 +120,7 @@ def _has_succeeded(step: Step) -> bool:
 
 
 def with_renewals(renewals: Sequence[Renewal], steps: Iterable[Step]) -> tuple[Renewal, ...]:
-    """Return renewals that include each of these steps one more time. Adjacent ranges are joined."""
+    """Return the ranges of steps that get new idempotency keys, extended by these steps. Adjacent ranges merge."""
     result = list(renewals)
     positions = {(renewal.series, renewal.stop): position for position, renewal in enumerate(result)}
     for step in steps:
@@ -138,14 +138,14 @@ class Preview(Struct, frozen=True):
 
     kept: list[Step]
     repeated: list[Step]
-    renewed: list[Step]  #: those of `repeated` that get new keys
-    #: Those of `repeated` whose children continue. New code must take these steps as well as `kept`, and the leader
+    renewed: list[Step]  #: the repeated steps that get new keys
+    #: The repeated steps whose children continue. New code must take these steps as well as `kept`, and the leader
     #: previews each child in turn.
     continued: list[Step]
 
 
 def preview(progress: WorkflowRow, steps: Sequence[Step], rewind: Rewind) -> Preview:
-    """Return what `workflows.rewinding` will do with all steps of a workflow, which must be sorted by number.
+    """Return which steps of a workflow a retry would keep and repeat. The steps must be sorted by number.
 
     This takes time in proportion to the number of steps. It reads only frozen rows, from the state or the archive, so
     the leader can call it in a thread.

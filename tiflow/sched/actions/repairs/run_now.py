@@ -55,7 +55,7 @@ def can_run_now(state: State, job: Call) -> bool:
 
 
 def _owned_backoffs(state: State, owner: int, most: int, cursor: tuple[int, ...]) -> list[tuple[int, int, int]]:
-    """Return the first entries of `Index.retrying` and `Index.snoozed` together."""
+    """Return up to `most` index entries of the steps or items of a job that wait for a backoff or a snooze."""
     retrying = state.index.retrying.with_prefix((owner,), most, cursor)
     snoozed = state.index.snoozed.with_prefix((owner,), most, cursor)
     return sorted(retrying + snoozed)[:most]
@@ -74,7 +74,8 @@ def nothing_to_end(job: Call) -> FailedPrecondition:
 
 
 def end_backoffs_slice(state: State, chore: Chore) -> None:
-    """The cursor begins with `State.next_uid` at the time of the request. Calls that have failed since then wait."""
+    """End the backoffs of a slice of a job's steps or items, except for calls that have failed since the request. The
+    chore's cursor begins with `State.next_uid` at the time of that request."""
     cutoff, most = chore.cursor[0], state.bounds.slice_rows
     keys = _owned_backoffs(state, chore.uid, most, chore.cursor[1:])
     for _, _, uid in keys:

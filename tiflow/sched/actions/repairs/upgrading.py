@@ -22,8 +22,8 @@ _FORMAT_OF_MOVES = 4  #: has introduced `WorkflowRow.moved_order`
 
 
 def plan(state: State, job: Call) -> Iterator[Move]:
-    """Yield a move for the workflow and for each unfinished descendant of the same app, unless it has the current
-    version. Parents come before their children. The state may change between two moves.
+    """Yield a `Move` to the app's current version for a workflow and each unfinished descendant that has another
+    version of that app. Parents come before their children. The state may change between two moves.
 
     Raises:
         FailedPrecondition: One of the jobs cannot be upgraded now.
@@ -42,7 +42,7 @@ def plan(state: State, job: Call) -> Iterator[Move]:
 
 
 def upgrade(state: State, job_id: str, uid: int, checked: str, by: str = "") -> None:
-    """Carry out one move of `plan`, whose digest is `checked`. A job that has the current version stays as it is.
+    """Move a waiting workflow to its app's current version, if needed. `checked` is the digest from `plan`.
 
     Raises:
         FailedPrecondition: The job cannot be upgraded now, or has changed since the check.
@@ -112,7 +112,7 @@ def _move_of(state: State, job: Call) -> Move | None:
 
 
 def _check_nothing_is_lost(state: State, job: Call) -> None:
-    """Raise FailedPrecondition if a move would change more than the code of a workflow."""
+    """Raise FailedPrecondition if an upgrade would change more than the code of a workflow."""
     number = state.workflows[job.uid].crashed_step
     if number and (job.uid, number) not in state.steps:  # new code may take another step with this number
         raise NotWaiting(
@@ -132,8 +132,8 @@ def _check_nothing_is_lost(state: State, job: Call) -> None:
 
 
 def _check_no_new_limit(state: State, job: Call, version: str) -> None:
-    """A moved step holds its line up until its workflow has replayed. So that replay must not wait for a limit, which
-    a run further back in the line may acquire first."""
+    """Raise FailedPrecondition if a version adds a limit to a workflow whose step waits under an ordered limit. The
+    step blocks its line until the replay, and a run further back could acquire the new limit first."""
     if job.holds or not options_of(state, replace(job, version=version)).limits:
         return
     for _, number, uid in state.index.owned.with_prefix((job.uid,)):
@@ -145,7 +145,7 @@ def _check_no_new_limit(state: State, job: Call, version: str) -> None:
 
 
 def _older_processes(state: State) -> str:
-    """Return how to get rid of the processes that cannot give a waiting call new code; "" if there are none."""
+    """Return advice to upgrade any master or executor too old to give a waiting call new code; otherwise ""."""
     if state.cluster_row.format < _FORMAT_OF_MOVES:
         return "upgrade all masters and executors, and run `tiflow cluster finalize-upgrade`"
     for name, uid in state.index.executors.items():

@@ -22,7 +22,7 @@ class NotWaiting(FailedPrecondition):
 
 
 class WorkflowRetry(Struct, frozen=True):
-    """How a user wants a workflow to continue."""
+    """The options with which a user retries a workflow, such as the step from which it is repeated."""
 
     #: The step from which all steps are repeated: (2, 3) is step 3 of the child that step 2 has started. The children
     #: on this path must be in the state.
@@ -39,7 +39,7 @@ PLAIN_RETRY = WorkflowRetry()
 
 
 class Move(Struct, frozen=True):
-    """How one workflow continues."""
+    """The version with which a workflow continues after a retry or an upgrade, and the steps that it repeats."""
 
     job: Call
     version: str
@@ -49,7 +49,7 @@ class Move(Struct, frozen=True):
 
 
 def plan(state: State, job: Call, how: WorkflowRetry) -> list[Move]:
-    """Return the moves of a workflow and of the children on `how.path`. For any other child that continues, see
+    """Return how a retry continues a workflow and the children on `how.path`. For any other child that continues, see
     `version_of_child` and `pending_rewind`.
 
     Raises:
@@ -82,7 +82,7 @@ def plan(state: State, job: Call, how: WorkflowRetry) -> list[Move]:
 
 
 def _moves_on_path(state: State, job: Call, version: str, path: tuple[int, ...]) -> list[Move]:
-    """Return the moves from a workflow down to the child that has the last step of a path. See `plan`."""
+    """Return how a retry continues each workflow from `job` down to the child that has the last step of `path`."""
     moves = []
     for number in path[:-1]:
         step, child = _find_failed_child(state, job, number)
@@ -186,7 +186,7 @@ def version_of_child(state: State, child: Call, parent_version: str) -> str:
 
 
 def pending_rewind(child: WorkflowRow) -> Rewind:
-    """Return how a child that has ended continues when its parent adopts it."""
+    """Return which steps an ended child workflow repeats when its retried parent adopts it."""
     return child.rewind or Rewind()
 
 

@@ -144,7 +144,7 @@ def stop(state: State, name: str) -> None:
 
 
 def start_next_run(state: State, name: str, items: Items | None = None) -> None:
-    """Handle the next time of a backfill, if the queue has room for its run."""
+    """Start or skip the run for the next time of a backfill, if the schedule's queue has room for that run."""
     schedule = state.schedules[name]
     backfill = state.backfills.put(replace(state.backfills[name], check_at_ms=0))
     if not backfill.pending or not _has_room(state, schedule, backfill):

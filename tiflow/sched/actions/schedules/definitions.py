@@ -177,7 +177,7 @@ def _created(state: State, new: Schedule) -> Schedule:
 
 
 def _with_timing(state: State, old: Schedule, timing: Timing) -> Schedule:
-    """If the times stay the same, the schedule keeps its next time, so that a deploy cannot skip a due run."""
+    """Return a schedule with a new timing. Unchanged times keep the next time, so a deploy cannot skip a due run."""
     schedule = replace(old, timing=timing)
     if has_same_times(old.timing, timing):
         return schedule

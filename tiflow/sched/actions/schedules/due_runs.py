@@ -26,7 +26,7 @@ _UNKNOWN_ZONE = Outcome(Code.UNKNOWN_ZONE)
 
 
 def fire(state: State, name: str, items: Items | None = None) -> None:
-    """Handle the time that a schedule has been waiting for, and let the schedule wait for its next time."""
+    """Start or skip the run of a schedule that is due, and let the schedule wait for its next time."""
     schedule, wall_ms = state.schedules[name], state.clock.wall_ms
     timing, at_ms = schedule.timing, schedule.next_at_ms
     if not cron.knows_zone(timing.timezone) and schedule.last_firing.refusal != _UNKNOWN_ZONE:
@@ -105,7 +105,7 @@ def _ignores_time(state: State, schedule: Schedule) -> bool:
 
 
 def _is_skipped(state: State, schedule: Schedule, role: Role) -> bool:
-    """Whether earlier runs make a new run with this role unwanted."""
+    """Whether a schedule skips a new run with this role, because earlier runs are still active or waiting."""
     if schedule.timing.overlap == "skip" and _overlapping_runs(state, schedule):
         return True
     if role is Role.REGULAR:
@@ -180,7 +180,7 @@ def _firing_of(state: State, schedule: Schedule, time: ScheduledTime, refusal: O
 
 
 def _failure_to_report(firing: Firing, previous: Firing) -> Outcome | None:
-    """A run that `overlap` skips is no failure, but a run that is stuck is reported once."""
+    """Return the failure to report for a schedule's due time: a refusal other than overlap, or a newly stuck run."""
     if firing.refusal is not None and firing.refusal.code is not Code.OVERLAPPED:
         return firing.refusal
     if firing.is_stuck and not previous.is_stuck:
@@ -214,7 +214,7 @@ def _options_of(state: State, request: CallRequest) -> CallOptions:
 
 
 def supply_items(state: State, name: str, token: str, items: Items) -> None:
-    """Start the run for which a schedule `wants_items`. If the schedule no longer has this token, nothing happens."""
+    """Start the run that waits for the items of its schedule to be read, unless the schedule's token has changed."""
     schedule = state.schedules.get(name)
     if schedule is None or schedule.token != token or not schedule.wants_items:
         return

@@ -25,7 +25,7 @@ from tiflow.spec.names import bare
 
 
 class Items(Struct, frozen=True):
-    """What the leader has read from the file or the glob of a schedule. The fields are those of `CallRequest`."""
+    """The items that the leader has read from the file or the glob of a schedule, as fields of `CallRequest`."""
 
     count: int = 0
     arguments: bytes = b""
@@ -114,12 +114,12 @@ def with_role(state: State, name: str, role: Role, most: int) -> list[Call]:
 
 
 def first_active(state: State, name: str) -> Call | None:
-    """Return the oldest run that has its turn."""
+    """Return the oldest run of a schedule that has its turn, and so may proceed."""
     return _first(state, state.index.active_runs, name)
 
 
 def first_waiting(state: State, name: str) -> Call | None:
-    """Return the waiting run whose turn comes next."""
+    """Return the waiting run of a schedule whose turn comes next."""
     return _first(state, state.index.waiting_runs, name)
 
 
@@ -131,7 +131,7 @@ def _first(state: State, index: SortedSet[Any], name: str) -> Call | None:
 
 
 def pass_turn(state: State, name: str) -> None:
-    """Let the next run or the backfill proceed, if it may. Call this function after any change of the queue."""
+    """Let a schedule's next run or its backfill proceed, if it may. Call this after any change of its queue."""
     wake_backfill(state, name)
     run = first_waiting(state, name)
     if run is None or not _is_next(state, name, run):
@@ -149,7 +149,7 @@ def _is_next(state: State, name: str, run: Call) -> bool:
 
 
 def is_behind_backfill(state: State, run: Call) -> bool:
-    """A backfill that cannot start its run lets other runs pass, because they may use up the project's quota."""
+    """Whether a run must wait for a backfill. A refused backfill lets runs pass, as they may fill the quota."""
     backfill = state.backfills.get(run.request.schedule)
     if backfill is None or not backfill.pending or backfill.refusal is not None:
         return False
@@ -184,7 +184,7 @@ def _allows_overlap(state: State, name: str) -> bool:
 
 
 def give_turn(state: State, run: Call) -> None:
-    """Let a run proceed. Its deadlines count from now, so that a long queue does not make it fail."""
+    """Let a scheduled run proceed. Its deadlines count from now, so that a long queue does not make it fail."""
     if not run.cleanup_from:  # a cleanup has only its grace period
         run = jobs.with_deadlines(run, options_of(state, run), state.clock.now_ms)
     calls.wait(state, replace(run, has_turn=True))

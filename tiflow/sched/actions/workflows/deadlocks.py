@@ -27,7 +27,7 @@ Waits: TypeAlias = list[list[Bucket]]
 
 
 def search_slice(state: State, cursor: Cursor) -> Cursor:
-    """Examine some of the suspended holders, and break one deadlock. Return where to continue; () after the last."""
+    """Check a slice of the suspended workflows with limits, and break one deadlock. Return the next cursor, or ()."""
     most = state.bounds.slice_rows
     holders = state.index.suspended_holders.with_prefix((), most + 1, cursor)
     stuck = _reduce(state, _collect(state, [uid for _, uid in holders[:most]]))
@@ -40,8 +40,8 @@ def search_slice(state: State, cursor: Cursor) -> Cursor:
 
 
 def _collect(state: State, uids: list[int]) -> dict[int, Waits]:
-    """Return the waits of these holders, and of all holders that they wait for. Holders that are not blocked by full
-    buckets are left out."""
+    """Return the full buckets that these workflows wait for, and likewise for the workflows that hold those buckets.
+    Workflows that no full bucket blocks are left out."""
     waits_by_holder: dict[int, Waits] = {}
     seen_uids: set[int] = set()
     seen_buckets: set[Bucket] = set()
@@ -61,7 +61,7 @@ def _collect(state: State, uids: list[int]) -> dict[int, Waits]:
 
 
 def _reduce(state: State, stuck: dict[int, Waits]) -> dict[int, Waits]:
-    """Return the holders that can never continue, with only those buckets that such holders fill completely."""
+    """Return the workflows that can never continue, with only the buckets that such workflows fill completely."""
     while True:
         held = Counter(bucket for uid in stuck for bucket in state.calls[uid].holds)
         closed = {bucket for bucket, count in held.items() if 0 < limits.limit_of(state, bucket).concurrency <= count}
@@ -91,7 +91,7 @@ def _cycle(state: State, stuck: dict[int, Waits]) -> list[tuple[int, Bucket]]:
 
 
 def _waits_of(state: State, uid: int) -> Waits:
-    """Return the waits of a workflow. They are empty if anything but a place in a full bucket could wake it."""
+    """Return the full buckets that block each call which a workflow awaits; empty if anything else could wake it."""
     waits = []
     seen = {uid}
     pending = [_awaited_calls(state, state.calls[uid])]  # iterators, because most searches end at the first call
@@ -113,7 +113,7 @@ def _waits_of(state: State, uid: int) -> Waits:
 
 
 def _awaited_calls(state: State, call: Call) -> Iterator[Call | None]:
-    """Yield the calls of which one must end before this call can continue. None stands for any other event."""
+    """Yield the calls of which one must end before this call can continue. None represents any other event."""
     if call.phase is Phase.AWAITING_INPUTS:  # it needs all its inputs, so one stuck input is enough
         missing = next(row for row in inputs.inputs_of(state, call.uid) if row.outcome is None)
         yield _call_of_input(state, missing)

@@ -77,7 +77,7 @@ def is_outdated(state: State, workflow: Call) -> bool:
 
 
 def may_resume(state: State, uid: int, fence: int) -> bool:
-    """Whether the process of the attempt with this fence is where a new replay would get to.
+    """Whether the workflow that was parked in the attempt with this fence can continue without a replay.
 
     That attempt was suspended, and since then steps have only ended. After a cancellation, a replay takes other
     steps.
@@ -89,7 +89,7 @@ def may_resume(state: State, uid: int, fence: int) -> bool:
 
 
 def is_wait_over(state: State, uid: int, awaits: int, after: int) -> bool:
-    """Whether a function that waits can continue. See `process.suspend` for the arguments."""
+    """Whether the step `awaits` of a workflow has ended or, with ANY, a step has changed since the order `after`."""
     if awaits == ANY:
         if state.workflows[uid].order <= after:
             return False

@@ -30,7 +30,7 @@ LEVEL = Level.DONE
 def replace_code(
     state: State, call: Call, spec: StepSpec, request: CallRequest, sources: Sequence[InputSource]
 ) -> None:
-    """Let a call continue with the request that the new version has sent. See `jobs.start` for the errors."""
+    """Give a step's waiting call the request from its workflow's new version. See `jobs.start` for the errors."""
     workflow, old = state.calls[call.owner], call.request
     request = replace(request, key=old.key)
     request_bytes = len(msgpack.encode(request))

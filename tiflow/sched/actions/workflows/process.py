@@ -147,7 +147,7 @@ def begin_call(
 def resend_call(
     state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest, sources: Sequence[InputSource] = ()
 ) -> None:
-    """Give the call of a recorded step its new code; see `moved_calls`. The errors are those of `begin_call`."""
+    """Give the waiting call of a step the code of its workflow's new version. See `begin_call` for the errors."""
     workflow = _workflow_of(state, holder)
     if workflow is None or history.is_outdated(state, workflow):
         return
@@ -215,7 +215,7 @@ def pause_at_lost_outcome(state: State, holder: LeaseHolder, spec: StepSpec, job
 
 
 def forget_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, start: Step) -> None:
-    """Let a replay repeat the start of a lost job and the signals to it, with the same keys, before step `spec`."""
+    """Delete the steps that started or signaled a job which a rebuild has lost, so that a replay repeats them."""
     if _admit_step(state, holder, spec) is None:
         return
     for key in state.index.steps.with_prefix((holder.uid,)):
@@ -310,7 +310,7 @@ def publish(state: State, holder: LeaseHolder, spec: StepSpec, value: bytes) -> 
 
 
 def recall_step(state: State, holder: LeaseHolder, spec: StepSpec) -> Call | None:
-    """Prepare the step `spec`, which cancels a call unless it has begun. Return that call if it is prefetched.
+    """Prepare a workflow's cancellation of a call that has not begun. Return that call if it is prefetched.
 
     The executor is asked to give the call back, and `cancel_step` should follow its answer. The answer itself cancels
     nothing, because a replay and a retry rely on one entry having both the cancellation and its step.
@@ -352,7 +352,7 @@ def abandon_steps(state: State, holder: LeaseHolder, numbers: Sequence[int], new
 
 
 def release_steps(state: State, holder: LeaseHolder) -> None:
-    """Let the steps start that a canceled function has not stopped; see `WorkflowRow.holds_steps`."""
+    """Let the steps that a canceled async workflow has not stopped start. They have waited since the cancellation."""
     workflow = _workflow_of(state, holder)
     if workflow is None or history.is_outdated(state, workflow) or not state.workflows[holder.uid].holds_steps:
         return
@@ -411,7 +411,7 @@ def suspend(
 
 
 def wait_for_slot(state: State, holder: LeaseHolder) -> None:
-    """Queue a function again before a step that runs in its own process, for which a spare process is of no use."""
+    """Queue a workflow for a slot, because its next step runs in its own process and cannot use a spare process."""
     workflow = _workflow_of(state, holder)
     if workflow is not None:
         spare_quantum.require_slot(state, workflow)

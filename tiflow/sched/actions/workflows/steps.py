@@ -17,7 +17,7 @@ UNCOMPARED_MAX = 8  #: classes that the warning of a workflow names
 
 
 def new_step(state: State, workflow: Call, spec: StepSpec) -> Step:
-    """Return a row for `add_step`."""
+    """Return the row of a step that a workflow begins now. `add_step` stores it."""
     return Step(workflow.uid, spec.number, spec, 0, state.clock.wall_ms, project=workflow.request.project)
 
 
@@ -71,7 +71,7 @@ def renumber_step(state: State, step: Step, spec: StepSpec) -> None:
 
 
 def reopen_step(state: State, step: Step) -> None:
-    """Take the signal away from a step. No function may have reacted to that signal."""
+    """Let a step that has received a signal wait again. The workflow must not have reacted to that signal."""
     step = replace(step, outcome=None, ended_at_ms=0, signal="", newest_at_end=0)
     put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
 
@@ -183,14 +183,14 @@ def cancellation_of(workflow: Call, step: Step) -> Outcome:
 
 
 def note_attempts(state: State, call: Call) -> None:
-    """Update `WorkflowRow.highest_attempt` for the call of a step that will have no further attempt."""
+    """Update the highest attempt number among a workflow's steps, after the final attempt of a step's call."""
     progress = state.workflows[call.owner]
     if call.attempt > progress.highest_attempt:
         state.workflows.put(replace(progress, highest_attempt=call.attempt))
 
 
 def _cause_of_skip(state: State, step: Step) -> int:
-    """Return `Step.cause`; 0 if the input that has failed is not a step."""
+    """Return the number of the failed step because of which a step is skipped; 0 if the failed input is no step."""
     for number in step.spec.needs:
         needed = state.steps.get((step.uid, number))
         if needed is not None and needed.outcome is not None and needed.outcome.code is not Code.SUCCEEDED:

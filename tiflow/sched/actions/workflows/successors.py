@@ -25,7 +25,7 @@ _NAME_CHARS_MAX = 100  #: of the first run's id in the id of a later run, which 
 
 
 def pass_on_slice(state: State, uid: int) -> None:
-    """Move some signals of a run that is closing to its successor, oldest first."""
+    """Move a slice of the unreceived signals of an ending workflow to the next run with its `unique` key."""
     if state.workflows[uid].is_deleting_steps:  # another chore is still returning signals to the inbox
         state.chores.put(Chore(uid, Work.PASS_ON_SIGNALS))
         return
