@@ -198,7 +198,7 @@ def _cgroups(config: ExecutorConfig, uid: str) -> cgroups.Cgroups | None:
 
 
 def _gpus(config: ExecutorConfig) -> gpus.Gpus:
-    """Find the devices for tasks. Raises FailedPrecondition."""
+    """Find the GPUs that this executor offers to tasks. Raises FailedPrecondition."""
     count = config.capacity.get("gpu", 0) // DEVICE
     found = gpus.detect(config.gpus.vendor, config.gpus.named, count, os.environ)
     gpus.prepare_device_files(found)

@@ -24,7 +24,7 @@ def location(data_dir: str) -> str:
 
 
 def installation(data_dir: str) -> str:
-    """Return a digest of the machine and the lock file that survives a reboot; "" if the machine has no id."""
+    """Return a digest of this machine and data directory that survives a reboot; "" if the machine has no id."""
     machine_id = b""
     with suppress(OSError):
         machine_id = Path(MACHINE_ID).read_bytes().strip()

@@ -223,7 +223,7 @@ def store_dir(data_dir: str) -> str:
 
 
 def set_store_dir(data_dir: str, directory: str) -> None:
-    """Publish the directory to tasks as a symlink, which every user can read and which needs no space if short."""
+    """Tell tasks which directory of the shared store takes new results, by a symlink, which needs no disk space."""
     if directory != store_dir(data_dir):
         with suppress(FileNotFoundError):
             os.unlink(f"{public_dir(data_dir)}/store-dir")

@@ -237,7 +237,7 @@ class Content(NamedTuple):
         return cls(segments, stamps, written_ms)
 
     def times(self) -> Iterator[tuple[int, int]]:
-        """Yield the time stamps as pairs (ms since 1970, offset)."""
+        """Yield when the log has reached which size, as pairs (ms since 1970, offset)."""
         return _STAMP.iter_unpack(self.stamps[: len(self.stamps) // _STAMP.size * _STAMP.size])
 
 

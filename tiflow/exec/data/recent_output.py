@@ -15,7 +15,7 @@ READERS_MAX = 64  #: beyond that, the reader with the oldest output is dropped
 
 
 class Piece(Struct, frozen=True, gc=False):
-    """The data of one read from a pipe."""
+    """The output that one read from a call's stdout or stderr has returned."""
 
     job_uid: int
     index: int

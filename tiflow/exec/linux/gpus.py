@@ -44,7 +44,7 @@ class Measured(NamedTuple):
 
 
 class Gpus(NamedTuple):
-    """The devices of an executor."""
+    """The GPUs that an executor offers."""
 
     vendor: str = "nvidia"
     devices: tuple[str, ...] = ()  #: numbers or UUIDs, as the vendor's libraries accept them
@@ -87,7 +87,7 @@ class Gpus(NamedTuple):
 
 
 def detect(vendor: str, named: tuple[str, ...] | None, count: int, environ: Mapping[str, str]) -> Gpus:
-    """Return the devices to offer.
+    """Return the GPUs that this executor offers.
 
     Args:
         named: The devices listed in the settings, or None for all devices that are visible to this process.

@@ -295,7 +295,7 @@ class BootTimer:
         return int(self._fd)
 
     def arm(self, at_ns: int) -> None:
-        """Fire at `at_ns` (0: never). Replaces the previous time."""
+        """Set the timer to fire at `at_ns` (0: never), instead of its previous time."""
         spec = struct.pack("qqqq", 0, 0, *divmod(at_ns, 1_000_000_000))
         if _libc.timerfd_settime(self._fd, TFD_TIMER_ABSTIME, spec, None) != 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime failed")

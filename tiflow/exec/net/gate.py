@@ -65,7 +65,7 @@ class Gate:
             del self._following[scope]
 
     def _identify(self, context: Any) -> Ticket | None:
-        """Return the ticket of a caller; None if it needs none."""
+        """Return the leader's ticket that authorizes a gRPC caller; None if the caller needs no ticket."""
         metadata = dict(context.invocation_metadata() or ())
         if metadata.get(EXPECTED_UID, self._uid) != self._uid:
             raise Unavailable("the address leads to another executor; check advertise-addr")

@@ -148,7 +148,7 @@ class Preparer:
         return replace(assignment, spec=replace(spec, env=env))
 
     async def run_steps(self, assignment: Assignment) -> tuple[Assignment, Exception | None]:
-        """Return the prepared assignment, and the error if a step has failed. The agent learns nothing of it."""
+        """Prepare an assignment without telling the agent. Return it, and the error if the preparation failed."""
         if assignment.refusal:
             return assignment, OSError(assignment.refusal)
         try:

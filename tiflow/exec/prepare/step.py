@@ -65,7 +65,7 @@ class SharedWork:
 
 @contextmanager
 def doing(activity: str) -> Iterator[None]:
-    """Show users what a step is doing. They see "executor NAME " followed by `activity`, such as "fetches 1 GiB"."""
+    """Show users what a preparation is doing: "executor NAME " followed by `activity`, such as "fetches 1 GiB"."""
     activities = current_activities.get([])
     activities.append(activity)
     try:

@@ -369,7 +369,7 @@ def _remove_group(last_member: str) -> None:
 
 
 def _remove_member(member: str, unused_dir: str) -> None:
-    """Remove the files of a member, and a working directory that no other member uses, with the files beside it."""
+    """Remove the files of a sandbox in a group, and its working directory if no other sandbox uses it."""
     group = layout.root_of(member)
     prefixes = (member, f"{unused_dir}.") if unused_dir else (member,)
     with suppress(OSError):  # the group has been removed

@@ -35,7 +35,7 @@ def _call(call: protocol.HelperCall) -> list[str]:
 
 
 def run(call: protocol.HelperCall, fd: int) -> None:
-    """Do the work of a helper process, and write the reply to `fd`."""
+    """Run the file operation `call` in this helper process, and write the reply to `fd`."""
     reply: dict[str, Any]
     try:
         reply = {"lines": _call(call)}

@@ -78,7 +78,7 @@ class Outcomes:
         is_calling: bool,
         stop_reason: str | None,
     ) -> End:
-        """Log the exception of a task, and return its End.
+        """Log the exception of a task, and return the task's outcome.
 
         Args:
             loaded: The arguments that `Functions.find` has returned; () if the task could not be loaded.

@@ -136,7 +136,7 @@ class ProcessHost:
         worker.connection.notify()
 
     def _resume(self, body: bytes) -> running.Resumed:
-        """Continue with the attempt in a message, or leave if that attempt cannot use the parked stack."""
+        """Continue a parked workflow with the attempt that the agent has sent, or unwind it if that fails."""
         worker, current = self._worker, self._current
         (tasks,), is_new_template = current.begin_message(body)
         batch = current.batch = tasks.batch(current.template)
@@ -172,7 +172,7 @@ class ProcessHost:
         raise running.Leaving
 
     def finish_leaving(self) -> End:
-        """Note that the function has unwound, and return the outcome of its task."""
+        """Note that a workflow has unwound after `leave`, and return the outcome of its attempt."""
         if self._unwind_timer is not None:
             self._unwind_timer.cancel()
             self._unwind_timer.join()  # if the timer has fired, the process exits here, with only the timer's End

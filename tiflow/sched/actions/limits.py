@@ -352,7 +352,7 @@ def keys_of(state: State, call: Call, template: Template, options: CallOptions) 
 
 
 def columns_of(state: State, call: Call) -> tuple[dict[int | str, _Column], int]:
-    """Return the arguments of a call that can be keys or costs, and the index of its first item in each of them."""
+    """Return a call's possible limit keys and costs by argument, and the index of the call's first item in them."""
     request, index = call.request, 0
     if call.kind is Kind.ITEMS:
         request, index = state.calls[call.owner].request, call.position
@@ -375,7 +375,7 @@ def find_column(columns: dict[int | str, _Column], template: Template, name: str
 
 
 def buckets_of(options: CallOptions, keys: tuple[str, ...]) -> tuple[Bucket, ...]:
-    """Return the buckets that a call with these keys acquires."""
+    """Return the buckets, which are pairs of a limit and a key, that a call with these limit keys acquires."""
     if not keys:
         keys = ("",) * len(options.limits)
     return tuple(zip(map(_limit_id, options.limits), keys, strict=False))  # see `limit_costs.queue_keys`

@@ -9,7 +9,7 @@ from tiflow.spec.model import DEVICE
 
 
 def room(load: Load, amount: int) -> int:
-    """Return how many more allocations with this amount, in thousandths, fit on the devices of an executor."""
+    """Return how many more allocations that need `amount` thousandths of a GPU fit on an executor."""
     free = _free_shares(load)
     if amount < DEVICE:
         return sum(share // amount for share in free)
@@ -21,7 +21,7 @@ def is_fraction(resources: Resources) -> bool:
 
 
 def choose(load: Load, resources: Resources) -> tuple[int, ...]:
-    """Return the devices of a new allocation, which must fit.
+    """Return the GPUs that a new allocation gets on an executor, where it must fit.
 
     A fraction takes the fullest device, to keep the other devices whole.
     """
@@ -36,7 +36,7 @@ def choose(load: Load, resources: Resources) -> tuple[int, ...]:
 
 
 def _free_shares(load: Load) -> list[int]:
-    """Return what is free on each device. A reservation may hold more of a device than is free."""
+    """Return the free share of each GPU of an executor. A reservation may hold more of a device than is free."""
     assert load.executor is not None
     devices = load.executor.capacity.get("gpu", 0) // DEVICE
     return [max(0, DEVICE - load.devices[device]) for device in range(devices)]

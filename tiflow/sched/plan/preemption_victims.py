@@ -25,7 +25,7 @@ MayStop: TypeAlias = Callable[[Allocation, int], bool]
 
 
 class Departure(IntEnum):
-    """How the calls on an allocation leave it, from the best case to the worst."""
+    """How the calls in a busy slot would leave it to a waiting call, from the best case to the worst."""
 
     STOPPING = 0
     PREEMPTED = 1

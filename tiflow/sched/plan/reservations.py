@@ -46,7 +46,7 @@ class Reservation(Struct, frozen=True):
         return sum(map(len, self.allocations.values()))
 
     def lends_to(self, options: CallOptions, wall_ms: Millis) -> bool:
-        """Whether a call may use the room, because it cannot delay the reserving call (Lifka's backfilling, 1995).
+        """Whether a call may borrow the reserved room, as it ends in time (Lifka's backfilling, 1995).
 
         For example, if the room will be complete in ten minutes, a call with a timeout of one minute may use a part
         of it now.

@@ -44,7 +44,7 @@ def may_preempt(state: State, conditions: Conditions, sched_class: SchedulingCla
 
 
 def is_new_and_large(state: State, conditions: Conditions, sched_class: SchedulingClass) -> bool:
-    """Whether the next call needs resources or several slots, and has not asked for a reservation yet."""
+    """Whether a scheduling class's next call needs resources or several slots, and has not asked to reserve them."""
     if sched_class in conditions.reservations.waiting_since_ms:
         return False
     demand = demand_of(state, sched_class)

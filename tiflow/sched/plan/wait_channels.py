@@ -114,7 +114,7 @@ class Waker:
             heappush(self.alarms, (until_ms, next(self._alarm_numbers), channel))
 
     def wake_groups(self, *groups: ChannelGroup) -> None:
-        """Let the next calls of `catch_up` wake all wait channels that these groups have now."""
+        """Schedule all present wait channels of these groups to be woken, which `catch_up` does in slices."""
         for group in groups:
             if group in self._tree.closed:
                 self.pending[group] = len(self._tree.closed[group])

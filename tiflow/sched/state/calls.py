@@ -208,7 +208,7 @@ class CallRequest(Record, frozen=True):
     origins: Annotated[tuple[int, ...], Since(4)] = ()
 
     def digest_of_bytes(self) -> int:
-        """Return a substitute for an unknown `digest`, which is the same only for equal encodings."""
+        """Return a digest of the encoded arguments, as a substitute if the request's `digest` is unknown."""
         return int.from_bytes(blake2b(self.arguments, digest_size=7).digest()) + 1
 
     @classmethod

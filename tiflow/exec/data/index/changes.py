@@ -119,7 +119,7 @@ class ChangeQueue:
         self._open = self._new_batch()
 
     def take(self) -> Iterator[ChangeBatch]:
-        """Yield all changes so far, the oldest first. A batch stays queued until the caller asks for the next."""
+        """Yield the queued changes of the index in batches, oldest first. A batch stays until the next is taken."""
         yield from self._take_closed()
         if self._open.changes:
             self._closed.append(self._replace_open(self._new_batch()))

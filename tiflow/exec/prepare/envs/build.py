@@ -181,7 +181,7 @@ class Build:
 
 
 def failure(what: str, error: OSError) -> Exception:
-    """Return the exception for an error of the file system."""
+    """Return the exception that fails the build of an environment after an error of the file system."""
     return (NoSpace if error.errno in (errno.ENOSPC, errno.EDQUOT) else OSError)(f"{what}: {error.strerror}")
 
 

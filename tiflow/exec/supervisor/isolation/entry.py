@@ -80,7 +80,7 @@ class Isolator:
                         self._built[os.fsdecode(path)] = time.monotonic(), fd
 
     def expire(self) -> None:
-        """Drop the cached descriptors that are too old. The supervisor calls this periodically."""
+        """Close the cached Landlock rulesets that are too old. The supervisor calls this periodically."""
         for path, (since_s, _) in list(self._built.items()):
             if len(self._built) > BUILT_MAX or time.monotonic() - since_s > BUILT_S_MAX:
                 self._forget(path)

@@ -52,7 +52,7 @@ def ruleset(
 
 
 def restriction(rules: int) -> Instruction:
-    """Return the instruction that puts a process into a new domain, with its future children."""
+    """Return the system call that restricts a process and its future children to a Landlock ruleset."""
     return instruction(add_domain, _RESTRICT_SELF, fd=rules)
 
 

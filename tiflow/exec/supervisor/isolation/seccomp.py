@@ -51,8 +51,8 @@ _Step = tuple[int, int, int, int]  #: operation, steps to skip if true and if fa
 
 
 def refusal(calls: Collection[str], protected: Collection[int] = ()) -> Instruction:
-    """Return the instruction that refuses these calls, and signals to the `protected` processes and their groups.
-    Raises OSError."""
+    """Return the system call that installs a seccomp filter against these calls, and against signals to the
+    `protected` processes and their groups. Raises OSError."""
     machine = os.uname().machine
     if machine not in _SECCOMP:
         raise OSError(errno.ENOSYS, f"seccomp: the system calls of {machine} are not known")

@@ -71,7 +71,7 @@ def disconnect(fd: int) -> None:
 
 
 def reopen(fd: int) -> None:
-    """Give this process its own offset in a file, and its own `flock` locks. Forks would share both."""
+    """Reopen an inherited file, to give this process its own offset and `flock` locks. Forks would share both."""
     flags = fcntl.fcntl(fd, fcntl.F_GETFL) & ~os.O_NOFOLLOW
     own = os.open(f"/proc/self/fd/{fd}", flags)
     os.lseek(own, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)

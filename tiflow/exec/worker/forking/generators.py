@@ -25,7 +25,7 @@ _NUMPY_KINDS = ("Generator", "RandomState", "BitGenerator")
 
 
 def find(module_names: Collection[str]) -> str:
-    """Return the name of a variable in these modules that holds a generator, or "" if there is none."""
+    """Return the name of a variable in these modules that holds a random generator, or "" if there is none."""
     kinds = (random.Random, *filter(None, (if_imported("numpy.random", name) for name in _NUMPY_KINDS)))
     namespaces = _namespaces()
     seen = {id(namespace) for namespace in namespaces.values()}

@@ -131,7 +131,7 @@ class Functions:
         self.is_reusable = self._is_set_up = True
 
     def lacks_deployed_code(self, batch: WorkerBatch) -> bool:
-        """After `find` has failed, return whether it did so before the deployed code of the task was loaded."""
+        """Whether a task that could not be loaded has failed before its app's deployed code was imported."""
         work = batch.spec.work
         assert type(work) is Python
         if not work.program.is_deployed:

@@ -180,7 +180,7 @@ class SharedMemory:
             self.reach_task(number, index)
 
     def skip(self, number: int) -> None:
-        """Let the worker begin no further task of the message that contains this batch."""
+        """Let the worker begin no more of the tasks that the agent has sent together with this batch."""
         with _barrier:
             self._words[_SKIP] = number
 

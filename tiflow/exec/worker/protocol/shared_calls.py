@@ -54,7 +54,7 @@ class Failed(WorkerMessage):
 
 
 class Refused(WorkerMessage):
-    """The call has not begun, and needs a new process."""
+    """Tells the agent that a call has not begun, and needs a new worker process."""
 
     call: int
 
@@ -80,7 +80,7 @@ class Transfer(WorkerMessage):
 
 
 class InThread(WorkerMessage):
-    """The call has a plain function, so `StopCall` cannot interrupt it."""
+    """Tells the agent that a call runs a plain function in a thread, which `StopCall` cannot interrupt."""
 
     call: int
 

@@ -57,7 +57,7 @@ def _check_row_not_forgotten(state: State, token: Token) -> None:
 
 
 def take_id(state: State, request: CallRequest, joined: Call, level: Level) -> None:
-    """Remember the id of a call that has joined a job, so that a user can safely start it again after a timeout."""
+    """Reserve the id of a request that has joined another job, so that it can safely be repeated after a timeout."""
     if request.id not in state.index.jobs and request.id not in state.taken_ids:
         check_quota(state, request.project, min(level, Level.RUNNING), sizes.ROW_BYTES)
         check_at_ms = state.clock.now_ms + state.bounds.repeat_window_ms

@@ -21,7 +21,7 @@ def state_at(schedule: Schedule, at_ms: Millis) -> RunState:
 
 
 def with_state(schedule: Schedule, time: ScheduledTime, run_state: RunState) -> Schedule:
-    """Return a schedule whose history has this state for the period of a run."""
+    """Return a schedule whose history records this state, such as "failed", for a scheduled time."""
     start_ms, stop_ms = time.at_ms, max(time.until_ms, time.at_ms + 1)
     if start_ms < schedule.cron_since_ms:  # a run of an earlier cron line must not cover times of the present line
         stop_ms = min(stop_ms, schedule.cron_since_ms)

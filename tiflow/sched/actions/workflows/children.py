@@ -26,7 +26,7 @@ def find_earlier(state: State, request: CallRequest) -> Call | None:
 
 
 def adopt(state: State, parent: Call, number: int, child: Call, request: CallRequest) -> Call:
-    """Make a job the child of the step with this number, and return it. A child that has failed continues.
+    """Make an existing job the child of a workflow's step, and return the job. A child that has failed continues.
 
     Raises:
         AlreadyExists: The job has run with other arguments, so its result would be wrong.
@@ -58,7 +58,7 @@ def has_same_arguments(old: CallRequest, new: CallRequest) -> bool:
 
 
 def _may_continue(state: State, child: Call) -> bool:
-    """Whether a child that has ended runs again. Otherwise its outcome becomes the outcome of its step."""
+    """Whether an ended child runs again when a step adopts it. Otherwise the step takes the child's outcome."""
     if child.phase is Phase.SUCCEEDED:
         return False
     if child.kind is not Kind.WORKFLOW or state.workflows[child.uid].rewind is not None:

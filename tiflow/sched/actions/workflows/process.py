@@ -258,7 +258,7 @@ def begin_wait(state: State, holder: LeaseHolder, spec: StepSpec) -> None:
 
 
 def reply(state: State, holder: LeaseHolder, spec: StepSpec, data: bytes) -> None:
-    """Answer the request that the step in `spec.needs` has received, and record that as the step `spec`."""
+    """Answer the signal that the step in `spec.needs` has received, and record the reply as the new step `spec`."""
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
         return
@@ -326,7 +326,7 @@ def recall_step(state: State, holder: LeaseHolder, spec: StepSpec) -> Call | Non
 
 
 def cancel_step(state: State, holder: LeaseHolder, spec: StepSpec, number: int, *, stops_running: bool) -> None:
-    """Cancel the step with this number, and record that as the step `spec`.
+    """Cancel a workflow's step with this number, and record the cancellation as the new step `spec`.
 
     A call that is running keeps its step open until the call has ended. So does a child that is cleaning up, but
     only with `stops_running`; otherwise its step ends at once.

@@ -104,7 +104,7 @@ def _delete_input(state: State, uid: int, number: int) -> None:
 
 
 def read_slice(state: State, uid: int, first: int) -> list[Step]:
-    """Return as many steps as one slice of a chore handles, by number, beginning with the number `first`."""
+    """Return a slice of a workflow's steps for a chore, in order, beginning with the number `first`."""
     keys = state.index.steps.with_prefix((uid,), state.bounds.slice_rows, (first,))
     return [state.steps[key] for key in keys]
 

@@ -82,8 +82,8 @@ def _start_next_run(state: State, run: Call, oldest: Signal) -> Call | None:
 
 
 def _has_made_progress(state: State, uid: int) -> bool:
-    """Whether a run has received a signal of `start`, or has got a new one. A run that has only ignored the signals
-    of its predecessor gets no successor, or else a workflow that never reads their name would run again forever."""
+    """Whether a workflow has received a signal of `start`, or was sent a new one. Otherwise it gets no successor,
+    because a workflow that never reads the signals of its predecessor would run again forever."""
     for _, _, key in state.index.parts.with_prefix((uid, "signals")):
         signal = state.signals[key]
         if signal.is_of_start and (signal.is_received or signal.arrival > uid):
