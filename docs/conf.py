@@ -2,7 +2,6 @@
 
 import posixpath
 import re
-from pathlib import Path
 
 import tiflow
 
@@ -33,8 +32,6 @@ copybutton_line_continuation_character = "\\"
 copybutton_copy_empty_lines = False
 copybutton_selector = "div:not(.highlight-diff) > div.highlight > pre"
 
-DOCS = Path(__file__).parent
-
 
 def _prepare_page(app: object, name: str, source: list[str]) -> None:
     """Build the sidebar from the links on the index pages, and remove the links that leave the site."""
@@ -52,10 +49,8 @@ def _prepare_page(app: object, name: str, source: list[str]) -> None:
             if pages:
                 text += _toctree(pages, f":caption: {title}")
         text = f"---\nhide-toc: true\n---\n{text}"
-    if name == "reference/api/README":
-        text += _toctree(re.findall(r"\]\((\w+)\.md\)", text))
-    if name == "contributing/decisions/README":
-        text += _toctree(sorted(path.stem for path in (DOCS / name).parent.glob("0*.md")))
+    if name in ("reference/api/README", "contributing/decisions/README"):
+        text += _toctree(re.findall(r"\]\(([\w-]+)\.md\)", text))
     source[0] = text
 
 

@@ -1,4 +1,4 @@
-"""The rule of cancellation (decision 100), on a cluster and in eager mode."""
+"""The rule of cancellation (decisions/replay.md), on a cluster and in eager mode."""
 
 import asyncio
 import logging

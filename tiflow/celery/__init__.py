@@ -1,4 +1,4 @@
-"""Runs an unchanged Celery application. Decisions 111 and 112 have the reasons.
+"""Runs an unchanged Celery application. See decisions/celery.md.
 
 Celery still builds each message, traces each task and stores each result, so retries, canvases, signals and base
 classes are Celery's own code. This package replaces the broker, the worker's processes and, optionally, beat. Each

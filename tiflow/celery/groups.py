@@ -1,4 +1,4 @@
-"""Sends the members of a group, which includes the header of a chord, in batches. Decision 129 has the reasons.
+"""Sends the members of a group, which includes the header of a chord, in batches. See decisions/celery.md.
 
 Celery still builds and publishes each message, so its signals and its writes to the result backend keep their order.
 A member merely reaches the cluster later, but before `group.apply_async` returns or raises. Neither Celery nor kombu

@@ -1,7 +1,7 @@
 """The event loop and the gRPC polling of masters and executors, chosen for low latency.
 
 Waiting for sockets is most of the latency of Raft and of dispatch. The measurements are in
-docs/contributing/decisions/0030-masters-use-direct-tcp-connections-for-raft.md.
+docs/contributing/decisions/raft.md.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Short display texts for the arguments and results of calls. Decision 84 has the reasons.
+"""Short display texts for the arguments and results of calls. See decisions/pickles.md.
 
 Clients and workers describe live values. Masters describe encoded values without loading pickles: a plain value is
 decoded, and any other value carries its own text. A user-defined `__repr__` is never called, because it could raise,

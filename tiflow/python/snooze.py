@@ -1,4 +1,4 @@
-"""`tiflow.Snooze`, with which a task asks to run again later without having failed. See decision 142."""
+"""`tiflow.Snooze`, with which a task asks to run again later without having failed. See decisions/limits.md."""
 
 import math
 import time

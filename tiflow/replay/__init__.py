@@ -1,4 +1,4 @@
-"""Runs workflows and their steps in worker processes. Decision 46 has the reasons.
+"""Runs workflows and their steps in worker processes. See decisions/replay.md.
 
 After each crash or long wait, a workflow function runs again from the beginning. The cluster records the outcome of
 each step, so steps that have already ended return immediately. A step that runs in the workflow's process is

@@ -4,7 +4,7 @@ The loop runs until no callback is ready. Then the calls, signals and timers tha
 become steps, and the loop learns the outcome of exactly one step: the awaited step that ended first. The history
 records that order, and the loop has no other input, so each replay interleaves the tasks in the same way.
 
-Cancellation follows one rule (decision 100). Canceling the job cancels the main task, once the loop has learned the
+Canceling the job cancels the main task (see decisions/replay.md), once the loop has learned the
 outcomes that are not late (see `WorkflowHistory.is_late`), and asyncio passes that on. A canceled `await` stops its
 own call or child, and resumes when that has ended.
 """

@@ -1,4 +1,4 @@
-"""Sets aside the values of signals and requests that a workflow cannot load or convert. See decision 141."""
+"""Sets aside the values of signals and requests that a workflow cannot load or convert. See decisions/replay.md."""
 
 import sys
 from collections.abc import Sequence

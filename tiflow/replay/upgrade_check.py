@@ -1,4 +1,4 @@
-"""Checks that a function matches recorded steps, by replaying without new steps. Decision 76 has the reasons."""
+"""Checks that a function matches recorded steps, by replaying without new steps. See decisions/versions.md."""
 
 from collections.abc import Callable, Iterable
 from typing import Any, Never

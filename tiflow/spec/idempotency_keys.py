@@ -1,4 +1,4 @@
-"""Idempotency keys and fencing tokens, which other systems store. See decision 55 for the rationale.
+"""Idempotency keys and fencing tokens, which other systems store. See decisions/jobs.md.
 
 A key is a hash of its parent key and a path. If a restored cluster may create a job a second time, the job's path
 contains no uid, revision or submission time, because these values would differ. The paths are part of the format:

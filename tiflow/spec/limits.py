@@ -1,4 +1,4 @@
-"""Limits: named caps on concurrency and rate that apply across the whole cluster. See decision 71.
+"""Limits: named caps on concurrency and rate that apply across the whole cluster. See decisions/limits.md.
 
 A limit belongs to a project. If it has keys, each key is counted separately. Masters never load pickles, so the
 client computes the key of each task and sends it as text. The cost of a task travels in the same way.

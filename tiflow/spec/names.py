@@ -1,4 +1,4 @@
-"""Job ids and schedule names, which are unique within their project. See decision 57 for the rationale.
+"""Job ids and schedule names, which are unique within their project. See decisions/jobs.md.
 
 A caller writes `NAME` for a job or schedule in its current project, and `PROJECT:NAME` for any project. The masters
 store the same *key* for both forms: `PROJECT:NAME`, or just `NAME` in the default project. `master.views.naming`

@@ -48,7 +48,7 @@ ANY: Final = -1  #: as the number of an awaited step, means whichever step ends 
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
 INPUT: Final = "tiflow.input"  #: the name of a CALL that records the result of the job whose uid is its digest
 FORCE: Final = "force"  #: the name of a CANCEL that also stops a running call
-#: Begins the name of the REPLY with which a workflow refuses the value of a signal or a request. See decision 141.
+#: Begins the name of the REPLY with which a workflow refuses a signal or a request. See decisions/replay.md.
 REFUSAL: Final = "refusal of "
 #: Begins the data of that REPLY, and the reason follows in UTF-8. No encoded value begins with this byte.
 REFUSED: Final = b"\xc1"

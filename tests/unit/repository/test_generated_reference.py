@@ -62,9 +62,8 @@ def table_after(marker: str, page: str) -> list[list[str]]:
 
 
 def test_the_index_lists_every_page():
-    listed = {DOCS / link for link in re.findall(r"\]\((\S+\.md)\)", PAGES[DOCS / "index.md"])}
-    listed |= {
-        REFERENCE / "api" / link for link in re.findall(r"\]\((\S+\.md)\)", PAGES[REFERENCE / "api/README.md"])
-    }
+    listed = set()
+    for index in (DOCS / "index.md", REFERENCE / "api/README.md", DOCS / "contributing/decisions/README.md"):
+        listed |= {index.parent / link for link in re.findall(r"\]\((\S+\.md)\)", PAGES[index])}
 
-    assert {path for path in PAGES if path not in listed and not path.match("decisions/0*")} == {DOCS / "index.md"}
+    assert set(PAGES) - listed == {DOCS / "index.md"}

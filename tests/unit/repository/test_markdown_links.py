@@ -32,3 +32,10 @@ def test_all_links_lead_somewhere():
                 broken.append(f"{name}: {link}")
 
     assert broken == []
+
+
+def test_the_decision_records_that_code_names_exist():
+    command = ["git", "grep", "-IhoE", r"decisions/[a-z0-9-]+\.md"]
+    names = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
+
+    assert [name for name in names if not (ROOT / "docs/contributing" / name).exists()] == []

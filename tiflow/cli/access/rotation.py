@@ -1,4 +1,4 @@
-"""The steps of `tiflow cert rotate` and `tiflow secret rotate-key`. Decision 58 has the reasons.
+"""The steps of `tiflow cert rotate` and `tiflow secret rotate-key`. See decisions/credentials.md.
 
 The commands keep no state. They ask each process which keys it currently uses, so they can be repeated at any time.
 """

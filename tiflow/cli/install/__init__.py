@@ -1,5 +1,5 @@
 """Sets up a machine's systemd services. `deployments/engine/install.sh` runs this package after it has installed the
-software, and documents its options. Decision 136 has the reasons for the design.
+software, and documents its options. See decisions/installation.md.
 
 The installer keeps no state of its own. It looks at the machine, plans only the missing steps, and then prints each
 step and runs it. A dry run only prints the steps, and a second run continues where the first one has stopped.

@@ -1,4 +1,4 @@
-"""Deploys and manages apps: `client.apps`. The records are in `tiflow.spec.deployed.apps`; see also decision 68.
+"""Deploys and manages apps: `client.apps`. The records are in `tiflow.spec.deployed.apps`; see decisions/apps.md.
 
 A deploy (`manager.Apps.deploy`) takes these steps:
 

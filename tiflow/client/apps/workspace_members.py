@@ -1,4 +1,4 @@
-"""Finds the other members of a uv workspace that an app needs. See decision 117.
+"""Finds the other members of a uv workspace that an app needs. See decisions/apps.md.
 
 Tasks run in a copy of the app's directory, which does not contain those members. So a deploy copies their code into
 a hidden directory of the app, and the environment that `packages` builds imports them from there.

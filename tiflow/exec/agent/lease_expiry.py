@@ -1,4 +1,4 @@
-"""How long tasks may begin and run while the masters are silent. Decision 108 has the safety argument.
+"""How long tasks may begin and run while the masters are silent. See decisions/leases.md for the proof.
 
 Each answered heartbeat lets the tasks run for a further time, such as 5 s. If no answer arrives in that time, the
 agent kills its tasks, so that the leader can start them on other executors shortly afterwards. Only tasks with a

@@ -1,4 +1,4 @@
-"""The time limits of the steps that run in the process of their workflow. Decision 99 has the reasons.
+"""The time limits of the steps that run in the process of their workflow. See decisions/workflow-slots.md.
 
 A process does not notify the agent when it begins a step, because most steps end within a moment. The agent looks at
 each running workflow regularly instead.

@@ -5,7 +5,7 @@ begun, the agent lets the call wait, and a *trial* loads the version in a proces
 options and arguments. If the trial succeeds, the call starts again, and soon fails by its own fault. If the trial
 fails too, the call is given back, and the leader sends no calls of that version until a later trial succeeds.
 
-A trial takes no slot and has no lease. Its output goes to the executor's log of workers. See decision 144.
+A trial takes no slot and has no lease. Its output goes to the executor's log of workers. See decisions/apps.md.
 """
 
 import asyncio

@@ -10,5 +10,5 @@ This package does not decide what a problem is. It sends the warnings that `view
     delivery.py         runs `apprise_process.py` for each message, and kills it if it hangs
 
 Only the destinations are replicated. What was announced is kept in the leader's memory, so alerts also work while the
-log is full, and a new leader announces all current problems again. See decision 137.
+log is full, and a new leader announces all current problems again. See decisions/monitoring.md.
 """

@@ -1,7 +1,7 @@
 """The keys that encrypt job secrets. They are stored in files beside the log, and never in a snapshot or backup.
 
 Every master keeps the retired keys in a subdirectory. They encrypt nothing new, but a copy of the directory can thus
-open every backup that was taken before the copy. See decision 141.
+open every backup that was taken before the copy. See decisions/credentials.md.
 """
 
 import asyncio

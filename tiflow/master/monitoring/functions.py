@@ -1,4 +1,4 @@
-"""The metrics by function, with a limited number of series. Decision 138 has the reasons.
+"""The metrics by function, with a limited number of series. See decisions/monitoring.md.
 
 Only the functions of apps get a label. The calls of scripts and commands, and of the functions for which no label is
 free, count as the function "other" of their project.

@@ -1,4 +1,4 @@
-"""Plans the retry or the upgrade of a workflow, and describes the jobs that check new code. See decision 76.
+"""Plans a workflow's retry or upgrade, and describes the jobs that check new code. See decisions/versions.md.
 
 `sched.actions.repairs` decides what happens to one workflow. A plan adds the children that continue with it, and the
 code with which each of them will be replayed.

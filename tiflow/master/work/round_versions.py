@@ -1,4 +1,4 @@
-"""Moves a workflow to the current version of its app when it continues as new. Decision 101 has the reasons."""
+"""Moves a workflow to the current version of its app when it continues as new. See decisions/versions.md."""
 
 from msgspec.structs import replace
 

@@ -1,4 +1,4 @@
-"""The digests by which a replay compares the arguments of steps. Decision 75 has the reasons.
+"""The digests by which a replay compares the arguments of steps. See decisions/replay.md.
 
 A value is read as a graph, with all the parts that pickle would save, in the same order. `__eq__` plays no role,
 because a step also sees what `__eq__` ignores. Unlike a pickle, a digest is the same in every process and in every

@@ -3,7 +3,7 @@
 Masters set up a direct connection with a gRPC call, which checks certificates, names and versions. Its reply contains
 a port and a ticket. The caller connects to that port, with TLS if gRPC uses it, and sends the ticket. After that,
 both sides send frames: a length (4 bytes, little-endian), followed by a serialized Batch of that length. For the
-reasons, see docs/contributing/decisions/0030-masters-use-direct-tcp-connections-for-raft.md.
+reasons, see docs/contributing/decisions/raft.md.
 """
 
 import asyncio

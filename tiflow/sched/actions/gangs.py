@@ -1,4 +1,4 @@
-"""Gangs: maps whose items (the members) start together and restart together. Decision 80 has the reasons.
+"""Gangs: maps whose items (the members) start together and restart together. See decisions/placement.md.
 
 1. The planner grants all members in one action, each with its own row, and calls `open_attempt`.
 2. Each executor prepares its members and calls `join`. The members start once all of them are ready.

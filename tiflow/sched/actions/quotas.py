@@ -1,4 +1,4 @@
-"""The quotas of a project, and every threshold of a project that fills. Decisions 56 and 104 have the reasons.
+"""The quotas of a project, and every threshold of a project that fills. See decisions/quotas.md.
 
 Work frees its memory only when it ends, and needs more memory to get there. So the further along work is, the more it
 may use. As a project fills:

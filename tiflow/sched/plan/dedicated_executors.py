@@ -1,4 +1,4 @@
-"""Decides which calls a dedicated executor accepts. Decision 106 has the reasons.
+"""Decides which calls a dedicated executor accepts. See decisions/placement.md.
 
 For example, an executor that is dedicated to one project refuses the calls of all other projects, even when it is
 idle.

@@ -3,7 +3,7 @@
 An app belongs to a project, and is stored under a key, like a job (`tiflow.spec.names`). Its functions are named
 `APP/FUNCTION`. A version is immutable. It stores the code and the settings once, plus one job per function without
 them; `job_of` combines the two. Masters can check and start a call from these records alone, without loading any
-pickle. See decision 68 for the rationale.
+pickle. See decisions/apps.md.
 """
 
 import re

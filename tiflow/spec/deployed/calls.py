@@ -1,4 +1,4 @@
-"""Calls by name: jobs that call a function of an app, in whichever version is current. See decision 68.
+"""Calls by name: jobs that call a function of an app, in whichever version is current. See decisions/apps.md.
 
 What the caller sent never changes: the name, the arguments and the caller's own options. Everything else comes from
 the version with which an attempt is granted, so code never runs with the options of another version.

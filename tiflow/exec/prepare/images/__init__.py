@@ -1,4 +1,4 @@
-"""Provides the images of tasks with the option `image` (docs/guides/containers.md, decision 82).
+"""Provides the images of tasks with the option `image` (docs/guides/containers.md, decisions/sandbox.md).
 
 The engine, podman or Docker, only pulls images and exports their files. It never runs a container: a child of the
 supervisor enters the unpacked files itself (`tiflow.exec.supervisor.isolation.container`), so everything that ends a

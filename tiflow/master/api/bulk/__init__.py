@@ -1,4 +1,4 @@
-"""Cancels, pauses, resumes, retries or deletes all jobs that match a filter. See `ChangeJobs` and decision 105.
+"""Cancels, pauses, resumes, retries or deletes all jobs that match a filter. See `ChangeJobs` and decisions/jobs.md.
 
 Each request handles one slice, and the masters remember nothing between two requests, so any leader can continue.
 
@@ -6,5 +6,5 @@ Each request handles one slice, and the masters remember nothing between two req
 - `search.py` finds the jobs of a slice in the state and in the archive. The **cursor** says where the slice begins.
 - `service.py` changes these jobs. It proposes an ordinary action for each job, so the usual bounds of a log entry
   apply, and a refusal affects only its own job.
-- `rollback.py` upgrades the workflows of the versions that a rollback has withdrawn. See `MoveRuns` and decision 141.
+- `rollback.py` upgrades the workflows whose version was rolled back. See `MoveRuns` and decisions/versions.md.
 """

@@ -1,7 +1,7 @@
 """Long leases, which let attempts continue while their executor has no contact with the masters.
 
 The state holds only durations: `Executor.lease_ms` for all attempts of an executor, and `Lease.ttl_ms` for a single
-attempt. The leader and the executor each count them from the last heartbeat. Decision 108 has the safety argument.
+attempt. The leader and the executor each count them from the last heartbeat. See decisions/leases.md for the proof.
 """
 
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Retries and upgrades that users request, which may move a run to the current version of its app (decision 76).
+"""Retries and upgrades that users request, which may move a run to its app's current version (decisions/versions.md).
 
 `manual_retries` runs any ended job again. The repair of a workflow has three stages:
 
@@ -13,5 +13,5 @@ A workflow may have 50,000 steps and as many children, so the actions change onl
 and the children continue only when the replay reaches them (`workflows.children`). An upgrade deletes nothing: the
 replay gives the waiting calls their new code (`workflows.moved_calls`). Each child of an upgrade has its own action.
 
-`run_now` is a simpler repair for any kind of job, which ends a backoff or a delay early (decision 114).
+`run_now` is a simpler repair for any kind of job, which ends a backoff or a delay early (decisions/jobs.md).
 """

@@ -1,4 +1,4 @@
-"""Workflows: their steps begin and end, and wake the function that waits for them. Decision 46 has the reasons.
+"""Workflows: their steps begin and end, and wake the function that waits for them. See decisions/replay.md.
 
 The function of a workflow runs under a lease, like any call, and only the holder of that lease can add steps. A step
 that ran inside the workflow's process is recorded with its outcome. A step that runs elsewhere is a call that the

@@ -1,4 +1,4 @@
-"""Gives the waiting calls of a workflow new code, after the workflow has moved to another version (decision 147).
+"""Gives new code to the waiting calls of a workflow that has moved to another version (decisions/versions.md).
 
 The request of a step holds its function, its options and its pickled arguments, and only the workflow's function can
 produce these. So a move leaves the calls where they are, and merely keeps them from starting. The next replay sends
