@@ -11,6 +11,7 @@ PAGES = (
     "CONTRIBUTING.md",
     "docs/contributing/architecture.md",
     "docs/contributing/glossary.md",
+    "docs/contributing/periodic-work.md",
     "docs/contributing/releasing.md",
     "docs/contributing/sched.md",
     "docs/contributing/tests.md",
