@@ -319,7 +319,7 @@ def field_names(record: object) -> tuple[str, ...]:
 
 
 def attribute_type(cls: type, name: str) -> str:
-    """Return the declared type of a field or a property, or "" if it has none."""
+    """Return the declared type of a field or a property, or "" if no type is declared."""
     member = inspect.getattr_static(cls, name, None)
     if isinstance(member, property):
         return f"`{type_text(member.fget.__annotations__['return'])}`"
