@@ -2,50 +2,23 @@
 
 import subprocess
 import sys
-from collections.abc import Iterator
 
-import click
 import pytest
 
 from tests.support import commands
 from tests.support.calls import start_command
+from tests.support.cli_commands import COMMANDS, name_of
+from tests.support.cli_commands import run as run
 from tests.support.cluster import SLOWDOWN, Cluster
 from tests.support.commands import LINES, OTHERS
 from tests.support.ports import free_ports
-from tiflow.cli.main import cli, main
-
-
-def leaves(group: click.Group = cli, prefix: str = "") -> Iterator[tuple[str, click.Command]]:
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        assert command is not None
-        if not isinstance(command, click.Group) or command.invoke_without_command:
-            yield prefix + name, command
-        if isinstance(command, click.Group):
-            yield from leaves(command, f"{prefix}{name} ")
-
-
-COMMANDS = dict(leaves())
-
-
-def name_of(text: str) -> str:
-    return max((name for name in COMMANDS if f"{text} ".startswith(f"{name} ")), key=len)
-
+from tiflow.cli.main import main
 
 REMOTE = [
     line.text
     for line in LINES
     if line.stdin is None and "--offline" not in line.text and not getattr(COMMANDS[name_of(line.text)], "local", 0)
 ]
-
-
-@pytest.fixture
-def run(capfd: pytest.CaptureFixture[str]):
-    def run(*args: str) -> tuple[int, str, str]:
-        return main(args), *capfd.readouterr()
-
-    return run
 
 
 def test_there_are_at_most_70_commands():

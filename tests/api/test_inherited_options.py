@@ -1,27 +1,16 @@
 """The options that `option_kinds` declares as inherited reach each kind of work that a workflow begins."""
 
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster
+from tests.support.inherited_options import INHERITED
 from tests.support.work.durable import run
 from tiflow.python import running
 from tiflow.spec.option_kinds import INHERITED_FIELDS, KINDS, Steps
 from tiflow.spec.options import parsed
-
-#: a value other than the default for each inherited option
-INHERITED: dict[str, Any] = {
-    "env": {"REGION": "eu"},
-    "secrets": {"KEY": "tenant/inherited"},
-    "setup": "os:getpid",
-    "keep_warm": "7s",
-    "recycle_after": 70,
-    "show_values": False,
-    "headers": {"request-id": "7f3a"},
-}
 
 
 @pytest.fixture

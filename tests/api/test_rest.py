@@ -1,7 +1,6 @@
 """The REST API of real masters."""
 
 import json
-import re
 import time
 from base64 import b64decode, b64encode
 from pathlib import Path
@@ -12,14 +11,10 @@ import pytest
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import WAITS, Http
+from tests.support.rest_requests import EACH
 from tiflow.errors import InvalidArgument
 from tiflow.rpc.api.arguments import JsonArguments
 from tiflow.rpc.api.starts import StartCall
-from tiflow.web.routes import ROUTES
-
-#: a request to each route that changes nothing
-EACH = [(route.method, re.sub(r"{\w+}", "none", route.path)) for route in ROUTES]
-BODIES = {"leader/resign": {"to": "none"}, "jobs": WAITS | {"project": "missing"}}
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ import tiflow
 import tiflow.joblib
 from tests.support.calls import spec_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.user_scripts import python
 from tests.support.work.decorated import add, add_inside, fail
 from tiflow.client.futures.parts import Part
 from tiflow.client.shipping.refs import Ref
@@ -455,18 +456,6 @@ with tiflow.connect({cluster.master_addrs!r}):
 
 
 # ---- the local cluster
-
-
-def python(directory: Path, script: str, **variables: str) -> subprocess.Popen[str]:
-    own = {name: value for name, value in os.environ.items() if not name.startswith("TIFLOW_")}
-    return subprocess.Popen(
-        [sys.executable, "-c", script],
-        cwd=directory,
-        env=own | {"TMPDIR": str(directory), "XDG_CONFIG_HOME": str(directory / "config"), **variables},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
 
 
 @pytest.mark.tier(2)

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 import yaml
 
-from tests.api.test_every_cli_command import COMMANDS, name_of
-from tests.api.test_every_cli_command import run as run
+from tests.support.cli_commands import COMMANDS, name_of
+from tests.support.cli_commands import run as run
 from tests.support.cluster import Cluster
 from tests.support.commands import prepared
 

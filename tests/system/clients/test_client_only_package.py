@@ -1,23 +1,26 @@
 """Clients with less than a master has: the wheel tiflow-client, and systems other than Linux."""
 
 import importlib.metadata
-import os
-import shutil
 import subprocess
 import sys
 import tomllib
 import zipfile
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
 
-from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster
-
-CLIENT = REPOSITORY / "packaging/client"
-Run = Callable[..., subprocess.CompletedProcess[str]]
+from tests.support.cluster import REPOSITORY, Cluster
+from tests.system.clients.client_only import (
+    CLIENT,
+    COMMANDS,
+    OF_CLIENTS,
+    OF_SERVERS,
+    check_commands,
+    runner,
+)
+from tests.system.clients.client_only import cluster as cluster
 
 #: Removes what Windows lacks. The libraries are imported first, because they would look for what Windows has instead
 AS_ON_WINDOWS = """
@@ -33,21 +36,6 @@ for module, names in {
 sys.modules.update(dict.fromkeys("fcntl pwd grp resource termios curses".split() + sys.argv.pop(1).split()))
 sys.platform = "win32"
 """
-#: runs the commands in `sys.argv`, and prints their exit codes. One process for all of them saves time
-COMMANDS = """
-import sys
-from tiflow.cli.main import main
-for command in sys.argv[1:]:
-    print(f"{command}: exit code {main(command.split())}", flush=True)
-"""
-OF_CLIENTS = (
-    *("status", "job run job.toml --id one", "job history one", "job list", "executor list", "raft status"),
-    *("schedule list", "cert ca certs", "token create --offline", "status -o yaml"),
-)
-OF_SERVERS = (
-    *("dev", "master", "executor"),
-    *("cluster backup b", "cluster backup --verify b", "cluster backup --offline . b"),
-)
 
 
 def project_table(directory: Path) -> dict[str, Any]:
@@ -56,54 +44,6 @@ def project_table(directory: Path) -> dict[str, Any]:
 
 def dependencies(directory: Path) -> list[str]:
     return project_table(directory)["dependencies"]
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with Cluster(masters=1, executors=1, slots=2, tls=True) as cluster:
-        yield cluster
-
-
-def make_project(directory: Path) -> Path:
-    for name, text in {
-        "shop/prices.py": "def price(): return 7\n" + "#" * 40_000,  # large enough to be compiled
-        "shop/ignored.txt": "",
-        ".gitignore": "/shop/*.txt\ndata\n",
-        "data/deep/large.bin": "x" * (9 << 20),
-        "bin/count.sh": '#!/bin/sh\nwc -c "$1"\n',
-        "pyproject.toml": '[project]\nname = "shop"\nversion = "1"\ndependencies = []',
-        "job.toml": 'argv = ["bin/count.sh", "{item}"]\nresult = "stdout"\nworking-dir = "."\n'
-        'items-glob = "data/**/*.bin"\ninputs = ["{item}"]',
-        "nightly.toml": 'argv = ["/bin/ls", "{item}"]\nitems-glob = "/usr/*"',
-    }.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
-    (directory / "bin/count.sh").chmod(0o755)
-    shutil.copy(Path(__file__).with_name("client_program.py"), directory / "main.py")
-    return directory
-
-
-def runner(cluster: Cluster, directory: Path, *python: str | Path, **variables: str) -> Run:
-    """Return a function that runs this Python in a new project, with a token for the cluster."""
-    assert cluster.tls is not None
-    project = make_project(directory / "project")
-    env = os.environ | {
-        "TIFLOW_MASTER_ADDRS": cluster.master_addrs,
-        "TIFLOW_CA_PATH": cluster.tls.ca_path,
-        "TIFLOW_TOKEN": cluster.admin_token(),
-        "XDG_CONFIG_HOME": str(directory / "config"),
-        **variables,
-    }
-    return lambda *args: subprocess.run(
-        [*python, *args], cwd=project, env=env, input="", capture_output=True, text=True, timeout=60 * SLOWDOWN
-    )
-
-
-def check_commands(done: subprocess.CompletedProcess[str], succeeded: tuple[str, ...]) -> None:
-    codes = dict(line.split(": exit code ") for line in done.stdout.splitlines() if ": exit code " in line)
-    assert codes == dict.fromkeys(succeeded, "0") | dict.fromkeys(OF_SERVERS, "5"), done.stderr
-    errors = [line for line in done.stderr.splitlines() if line.startswith("tiflow: error:")]
-    assert ["needs Linux, and this is Windows; run it on" in line for line in errors] == [True] * len(OF_SERVERS)
 
 
 def link_package(requirement: str, site: Path) -> None:

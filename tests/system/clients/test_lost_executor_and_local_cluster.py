@@ -7,9 +7,11 @@ import pytest
 
 import tiflow
 import tiflow.joblib
-from tests.api.test_tasks import LONG_S, python
-from tests.support.cluster import REPOSITORY, eventually
+from tests.support.cluster import REPOSITORY, SLOWDOWN, eventually
+from tests.support.user_scripts import python
 from tests.support.work.decorated import hang_then_fail
+
+LONG_S = 60 * SLOWDOWN
 
 
 def test_the_loss_of_an_executor_does_not_use_up_a_retry(new_cluster, tmp_path: Path):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tests.system.clients.test_client_only_package import CLIENT, runner
+from tests.system.clients.client_only import CLIENT, runner
 
 pytestmark = pytest.mark.tier(3)
 

@@ -9,7 +9,7 @@ import pytest
 
 from scripts.release import GLIBC_MINOR, MACHINES, PYTHONS, SOURCE_ONLY
 from tests.support.cluster import REPOSITORY
-from tests.system.clients.test_client_only_package import CLIENT
+from tests.system.clients.client_only import CLIENT
 
 pytestmark = pytest.mark.tier(3)
 

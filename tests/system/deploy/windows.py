@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import REPOSITORY, Cluster
-from tests.system.clients.test_client_only_package import (
+from tests.system.clients.client_only import (
     COMMANDS,
     OF_CLIENTS,
     OF_SERVERS,
@@ -13,7 +13,7 @@ from tests.system.clients.test_client_only_package import (
     check_commands,
     runner,
 )
-from tests.system.clients.test_client_only_package import cluster as cluster
+from tests.system.clients.client_only import cluster as cluster
 
 TOOLS = REPOSITORY / ".tools/windows"
 

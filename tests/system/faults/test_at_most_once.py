@@ -2,14 +2,18 @@
 
 import signal
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import tiflow
-from tests.support.cluster import Cluster, eventually
-from tests.system.faults.test_submitted_calls import LONG_S, DelayedClient, NewCluster
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.system.faults.delayed_client import DelayedClient
 from tiflow.errors import TaskFailed
+
+LONG_S = 60 * SLOWDOWN
+NewCluster = Callable[..., Cluster]
 
 
 def lines_of(path: Path) -> list[str]:

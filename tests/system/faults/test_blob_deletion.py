@@ -10,7 +10,7 @@ import tiflow
 from tests.support import stores
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
-from tests.system.faults.test_blob_faults import CONFIG, DATA, FULL_DISK, LONG_S, MIB, is_right, lose, submit
+from tests.system.faults.blobs import BLOB_CONFIG, DATA, FULL_DISK, LONG_S, MIB, is_right, lose, submit
 
 NewCluster = Callable[..., Cluster]
 
@@ -37,7 +37,7 @@ def reboot(cluster: Cluster, change_disk: Callable[[], object]) -> tiflow.Client
 
 
 def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, tmp_path):
-    cluster = new_cluster(masters=1, executors=1, master_config=CONFIG)
+    cluster = new_cluster(masters=1, executors=1, master_config=BLOB_CONFIG)
     raft, backup = cluster.data_dir("m1") / "raft", str(tmp_path / "backup")
     early = submit(client := cluster.client()).id
     cluster.cli("cluster", "backup", backup, check=True)
@@ -82,7 +82,7 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
 
 
 def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_path, monkeypatch):
-    config = CONFIG | {"metadata": {"retention": "0s"}}
+    config = BLOB_CONFIG | {"metadata": {"retention": "0s"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client, gate = cluster.client(), tmp_path / "gate"
     for name, value in cluster.client_environment().items():
@@ -125,7 +125,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
 def test_all_machines_are_replaced_one_by_one(new_cluster: NewCluster, tmp_path):
     full = tmp_path / "full"
     patches = dict.fromkeys(("m1", "m2", "m3"), FULL_DISK.format(path=str(full)))
-    cluster = new_cluster(masters=3, executors=2, master_config=CONFIG, patches=patches)
+    cluster = new_cluster(masters=3, executors=2, master_config=BLOB_CONFIG, patches=patches)
     client = cluster.client()
     job = submit(client)
     canceled = start_map(client, len, [bytes(2 * MIB)], selectors=["later"])

@@ -1,54 +1,27 @@
 """The data of jobs when executors, masters, clients, files and disks fail."""
 
 import gc
-import hashlib
 import os
-import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 import tiflow
 from tests.support import stores
 from tests.support.calls import start, start_map
-from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
+from tests.support.cluster import Cluster, eventually, leader_overview
+from tests.system.faults.blobs import BLOB_CONFIG, DATA, FULL_DISK, LONG_S, MIB, is_right, lose, submit
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, JobSpec, TaskSpec
-
-MIB = 1 << 20
-LONG_S = 60 * SLOWDOWN
-CONFIG = {"data": {"lease": "2s"}, "keepalive-ttl": "3s", "keepalive-interval": "200ms"}
-DATA = hashlib.shake_128().digest(3 * MIB)
-#: the disk of a process is full while a file exists
-FULL_DISK = """
-import os
-from tiflow.store.files import BlobFiles
-BlobFiles.room_bytes = lambda self: 1_000 if os.path.exists({path!r}) else 1 << 40
-"""
 
 NewCluster = Callable[..., Cluster]
 
 
-def submit(client: tiflow.Client, **options: object) -> tiflow.Job[Any]:
-    """Submit a job with DATA that waits for an executor with the label `later`."""
-    return start_map(client, lambda data: hashlib.sha256(data).digest(), [DATA], selectors=["later"], **options)
-
-
-def is_right(job: tiflow.Job[Any]) -> bool:
-    return list(job.results()) == [hashlib.sha256(DATA).digest()]
-
-
-def lose(cluster: Cluster, name: str) -> None:
-    cluster.kill_host(name) if name in cluster.executors else cluster.kill(name)
-    shutil.rmtree(cluster.data_dir(name))
-
-
 def test_acknowledged_data_survives_the_loss_of_one_holder_after_another(new_cluster: NewCluster):
-    cluster = new_cluster(masters=3, executors=2, master_config=CONFIG)
+    cluster = new_cluster(masters=3, executors=2, master_config=BLOB_CONFIG)
     with cluster.client() as client:
         job_id = submit(client).id
     lose(cluster, "e1")
@@ -69,7 +42,7 @@ def test_acknowledged_data_survives_the_loss_of_one_holder_after_another(new_clu
 
 
 def test_executors_that_stop_together_hand_their_data_to_the_masters(new_cluster: NewCluster):
-    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
+    cluster = new_cluster(masters=1, executors=2, master_config=BLOB_CONFIG)
     job = submit(cluster.client())
     assert stores.holders(cluster) == ["e1", "e2"]
     for name in ("e1", "e2"):
@@ -81,7 +54,7 @@ def test_executors_that_stop_together_hand_their_data_to_the_masters(new_cluster
 
 
 def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster):
-    cluster = new_cluster(masters=3, executors=1, master_config=CONFIG)
+    cluster = new_cluster(masters=3, executors=1, master_config=BLOB_CONFIG)
     client = cluster.client()
     stores.use_only_relays(client)
     handle = client.put(DATA)
@@ -98,7 +71,7 @@ def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster
 
 
 def test_an_expired_handle_is_refused(new_cluster: NewCluster, monkeypatch: pytest.MonkeyPatch):
-    cluster = new_cluster(masters=1, executors=1, master_config=CONFIG | {"data": {"lease": "1s"}})
+    cluster = new_cluster(masters=1, executors=1, master_config=BLOB_CONFIG | {"data": {"lease": "1s"}})
     client = cluster.client()
     monkeypatch.setattr("tiflow.client.shipping.blobs.REPORTED_S", 0)
     with monkeypatch.context() as asleep:
@@ -111,7 +84,7 @@ def test_an_expired_handle_is_refused(new_cluster: NewCluster, monkeypatch: pyte
 
 
 def test_a_damaged_copy_is_replaced_and_never_used(new_cluster: NewCluster):
-    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
+    cluster = new_cluster(masters=1, executors=2, master_config=BLOB_CONFIG)
     handle = (client := cluster.client()).put(DATA)
     (damaged,) = stores.files(cluster, "e1")
     damaged.chmod(0o644)
@@ -123,7 +96,7 @@ def test_a_damaged_copy_is_replaced_and_never_used(new_cluster: NewCluster):
 
 
 def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_needed(new_cluster: NewCluster):
-    config = CONFIG | {"data": {"lease": "1s", "quota": "5MiB"}, "metadata": {"retention": "0s"}}
+    config = BLOB_CONFIG | {"data": {"lease": "1s", "quota": "5MiB"}, "metadata": {"retention": "0s"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client = cluster.client()
     first, second = (start_map(client, len, [DATA]) for _ in range(2))
@@ -145,7 +118,7 @@ def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_need
 
 def test_lost_data_fails_its_tasks_with_a_reason(new_cluster: NewCluster):
     patch = "from tiflow.exec.prepare import blobs; blobs.WAIT_S_MAX = 0.5"
-    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
+    cluster = new_cluster(masters=1, executors=2, master_config=BLOB_CONFIG)
     job = submit(cluster.client(), retries=0)
     for name in ("e1", "e2"):
         cluster.pause(name)
@@ -164,7 +137,7 @@ def test_lost_data_fails_its_tasks_with_a_reason(new_cluster: NewCluster):
 
 def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_cluster: NewCluster, tmp_path):
     patches = {name: FULL_DISK.format(path=str(tmp_path / name)) for name in ("m1", "e1", "e2")}
-    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG, patches=patches)
+    cluster = new_cluster(masters=1, executors=2, master_config=BLOB_CONFIG, patches=patches)
     client = cluster.client()
     (tmp_path / "e1").touch()
     handle, small = client.put(DATA), client.put(DATA[:10_000])  # the planner does not care where the small one is
@@ -184,7 +157,7 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
 
 
 def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: NewCluster):
-    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
+    cluster = new_cluster(masters=1, executors=2, master_config=BLOB_CONFIG)
     client, items = cluster.client(), ["a" * 40_000, "b" * 40_000]
     task = TaskSpec(Command(("printf", "%.1s", "{item}"), result="stdout"), 2, items_encode(items))
     client.schedules.create("rare", JobSpec("", task), "0 0 1 1 *")

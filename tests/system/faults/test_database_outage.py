@@ -8,15 +8,15 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
 
 from tests.support.calls import start_command, start_map
-from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.mysql import Server
+from tests.system.storage.recovery import metadata
 from tiflow.client.client import Client
 from tiflow.errors import TiflowError
 from tiflow.master.archive.rows import job_row, state_of, unpack
@@ -72,10 +72,6 @@ class Load:
         seen = len(self.kept)
         eventually(lambda: self.error or len(self.kept) > seen + 1, within_s=60)
         assert self.error is None, self.error
-
-
-def metadata(client: Client) -> Any:
-    return leader_overview(client).metadata
 
 
 def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:

@@ -13,13 +13,12 @@ import tiflow
 from tests.support.calls import start_command, start_map, start_workflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
-from tests.system.faults import test_blob_faults
-from tests.system.faults.test_blob_faults import FULL_DISK, LONG_S, MIB
+from tests.system.faults.blobs import BLOB_CONFIG, FULL_DISK, LONG_S, MIB
 from tiflow.rpc.api.blobs import KeepBlobs
 from tiflow.spec.model import Blob
 
 #: If the lease of an executor ran out on a busy machine, its steps would run twice.
-CONFIG = test_blob_faults.CONFIG | {"keepalive-ttl": "600s"}
+CONFIG = BLOB_CONFIG | {"keepalive-ttl": "600s"}
 
 NewCluster = Callable[..., Cluster]
 

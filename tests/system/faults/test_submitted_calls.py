@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,13 +16,14 @@ from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import marks, pooled
 from tests.support.work.pooled import notes, slow_square
+from tests.system.faults.delayed_client import DelayedClient
 
+LONG_S = 60 * SLOWDOWN
+NewCluster = Callable[..., Cluster]
 WORK = [str(Path(marks.__file__).parent)]
 CONFIG = {"keepalive-ttl": "3s", "keepalive-interval": "300ms"}
-LONG_S = 60 * SLOWDOWN
 SIZES = [1_000 + number for number in range(8)]
 
-NewCluster = Callable[..., Cluster]
 StartClient = Callable[[Cluster], subprocess.Popen[str]]
 
 
@@ -31,21 +31,6 @@ StartClient = Callable[[Cluster], subprocess.Popen[str]]
 def cluster() -> Iterator[Cluster]:
     with Cluster(masters=1, executors=1) as cluster:
         yield cluster
-
-
-class DelayedClient:
-    """A client that does not fetch large results before `may_fetch` is set."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.client = cluster.client()
-        self.may_fetch = threading.Event()
-        fetch = self.client.services.executors.fetch
-
-        def delayed(*args: object) -> bytes:
-            assert self.may_fetch.wait(LONG_S)
-            return fetch(*args)  # type: ignore[arg-type]
-
-        self.client.services.executors.fetch = delayed  # type: ignore[method-assign,assignment]
 
 
 def check_map_with_fault(cluster: Cluster, fault: Callable[[], None]) -> None:

@@ -18,7 +18,7 @@ import tiflow.testing
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
-from tests.system.storage.test_archived_jobs import PATCH, archive
+from tests.system.storage.archiving import ARCHIVE_ON_DEMAND, archive
 from tiflow.errors import FailedPrecondition
 
 pytestmark = pytest.mark.tier(2)
@@ -432,7 +432,7 @@ def test_an_archived_run_of_another_project_is_retried_with_its_child_over_http(
     new_cluster, tmp_path: Path, monkeypatch
 ):
     config = {"metadata": {"retention": "0s"}}
-    cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"m1": PATCH})
+    cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"m1": ARCHIVE_ON_DEMAND})
     cluster.cli("project", "set", "sales", check=True)
     monkeypatch.setenv("TIFLOW_PROJECT", "sales")
     with tiflow.connect(cluster.master_addrs) as client:

@@ -10,7 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from tests.system.metadata.conftest import CLUSTER
-from tests.system.metadata.test_projector import until
+from tests.system.metadata.projectors import until
 from tests.unit.sched.support import Cluster
 from tiflow.daemon.tasks import Scope
 from tiflow.master.archive.archive import Archive, Retention

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.system.metadata.test_archive_queries import append, record
+from tests.system.metadata.archives import append, record
 from tiflow.meta.archive_blobs import BlobFeed
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.records import JobRecord, SharedCode

@@ -7,10 +7,10 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock, patch
 
+from tests.system.metadata.archives import older_release
 from tests.system.metadata.conftest import listed
 from tests.system.metadata.masters import Master, mirrored
-from tests.system.metadata.test_projector import in_database, until
-from tests.system.metadata.test_search_index import older_release
+from tests.system.metadata.projectors import in_database, until
 from tiflow.daemon.tasks import Scope
 from tiflow.master.archive import id_filter
 from tiflow.master.archive.archive import EXPIRE_INTERVAL_S, EXPIRE_PAUSE_S, REMOVED_AT_ONCE

@@ -6,12 +6,13 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
+from tests.system.metadata.archives import append, record
 from tests.system.metadata.conftest import listed
 from tiflow.meta import archive_file
 from tiflow.meta.archive_blobs import BlobFeed
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.archive_file import ArchiveFile, ArchivePage, Extent
-from tiflow.meta.records import JobRecord, JobRow, SharedCode
+from tiflow.meta.records import JobRecord, SharedCode
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_CODE
 from tiflow.meta.tables import JOBS as JOBS_OF_MIRROR
 from tiflow.spec.data.blobs import Key, Use
@@ -24,20 +25,6 @@ INSERT INTO jobs
 SELECT n, 'job-' || n, 'p', iif(n = 5, 'failed', 'succeeded'), 'command', 0, 1, 1, 0, 0, 1, 1, n, 0, '', 1, n, 1, x''
 FROM numbers
 """
-
-
-def record(uid, state="succeeded", project="p", code=None):
-    """Return a job of 100 bytes that has ended at the time `uid`."""
-    counts = {"priority": 0, "total": 1, "succeeded": 1, "failed": 0, "canceled": 0}
-    times = {"submitted_at_ms": 0, "ended_at_ms": uid}
-    stored = {"code": code.digest if code else "", "checksum": 1, "change": uid, "archived_bytes": 100}
-    row = JobRow(uid=uid, id=f"job-{uid}", project=project, state=state, type="command", **counts, **times, **stored)
-    return JobRecord(uid, row, b"body", code)
-
-
-def append(archive, *records):
-    after = archive.extent().position
-    return archive.write(ArchivePage(after, after + len(records), tuple(enumerate(records, after + 1))))
 
 
 def blobs_of(archive):

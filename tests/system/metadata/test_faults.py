@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.mysql import MYSQL_ROOT, PASSWORD, USER, Server, new_server, require_server
 from tests.system.metadata.conftest import State, create_database
-from tests.system.metadata.test_projector import in_database, projector_of, running, until
+from tests.system.metadata.projectors import in_database, projector_of, running, until
 from tiflow.meta.projector import Projector
 
 pytestmark = pytest.mark.mysql

@@ -6,7 +6,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.system.metadata.conftest import State, history_of, listed
-from tests.system.metadata.test_projector import store_of
+from tests.system.metadata.projectors import store_of
 from tiflow.errors import Unavailable
 from tiflow.meta.records import ChangeBatch, JobRecord, ReceiptRow
 from tiflow.views.job_filter import STATES

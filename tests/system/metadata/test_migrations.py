@@ -10,7 +10,7 @@ from alembic.runtime.migration import MigrationContext
 from structlog.testing import capture_logs
 
 from tests.system.metadata.conftest import State
-from tests.system.metadata.test_projector import in_database, projector_of, running, until
+from tests.system.metadata.projectors import in_database, projector_of, running, until
 from tiflow.meta import schema
 from tiflow.meta.tables import METADATA, open_engine
 

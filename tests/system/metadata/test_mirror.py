@@ -13,7 +13,7 @@ from tests.support.mysql import Server
 from tests.system.metadata import conftest
 from tests.system.metadata.conftest import backup, create_database, refusing_large, revert
 from tests.system.metadata.masters import Master, mirrored
-from tests.system.metadata.test_projector import in_database, until
+from tests.system.metadata.projectors import in_database, until
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.archive import mirror_source

@@ -3,11 +3,8 @@
 import asyncio
 import os
 import random
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
 
 import pytest
-import sqlalchemy as sa
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
@@ -22,52 +19,12 @@ from tests.system.metadata.conftest import (
     refusing_large,
     revert,
 )
+from tests.system.metadata.projectors import in_database, projector_of, running, store_of, until
 from tiflow.errors import InvalidArgument
-from tiflow.meta.projector import ChangeSource, Projector
-from tiflow.meta.records import ChangeBatch, JobRecord, JobRow, Position
-from tiflow.meta.tables import JOBS, PROJECTION, open_engine
-from tiflow.meta.writer import ForeignWriter, MirrorWriter
+from tiflow.meta.records import ChangeBatch, JobRecord, Position
+from tiflow.meta.tables import PROJECTION, open_engine
+from tiflow.meta.writer import ForeignWriter
 from tiflow.sched.state.cluster import History
-
-WITHIN_S = 30.0
-
-
-def projector_of(url: str, source: ChangeSource, cluster_id: str = CLUSTER, *, term: int = 1) -> Projector:
-    return Projector(open_engine(url), cluster_id, term, source)
-
-
-def store_of(url: str, cluster_id: str = CLUSTER, *, term: int = 1) -> MirrorWriter:
-    return MirrorWriter(open_engine(url), cluster_id, term)
-
-
-@asynccontextmanager
-async def running(*projectors: Projector) -> AsyncIterator[None]:
-    tasks = [asyncio.create_task(projector.run()) for projector in projectors]
-    try:
-        yield
-    finally:
-        for task in tasks:
-            task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
-        for projector in projectors:
-            projector._store._engine.dispose()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WITHIN_S):
-        while not condition():  # noqa: ASYNC110  the projector has no event for this
-            await asyncio.sleep(0.005)
-
-
-def in_database(url: str) -> dict[int, JobRow]:
-    engine = open_engine(url)
-    try:
-        with engine.connect() as connection:
-            rows = connection.execute(sa.select(*(JOBS.c[name] for name in JobRow.__struct_fields__))).mappings()
-            return {row["uid"]: JobRow(**row) for row in rows}
-    finally:
-        engine.dispose()
 
 
 async def test_the_database_follows_the_state(url: str) -> None:

@@ -1,18 +1,16 @@
 """The search index finds the same jobs as a scan and reads few others, also after an older release has written."""
 
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from itertools import count
 from pathlib import Path
 from random import Random
-from unittest.mock import patch
 
 import pytest
 from msgspec import msgpack
 
 from tests.support.mysql import Server
+from tests.system.metadata.archives import append, older_release
 from tests.system.metadata.conftest import CLUSTER, create_database, listed
-from tests.system.metadata.test_archive_queries import append
 from tiflow.meta import job_terms
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.connection import reader_of
@@ -45,12 +43,6 @@ def record(uid: int, state: str = "succeeded", *, is_rare: bool = False) -> JobR
     counts = {"priority": 0, "total": 1, "succeeded": 1, "failed": 0, "canceled": 0}
     rest = {"submitted_at_ms": at_ms, "ended_at_ms": at_ms, "checksum": 1, "info": msgpack.encode(info)}
     return JobRecord(uid, JobRow(uid=uid, id=id, project=project, state=state, type=type, **counts, **rest))
-
-
-@contextmanager
-def older_release() -> Iterator[None]:
-    with patch.object(job_terms, "replace_jobs"), patch.object(job_terms, "note_progress"):
-        yield
 
 
 class Archived:

@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.system.metadata.masters import Master, mirrored
-from tests.system.metadata.test_projector import in_database, store_of
+from tests.system.metadata.projectors import in_database, store_of
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, OutcomeUnknown

@@ -9,7 +9,7 @@ from signal import SIGTERM
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.work import marks
-from tests.system.operation.test_runbooks import move
+from tests.system.storage.recovery import move
 
 WORK = Path(marks.__file__).parent
 TTL_S = 3

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import EARLY, Cluster, eventually
+from tests.system.storage.recovery import move
 from tiflow.master.archive import backup
 from tiflow.sched.state.cluster import FORMAT
 
@@ -22,17 +23,6 @@ def stop_all(cluster: Cluster, sig: signal.Signals = signal.SIGTERM) -> None:
     for name in (*cluster.executors, *cluster.masters):
         if cluster.running(name):
             cluster.kill(name, sig)
-
-
-def move(old: Cluster, new: Cluster, backed_up: list[str], **cli: bool) -> None:
-    """Back up the given masters of the old cluster, and create the masters of the new cluster from the files."""
-    files = [str(old.directory / f"{name}.backup") for name in backed_up]
-    for name, file in zip(backed_up, files, strict=True):
-        # a single backup may be incomplete; the restore checks all of them together
-        old.cli("cluster", "backup", "--offline", str(old.data_dir(name)), file)
-    for name, address in new.addresses.items():
-        where = ["--data-dir", str(new.data_dir(name)), "--advertise-addr", address, "--peers", new.master_addrs]
-        new.cli("cluster", "restore", *files, *where, check=True)
 
 
 def format_of(cluster: Cluster, name: str) -> int:

@@ -4,6 +4,7 @@ A command is written as in the original README, with `${ip0}`, `${ip1}` and so o
 """
 
 import hashlib
+import json
 import os
 import re
 import shutil
@@ -198,3 +199,10 @@ class Namespaces:
         self._holders.append(holder)
         assert holder.stdout.readline() == "ready\n", script
         return holder.pid
+
+
+def has_three_voters(host: Host) -> bool:
+    """Two masters already serve while the third is still joining, or cannot vote yet."""
+    masters = json.loads(host.run("tiflow raft status --master-addrs ${ip0}:10240 --json").stdout)["masters"]
+    assert sorted(master["role"] for master in masters) == ["follower", "follower", "leader"]
+    return not any(master["learner"] for master in masters)

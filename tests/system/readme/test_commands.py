@@ -1,24 +1,25 @@
 """The commands of the original README work as they are written."""
 
-import json
 import re
 
 import pytest
 
 from tests.support.cluster import eventually
-from tests.system.readme.hosts import CONFIG, EXECUTOR, EXECUTOR_OF_THREE, MASTER, PEERS, Host, master_of_three
+from tests.system.readme.hosts import (
+    CONFIG,
+    EXECUTOR,
+    EXECUTOR_OF_THREE,
+    MASTER,
+    PEERS,
+    Host,
+    has_three_voters,
+    master_of_three,
+)
 
 everywhere = pytest.mark.parametrize(
     "hosts", [pytest.param("loopback", marks=pytest.mark.tier(1)), "namespaces"], indirect=True
 )
 in_namespaces = pytest.mark.parametrize("hosts", ["namespaces"], indirect=True)
-
-
-def has_three_voters(host: Host) -> bool:
-    """Two masters already serve while the third is still joining, or cannot vote yet."""
-    masters = json.loads(host.run("tiflow raft status --master-addrs ${ip0}:10240 --json").stdout)["masters"]
-    assert sorted(master["role"] for master in masters) == ["follower", "follower", "leader"]
-    return not any(master["learner"] for master in masters)
 
 
 @pytest.mark.tier(3)

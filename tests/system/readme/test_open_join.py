@@ -9,8 +9,7 @@ import pytest
 
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import REPOSITORY, eventually
-from tests.system.readme.hosts import CONFIG, EXECUTOR, MASTER, PEERS, Host, Server, master_of_three
-from tests.system.readme.test_commands import has_three_voters
+from tests.system.readme.hosts import CONFIG, EXECUTOR, MASTER, PEERS, Host, Server, has_three_voters, master_of_three
 
 AT_MASTER = "--master-addrs ${ip0}:10240"
 #: asks the founder for the CA in the name of a peer, and prints the answer

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.api.test_rest import BODIES, EACH
 from tests.support.cluster import eventually
 from tests.support.rest import WAITS, Http
+from tests.support.rest_requests import BODIES, EACH
 
 
 @pytest.mark.tier(3)

@@ -5,7 +5,6 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import closing
-from http.client import HTTPConnection, HTTPResponse
 
 import grpc
 import pytest
@@ -13,6 +12,7 @@ import pytest
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.memory import growth_mb
+from tests.system.rest.downloads import begin, get
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.master.archive import backup as backup_file
 from tiflow.rpc.api.read_relay import ReadExecutor
@@ -26,21 +26,6 @@ def cluster() -> Iterator[Cluster]:
     patches = {"m1": "from tiflow.master.api import read_relay; read_relay.STREAMS_MAX = 2"}
     with Cluster(masters=1, executors=1, patches=patches, master_config={"metadata": {"retention": "1s"}}) as one:
         yield one
-
-
-def begin(cluster: Cluster, path: str, **headers: str) -> HTTPResponse:
-    connection = HTTPConnection(cluster.http_addresses["m1"])
-    connection.request(
-        "GET", f"/api/v1/{path}", headers={"connection": "close", **dict(cluster.metadata()), **headers}
-    )
-    return connection.getresponse()
-
-
-def get(cluster: Cluster, path: str, status: int = 200, **headers: str) -> bytes:
-    with begin(cluster, path, **headers) as response:
-        body = response.read()
-    assert response.status == status, body
-    return body
 
 
 def test_logs_are_followed_and_resumed(cluster, tmp_path):

@@ -13,10 +13,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.api.test_every_cli_command import COMMANDS, name_of
 from tests.support import commands as examples
 from tests.support.apps import write_app
 from tests.support.calls import start_map
+from tests.support.cli_commands import COMMANDS, name_of
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow.cli.main import BUG, main
 from tiflow.errors import InvalidArgument

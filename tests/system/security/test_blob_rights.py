@@ -13,7 +13,7 @@ from tests.support import stores
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster
 from tests.support.principals import named
-from tests.system.security.test_grpc_rights import Callers
+from tests.system.security.rights import Callers
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.access import GetTicket
 from tiflow.rpc.api.blobs import ExpectBlobs, FindBlobs, IsHolderDown, KeepBlobs, ReadBlobs, ReportBlobs, WriteBlobs

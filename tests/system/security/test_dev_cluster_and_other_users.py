@@ -16,7 +16,7 @@ import pytest
 import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import eventually
-from tests.system.security.test_grpc_rights import FORGED, PATHS
+from tests.system.security.rights import FORGED, PATHS
 from tiflow.security.local_key import LocalKey
 from tiflow.security.tokens import saved_token_path
 

@@ -15,7 +15,7 @@ import tiflow
 from tests.support.calls import start, start_command
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
-from tests.system.security.test_grpc_rights import ALLOWED, PATHS, Callers, is_refused
+from tests.system.security.rights import ALLOWED, PATHS, Callers, is_refused
 from tiflow.errors import PermissionDenied
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import codec

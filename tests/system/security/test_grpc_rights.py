@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 from grpc_reflection.v1alpha import reflection_pb2
 
@@ -18,9 +17,7 @@ from tests.support import foreign_objects
 from tests.support.calls import start_command, start_workflow, steps_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
-from tiflow.raft.wire import raft_pb2
-from tiflow.rpc import tiflow_pb2
-from tiflow.rpc.api import codec
+from tests.system.security.rights import ALLOWED, PATHS, SERVICES, Callers, is_refused
 from tiflow.rpc.api.access import GetCaller
 from tiflow.rpc.api.attempts import GetAttempts, ListExecutorTasks, ListTasks
 from tiflow.rpc.api.blobs import HolderRequest, KeepBlobs, RenewPins
@@ -32,12 +29,10 @@ from tiflow.rpc.api.request import Request
 from tiflow.rpc.api.schedules import CreateSchedule, ListSchedules
 from tiflow.rpc.api.status import WatchEvents
 from tiflow.rpc.api.workflows import ListSteps
-from tiflow.rpc.metadata import FORWARDED, ON_BEHALF
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.security import certificates
 from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS
-from tiflow.security.tls import Tls, open_channel
+from tiflow.security.tls import Tls
 from tiflow.security.tokens import new_token
 from tiflow.spec.model import Blob, Command, JobSpec, TaskSpec
 from tiflow.spec.steps import StepFilter
@@ -45,78 +40,8 @@ from tiflow.v1 import tiflow_pb2 as public
 
 pytestmark = pytest.mark.tier(1)
 
-SERVICES = raft_pb2.DESCRIPTOR.services_by_name["Raft"], tiflow_pb2.DESCRIPTOR.services_by_name["Sessions"]
 SERVICES += (*public.DESCRIPTOR.services_by_name.values(), *reflection_pb2.DESCRIPTOR.services_by_name.values())
-PATHS = {name: codec.path(kind) for name, kind in METHODS.items()} | {
-    f"{one.name}/{method.name}": f"/{one.full_name}/{method.name}" for one in SERVICES for method in one.methods
-}
-#: Written independently of the rights in the code, so that a slip there fails.
-#: Each role also has the methods of the roles before it.
-ALLOWED = {
-    "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
-    "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
-    "|ReadKeptLog|GetScheduleGrid|GetApp|GetCatalog|ListMessages|GetSignalTypes|GetFunction|ListApps"
-    "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
-    "|ListLimits|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
-    "caller": "StartCall|StartJobs|(Cancel|Retry|RunNow)Job|ChangeJobs|RerunLost|SendSignal|WatchReply|GetArguments"
-    "|GetLongPreview|Jobs/(Start|Cancel)Job",
-    "submitter": ".*(Job|Schedule|Backfill)"
-    "|Acknowledge(All)?|GetStack|GetLongPreview|Publish|GetCheckpoint"
-    "|RerunLost|OpenCalls|SubmitCalls|StartJobs|ChangeJobs|IsHolderDown"
-    "|(Deploy|Rollback|Pause|Resume|Delete)App|MoveRuns"
-    "|(Keep|Find|Read|Write)Blobs|GetArguments|RenewPins|SendSignal|WatchReply|UpgradeJob|SetLimit|StartCall",
-    "operator": "SetProject|(Drain|Undrain|Acknowledge)Executor|RaftTransfer|HoldCluster",
-    "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|(Backup|Resume)Cluster|(Create|List)Tokens?|Revoke.*"
-    "|CloseJoining|GetAuthority|.*Secrets?|.*Destinations?|RotateSecretKey|Report(Master|Executor)",
-    "executor": "GetCaller|Sessions/Session|IssueCertificate"
-    "|(Find|Read|Report)Blobs|RefuseLease|GetTrial|JoinGang|KeepResult|IsHolderDown",
-    "metrics": "GetCaller",
-    "join": "GetCaller|IssueCertificate",
-    "master": ".*",
-}
-#: claims that only a master is believed
-FORGED = (FORWARDED, "m1"), (ON_BEHALF, codec.encode((named("m1"), "127.0.0.1")))
 TASK = TaskSpec(Command(("true",)), env={"PASSWORD": "hunter2"})
-
-
-class Callers:
-    def __init__(self, cluster: Cluster, stack: ExitStack) -> None:
-        self.cluster, self._stack, self.admin = cluster, stack, cluster.client()
-        leader = cluster.wait_leader()
-        self.leader = cluster.addresses[leader]
-        self.follower = next(address for name, address in cluster.addresses.items() if name != leader)
-        self.guest = Tls(cluster.tls.ca_path)
-
-    def certificate(self, principal: Principal, cluster: str = "default") -> Tls:
-        return Tls(*certificates.issue(self.cluster.certificates, principal, ["127.0.0.1"], 1, cluster))
-
-    def token(self, role: str, *projects: str, **options: Any) -> str:
-        return self.admin.tokens.create(role, role, projects=projects, **options)
-
-    def client(self, proof: str | Tls) -> tiflow.Client:
-        own = (
-            {"token": proof} if isinstance(proof, str) else {"cert_path": proof.cert_path, "key_path": proof.key_path}
-        )
-        return self._stack.enter_context(tiflow.connect(self.follower, ca_path=self.guest.ca_path, **own))
-
-    def walk(self, proof: str | Tls, address: str, bodies: dict[str, bytes] | None = None) -> dict[str, str]:
-        """Return the status of each method. The default body is invalid, so a call that passes changes nothing."""
-        tls, token = (self.guest, proof) if isinstance(proof, str) else (proof, "")
-        metadata = (*FORGED, *[("authorization", f"Bearer {token}")] * bool(token))
-        requests = bodies or dict.fromkeys(PATHS, b"\xc1")
-
-        def code_of(name: str) -> str:
-            call = channel.unary_stream(PATHS[name])(requests[name], timeout=60, metadata=metadata)
-            try:
-                next(call, None)
-            except grpc.RpcError as error:
-                return error.code().name
-            call.cancel()
-            return "OK"
-
-        # calls that change nothing need no order, so they do not wait for each other
-        with open_channel(address, tls, []) as channel, ThreadPoolExecutor(1 if bodies else 8) as threads:
-            return dict(zip(requests, threads.map(code_of, requests), strict=True))
 
 
 @pytest.fixture(scope="module")
@@ -410,13 +335,6 @@ def test_a_master_replaces_its_revoked_token(callers: Callers):
 
     eventually(lambda: is_refused(callers.client(old)) and callers.cluster.admin_token(name) != old)
     eventually(lambda: not is_refused(callers.client(callers.cluster.admin_token(name))))
-
-
-def is_refused(client: tiflow.Client) -> bool:
-    try:
-        return not client.admin.whoami()
-    except tiflow.errors.Unauthenticated:
-        return True
 
 
 def schedule(name: str, project: str) -> CreateSchedule:

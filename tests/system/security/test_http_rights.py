@@ -16,7 +16,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.ports import free_port
 from tests.support.principals import issue_without_role, named
 from tests.support.rest import WAITS
-from tests.system.security.test_grpc_rights import Callers
+from tests.system.security.rights import Callers
 from tiflow.security import certificates
 from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS

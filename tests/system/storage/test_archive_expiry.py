@@ -11,9 +11,9 @@ import tiflow
 from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import eventually, leader_overview
 from tests.support.rest import Http
+from tests.system.storage.archiving import FAST_EXPIRY
 
 LARGE_ENV = {name: os.urandom(45_000).hex() for name in "AB"}  #: about 100 KB in the archive, which compresses it
-FAST = "import tiflow.master.archive.archive as archive; archive.EXPIRE_INTERVAL_S = 0.1"
 #: the loop that expires jobs has a bug, once a file exists
 BUG = """
 import os, tiflow.master.archive.archive as archive
@@ -37,7 +37,7 @@ def archived_ids(cluster, name):
 def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_cluster, mysql):
     config = {"metadata": {"retention": "0s"}, "archive": {"size-max": "150KiB"}}
     cluster = new_cluster(
-        masters=3, executors=1, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), FAST)
+        masters=3, executors=1, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), FAST_EXPIRY)
     )
     client = cluster.client()
     start_command(client, ["false"], id="failed", retries=0).wait(timeout=30)
@@ -91,7 +91,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
 @pytest.mark.tier(2)
 def test_archived_jobs_raise_their_own_exceptions_until_their_keep_is_over(new_cluster):
     config = {"metadata": {"retention": "0s"}, "archive": {"keep": "0s"}}
-    cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"m1": FAST})
+    cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"m1": FAST_EXPIRY})
     client = cluster.client()
     large_key = os.urandom(50_000)  # its exception does not fit into a row
     failed = [

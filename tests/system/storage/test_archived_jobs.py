@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.calls import failures, start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
+from tests.system.storage.archiving import ARCHIVE_ON_DEMAND, archive
 from tiflow.client.client import Client
 from tiflow.client.jobs import job as job_module
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
@@ -18,23 +19,7 @@ from tiflow.master.archive import backup
 from tiflow.rpc.api.starts import SubmitJob
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
-#: Jobs are archived while a file exists. Archives have several parts, and the state soon forgets archived ids.
-PATCH = """
-import os, tiflow.sched.actions.archive as actions, tiflow.master.archive.copy as copy
-import tiflow.meta.job_records as records
-has_room = copy.ArchiveCopy.has_room
-copy.ArchiveCopy.has_room = lambda self: os.path.exists("archive-now") and has_room(self)
-records.PART_BYTES = 5_000
-actions.ID_KEPT_MS = 500
-"""
 TRUE = TaskSpec(Command(("true",)))
-
-
-def archive(cluster: Cluster, client: Client, jobs: int) -> None:
-    total = leader_overview(client).pruned + jobs
-    (cluster.directory / "archive-now").touch()
-    eventually(lambda: leader_overview(client).pruned == total, within_s=20)
-    (cluster.directory / "archive-now").unlink()
 
 
 def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
@@ -65,7 +50,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     url = request.getfixturevalue("mysql").create_database(f"tiflow_{uuid4().hex[:12]}") if place == "mysql" else None
     config = {"metadata": {"retention": "0s"}}
     cluster = new_cluster(
-        masters=1, executors=1, slots=2, metadata_url=url, master_config=config, patches={"m1": PATCH}
+        masters=1, executors=1, slots=2, metadata_url=url, master_config=config, patches={"m1": ARCHIVE_ON_DEMAND}
     )
     client, mended = cluster.client(), cluster.directory / "mended"
     values = [os.urandom(40) for _ in range(700)]

@@ -15,7 +15,7 @@ import tiflow
 from tests.support.apps import write_app
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
-from tests.system.rest.test_downloads import get
+from tests.system.rest.downloads import get
 from tiflow.security.certificates import Authority, create_authority
 
 pytestmark = pytest.mark.tier(2)

@@ -2,8 +2,6 @@
 
 import json
 import re
-import shutil
-import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -17,7 +15,7 @@ from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, channel_of, eventually, leader_overview
 from tests.support.mysql import Server
 from tests.support.verdicts import assert_verdict
-from tests.system.faults.test_database_outage import metadata
+from tests.system.storage.recovery import logs, lose_all_disks, metadata, restore
 from tiflow import Job
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.rpc import tiflow_pb2 as pb
@@ -125,25 +123,6 @@ def order(book, child):
     tiflow.signal("ship").result()
     return value
 """
-
-
-def lose_all_disks(cluster: Cluster) -> None:
-    for name in cluster.masters:
-        cluster.signal(name, signal.SIGSTOP)  # so that the others do not elect a new leader
-    for name in cluster.masters:
-        cluster.kill(name)
-        shutil.rmtree(cluster.data_dir(name))
-
-
-def restore(cluster: Cluster) -> None:
-    for name in cluster.masters:
-        cluster._processes[name].argv = [*cluster._processes[name].argv, "--restore-from-metadata"]
-        cluster.restart(name)
-    cluster.wait_leader(within_s=40)
-
-
-def logs(cluster: Cluster) -> str:
-    return "".join(cluster.log(name) for name in cluster.masters)
 
 
 @pytest.mark.mysql

@@ -14,7 +14,7 @@ from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.mysql import Server
 from tests.support.rest import Http
-from tests.system.storage.test_archive_expiry import FAST
+from tests.system.storage.archiving import FAST_EXPIRY
 from tests.system.upgrade import releases
 from tiflow.errors import FailedPrecondition
 from tiflow.rpc.api.jobs import CloneJob
@@ -99,7 +99,9 @@ def check_history(cluster: Cluster) -> None:
 
 def test_the_database_keeps_no_arguments_of_ended_jobs(new_cluster, mysql: Server, tmp_path: Path):
     url = mysql.create_database("erased")
-    cluster = new_cluster(masters=1, executors=1, metadata_url=url, master_config=EXPIRING, patches={"m1": FAST})
+    cluster = new_cluster(
+        masters=1, executors=1, metadata_url=url, master_config=EXPIRING, patches={"m1": FAST_EXPIRY}
+    )
     client = cluster.client()
 
     run_jobs_until_they_expire(client, tmp_path)
@@ -117,13 +119,13 @@ def test_the_database_keeps_no_arguments_of_ended_jobs(new_cluster, mysql: Serve
 
 @pytest.mark.tier(3)
 def test_old_rows_are_erased_once_the_upgrade_is_final(new_cluster, mysql: Server, tmp_path: Path):
-    old = f"{releases.patch(releases.extract('0.3.0', tmp_path))}\n{FAST}"
+    old = f"{releases.patch(releases.extract('0.3.0', tmp_path))}\n{FAST_EXPIRY}"
     url = mysql.create_database("upgraded")
     cluster = new_cluster(masters=1, executors=1, metadata_url=url, master_config=EXPIRING, patches={"m1": old})
     client = cluster.client()
     run_jobs_until_they_expire(client, tmp_path)
 
-    releases.restart(cluster, "m1", FAST)
+    releases.restart(cluster, "m1", FAST_EXPIRY)
     start(client, len, SECRET, id="between")
     eventually(lambda: mysql.execute("SELECT 1 FROM upgraded.jobs WHERE id = 'between' AND `change`"), within_s=60)
     eventually(lambda: not leader_overview(client).archived)
@@ -131,7 +133,7 @@ def test_old_rows_are_erased_once_the_upgrade_is_final(new_cluster, mysql: Serve
     assert clone(cluster, "between").result(timeout=60) == len(SECRET)
     assert {table for table, _ in leaks(mysql, "upgraded")} == {"jobs", "job_archives", "job_code"}
 
-    releases.restart(cluster, "m1", FAST)
+    releases.restart(cluster, "m1", FAST_EXPIRY)
     cluster.wait_executors(1, within_s=30)
     client.admin.finalize_upgrade()
 

@@ -13,9 +13,8 @@ import sqlalchemy as sa
 from tests.support.calls import start_map, start_workflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import payments
-from tests.system.faults.test_database_outage import metadata
 from tests.system.metadata.conftest import url  # noqa: F401  a fixture
-from tests.system.storage.test_disaster_recovery import logs, lose_all_disks, restore
+from tests.system.storage.recovery import logs, lose_all_disks, metadata, restore
 from tiflow.client.client import Client
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition

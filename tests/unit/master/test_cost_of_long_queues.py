@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from tests.support.leader import Stage
 from tests.support.memory import CALL_BYTES_MAX, WORKFLOW_BYTES_MAX, allocated_bytes, own_bytes
-from tests.unit.master.work.test_named_calls import PER_CUSTOMER, deploy, function
+from tests.unit.master.work.support import PER_CUSTOMER, deploy, function
 from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS, Cluster, own
 from tiflow.base.ids import new_id

@@ -3,27 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
+from tests.unit.views.overviews import HEALTHY, MASTERS, NOBODY
 from tiflow.cli.admin import status
-from tiflow.security.principal import Principal
 from tiflow.views.alerts import alerts_of
-from tiflow.views.overview import ClusterOverview, Problem, SimilarFailures, Throughput
+from tiflow.views.overview import Problem, SimilarFailures
 from tiflow.views.records import HoldInfo, MasterInfo, MetadataInfo
 
-MASTERS = tuple(
-    MasterInfo(f"m{at}", f"h{at}:1", role="follower" if at else "leader", version="2.0", format=5) for at in range(5)
-)
-HEALTHY = ClusterOverview(
-    *(0, (), (), Throughput(0, 1, (), (), None), {}, {"alive": 1}, {}, 0, MetadataInfo("available"), ""),
-    format=5,
-    versions={"2.0": 1},
-    masters=MASTERS,
-    answered_by="m0",
-    caller=Principal("user", "ada", "viewer"),
-    stale=False,
-    age_ms=0,
-)
 MANY = SimilarFailures("", "default", "a/f", "", "why", 0, count=7, is_lower_bound=True)
-NOBODY = {"alive": 0, "draining": 0, "drained": 0}
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.apps import write_app
-from tests.unit.client.shipping.test_sent_files import write
+from tests.unit.client.project_files import write
 from tiflow.client.apps.files import list_files
 from tiflow.client.apps.settings import read_settings
 from tiflow.client.shipping.local_projects import reading_only

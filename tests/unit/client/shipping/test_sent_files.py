@@ -5,13 +5,13 @@ import os
 import random
 import shutil
 import subprocess
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.unit.client.project_files import write
 from tests.unit.exec.conftest import context_in
 from tiflow.client.shipping import working_dir
 from tiflow.client.shipping.sent_files import ship_files
@@ -28,12 +28,6 @@ from tiflow.spec.model import Attachment, Blob, Command, Files, Python, TaskSpec
 class Hashes:
     def add(self, *parts: bytes, name: str = "") -> Blob:
         return Blob(hashlib.sha256(data := b"".join(parts)).hexdigest(), len(data))
-
-
-def write(top: Path, files: Mapping[str, str]) -> None:
-    for name, text in files.items():
-        (top / name).parent.mkdir(parents=True, exist_ok=True)
-        (top / name).write_text(text)
 
 
 def shipped(files: Files, work: Work = Command(("true",)), **fields: Any) -> TaskSpec:  # noqa: B008

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.unit.exec.agent.test_decisions import check_indexes
+from tests.unit.exec.agent.support import check_indexes
 from tiflow.exec.agent.actions import Assignment, CallEnd, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.calls_per_worker import FINISH_S_MAX, Death
 from tiflow.exec.agent.core import Agent

@@ -3,7 +3,6 @@
 The last test sends it events in random order, and checks its actions against a model of an executor's slots.
 """
 
-import math
 import re
 from dataclasses import dataclass, field
 
@@ -13,6 +12,7 @@ from hypothesis import strategies as st
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
+from tests.unit.exec.agent.support import check_indexes, leased, reports
 from tiflow.exec.agent.actions import (
     Assignment,
     CallEnd,
@@ -39,19 +39,6 @@ COMMAND = Command(("true",))
 def assignment(fence, stop, *, start=0, work=PYTHON, timeout_ms=0, grace_ms=0, heartbeat_ms=0, **fields):
     spec = TaskSpec(work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms, heartbeat_ms=heartbeat_ms)
     return Assignment(fence, "j", 1, spec, start, stop, 1, **fields)
-
-
-def leased(slots=1, until=10.0):
-    agent = Agent(slots)
-    agent.grant(until, now=0.0)
-    return agent
-
-
-def reports(agent):
-    found = []
-    while agent.report_queue.sendable:
-        found += [(r.kind, r.fence, r.start, r.stop) for r in agent.report_queue.take().reports]
-    return found
 
 
 def test_one_spare_batch_runs_beside_the_slots_and_takes_none_of_them():
@@ -920,31 +907,6 @@ EVENTS = st.lists(
 def test_in_any_order_nothing_outlives_the_lease_or_survives_a_stop_and_each_end_is_reported_once(examples: int):
     check = given(EVENTS, st.integers(1, 3))(check_events)
     settings(max_examples=examples)(check)()
-
-
-def check_indexes(agent):
-    """Compare the indexes with what a visit of all slots, calls and leases finds."""
-    slots, leases = agent.slots, agent.leases
-    batches = list(filter(None, slots.batches))
-    due = {batch.slot: batch.due_at for batch in batches}
-    for slot, process in slots.shared.items():
-        due[slot] = process.tick_at
-        if not process._is_killed:
-            times = {id: call.due_at for id, call in process.calls.items() if call.due_at < math.inf}
-            assert process._deadlines.times == times
-    assert slots.next_due_at() == min(due.values(), default=math.inf)
-    assert slots._deadlines.times == {slot: at for slot, at in due.items() if at < math.inf}
-    assert slots.busy == len(due)
-    blocked = list(filter(slots.is_blocked, batches))
-    forgotten = sum(batch.lease.ending == "forgotten" for batch in blocked)  # they are being killed
-    assert len(blocked) - forgotten <= slots.free() - (slots.count - slots.busy) <= len(blocked)
-    assert slots.may_free_soon() == any(not batch.is_slow for batch in batches)
-    assert leases.waiting_tasks == sum(len(lease.waiting_indexes) for lease in leases.by_fence.values())
-    waiting = {fence for fence, lease in leases.by_fence.items() if lease.waiting}
-    assert waiting == {lease.fence for lane in leases.lanes.by_key.values() for _, lease in lane}
-    busy_allocations = [batch.lease.assignment.allocation for batch in batches if batch.lease.assignment.allocation]
-    assert sorted(slots.allocations) == sorted(busy_allocations)
-    assert leases.lanes.by_key.keys() - leases.lanes.open <= set(busy_allocations)
 
 
 def check_events(events, slots):

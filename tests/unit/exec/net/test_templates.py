@@ -4,26 +4,21 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec.msgpack import decode, encode
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from tests.unit.exec.conftest import alive, context_in
 from tests.unit.exec.fake_leader import eventually, python
+from tests.unit.exec.net.support import shorten
 from tiflow.errors import InvalidArgument
 from tiflow.exec.net.templates import ReceivedTemplates
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.reports import convert
 from tiflow.master.sessions import templates
-from tiflow.master.sessions.templates import EncodedTaskSpec, SentTemplates
-from tiflow.spec.model import Attachment, Blob, TaskSpec
+from tiflow.master.sessions.templates import SentTemplates
+from tiflow.spec.model import Attachment, Blob
 
 DATA = (Attachment(Blob("a" * 64, 1)),)
-
-
-def shorten(sent, message):
-    task = EncodedTaskSpec.of(decode(message.spec, type=TaskSpec))
-    message.ClearField("spec")
-    sent.attach(message, task)
 
 
 def test_both_ends_agree_while_the_list_overflows(monkeypatch):

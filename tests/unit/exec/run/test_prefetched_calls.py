@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tests.unit.exec.agent.test_decisions import leased, reports
+from tests.unit.exec.agent.support import leased, reports
 from tests.unit.exec.fake_leader import assignment as message_of
 from tests.unit.exec.fake_leader import eventually
-from tests.unit.exec.net.test_templates import shorten
+from tests.unit.exec.net.support import shorten
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Kill, Run, Skip
 from tiflow.master.sessions.templates import SentTemplates
 from tiflow.security.task_tokens_and_tickets import task_token

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.cli.admin.test_status_alerts import HEALTHY, NOBODY
-from tests.unit.master.api.test_bulk_actions import Master
+from tests.unit.master.api.support import Master
 from tests.unit.master.views.support import Viewed
+from tests.unit.views.overviews import HEALTHY, NOBODY
 from tiflow.client.admin.alerts import Alerts
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.master.alerts import messages, rules

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import eventually
-from tests.unit.master.leader.test_submitted_calls import ADA, Masters
+from tests.unit.master.leader.support import ADA, Masters
 from tiflow.base.clock import SystemClock
 from tiflow.client.client import Client
 from tiflow.errors import (

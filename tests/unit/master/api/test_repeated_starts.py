@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.master.work.test_named_calls import ADA, deploy
+from tests.unit.master.work.support import ADA, deploy
 from tests.unit.sched.support import Cluster
 from tiflow.master.api import jobs as handlers
 from tiflow.master.archive import mirror_source

@@ -4,8 +4,8 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tests.unit.cli.admin.test_status_alerts import HEALTHY
-from tests.unit.master.api.test_bulk_actions import Master
+from tests.unit.master.api.support import Master
+from tests.unit.views.overviews import HEALTHY
 from tiflow.client.display.progress import counts
 from tiflow.errors import FailedPrecondition
 from tiflow.master.api.job_list import list_jobs

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tests.support.leader import Stage
 from tests.support.python_calls import counted_calls
-from tests.unit.master.leader.test_submitted_calls import ADA
+from tests.unit.master.leader.support import ADA
 from tiflow.master.api.call_streams import StartStream
 from tiflow.master.leader.assignments import assignment_of
 from tiflow.master.leader.executors.session_reader import BATCHES_PENDING_MAX

@@ -1,15 +1,14 @@
 """Both ends of the protocol for submitted calls, with the real scheduler between them, but without I/O."""
 
-from collections import Counter, deque
+from collections import deque
 from functools import partial
 from random import Random
 from typing import Any
 
 import pytest
-from msgspec import msgpack
 from msgspec.structs import replace
 
-from tests.unit.sched.support import Cluster
+from tests.unit.master.leader.support import ADA, Masters
 from tiflow.client.futures import conversation
 from tiflow.client.futures.conversation import Conversation, Received
 from tiflow.client.futures.future import CallFuture
@@ -22,22 +21,18 @@ from tiflow.errors import CallCanceled, NotFound, ResourceExhausted, Unavailable
 from tiflow.master.leader.clients import actions, feed
 from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
-from tiflow.master.leader.clients.registry import Clients
 from tiflow.master.work import admission, payloads
 from tiflow.master.work.locations import location_of
 from tiflow.master.work.outcomes import encode_result
-from tiflow.python.encoding import call_parts
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.call_streams import CallsNews, CallsOfJob, OpenCalls, ReadParts, SubmitCalls
 from tiflow.sched.actions import cancel_and_pause, submissions
 from tiflow.sched.state.calls import Code, Kind, Phase
 from tiflow.sched.state.cluster import Project
-from tiflow.security.principal import SUBMITTER, TASK, USER, VIEWER, Principal
-from tiflow.spec.data.items import items_slice
+from tiflow.security.principal import TASK, VIEWER, Principal
 from tiflow.spec.model import JobSpec, KeptResult, Python, TaskSpec
 
 TTL_S = 30.0
-ADA = Principal(USER, "ada", SUBMITTER)
 
 
 def template(**fields: Any) -> ClientTemplate:
@@ -45,42 +40,6 @@ def template(**fields: Any) -> ClientTemplate:
 
 
 PLAIN = template()
-
-
-class Masters(Cluster):
-    """The scheduler with the leader's registry of clients."""
-
-    def __init__(self, **bounds: Any) -> None:
-        super().__init__(**bounds)
-        self.ran = Counter[bytes]()  #: by the arguments of a call, how often it has succeeded
-        self._watch()
-
-    def _watch(self) -> None:
-        self.clients = Clients(self.state, lambda: self.now_ms / 1_000)
-        apply = type(self.machine).apply
-
-        def apply_and_tell(entry: bytes) -> Any:
-            applied = apply(self.machine, entry)
-            self.clients.on_applied(applied)
-            return applied
-
-        self.machine.apply = apply_and_tell  # type: ignore[method-assign, assignment]
-
-    def elect(self) -> None:
-        super().elect()
-        self._watch()
-
-    def arguments_of(self, call: Any) -> list[bytes]:
-        """Return what an executor would receive for the items of a lease."""
-        first = call.position if call.kind is Kind.ITEMS else 0
-        items = items_slice(payloads.arguments_of(self.state, call).items, first, first + call.count)
-        return [call_parts(item.data)[2] for item in msgpack.decode(items)]
-
-    def echo(self, call: Any) -> None:
-        """Let the calls of a lease return their arguments."""
-        left = [value for bit, value in enumerate(self.arguments_of(call)) if call.lease.left >> bit & 1]
-        self.ran.update(left)
-        self.commit(self.reporting(call, values=tuple(map(encode_result, left)), run_us=100))
 
 
 class Stream:

@@ -5,7 +5,7 @@ import re
 import pytest
 from msgspec import msgpack
 
-from tests.unit.master.monitoring.test_metrics import Counted, calls_in_master
+from tests.unit.master.monitoring.support import Counted, calls_in_master
 from tests.unit.sched.support import own
 from tiflow.master.monitoring import functions, waiting
 from tiflow.master.monitoring.projects import IDLE_MS

@@ -1,11 +1,5 @@
 """What the leader counts, and what a scrape costs."""
 
-import os
-import sys
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -15,13 +9,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from tests.support.metrics import samples
-from tests.unit.master.views.support import Viewed, value
-from tiflow import master
+from tests.unit.master.monitoring.support import Counted, calls_in_master
+from tests.unit.master.views.support import value
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring import gauges
 from tiflow.master.monitoring.function_stats import call_stats, total
-from tiflow.master.monitoring.job_metrics import WorkMetrics
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
 from tiflow.master.views.apps.functions import queued_calls
 from tiflow.master.views.apps.versions import running_calls
@@ -35,35 +28,6 @@ from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import ExecutorGroup
 from tiflow.web.monitoring import REQUEST_SERIES_MAX, HttpMetrics
-
-
-class Counted(Viewed):
-    def __init__(self) -> None:
-        super().__init__()
-        self.role = SimpleNamespace(is_leader=True)
-        self.work = WorkMetrics(self.machine, self.role)
-
-    def scrape(self) -> dict[str, float]:
-        page = MetricsPage()
-        self.work.write(page, self.state)
-        self.work.write_gauges(page, self.state, self.clock.wall_ms)
-        return samples(generate_latest(page).decode())
-
-
-@contextmanager
-def calls_in_master() -> Iterator[Counter[str]]:
-    """Count the Python calls in `tiflow.master`, because times depend on the machine."""
-    calls, package = Counter[str](), os.path.dirname(master.__file__)
-
-    def count(frame, event, _):
-        if event == "call" and frame.f_code.co_filename.startswith(package):
-            calls[frame.f_code.co_qualname] += 1
-
-    sys.setprofile(count)
-    try:
-        yield calls
-    finally:
-        sys.setprofile(None)
 
 
 def test_each_event_counts_once():

@@ -5,25 +5,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from tests.api.test_inherited_options import INHERITED
-from tests.unit.master.work.test_named_calls import call, deploy, function
+from tests.support.inherited_options import INHERITED
+from tests.unit.master.work.support import call, deploy, workflow
 from tests.unit.sched.support import Cluster
 from tiflow.master.work import payloads, step_requests
 from tiflow.python.specs import dependent_task_spec
 from tiflow.sched.state.calls import Call
-from tiflow.spec.deployed.apps import AppFunction
 from tiflow.spec.deployed.call_options import ONLY_DEPLOYED, recorded
 from tiflow.spec.model import CallDetails, JobSpec, TaskSpec
 from tiflow.spec.option_kinds import INHERITED_FIELDS
 from tiflow.spec.options import parsed
 from tiflow.spec.steps import JOB, START, StepRequest, StepSpec
-
-
-def workflow(name: str) -> AppFunction:
-    task = function(name)
-    task_spec = task.job.task
-    task_spec = replace(task_spec, work=replace(task_spec.work, function=f"m:{name}", runs_as="workflow"))
-    return replace(task, target=f"m:{name}", job=JobSpec("", task_spec, open=True))
 
 
 def begin(cluster: Cluster, parent: Call, kind: str, options: dict[str, Any]) -> TaskSpec:

@@ -1,18 +1,17 @@
 """Apps become templates, and calls by name follow the current version with the caller's options on top."""
 
-from itertools import count
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.sched.support import WALL_MS, Cluster
+from tests.unit.master.work.support import ADA, CODE, PER_CUSTOMER, admit, call, deploy, function, run
+from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.views.apps.versions import changes, deploy_info
 from tiflow.master.work import admission, apps, named_calls, payloads
-from tiflow.python.signatures import parameters_of
 from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.lookup import options_of
@@ -21,7 +20,7 @@ from tiflow.sched.state.cluster import Deploy
 from tiflow.security.principal import Principal
 from tiflow.spec import model
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.deployed.apps import AppFunction, AppVersion, Timing
+from tiflow.spec.deployed.apps import AppFunction, Timing
 from tiflow.spec.deployed.signatures import Hint, Parameter, RecordField
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import (
@@ -39,41 +38,6 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.rules import check_fields
 from tiflow.views.apps import Comparison
-
-CODE = TaskSpec(Python("", (".",)))
-ADA = EncodedArguments(items_encode(["ada"]), 1, keys=(("ada",),), texts=(("", "'ada'"),))
-PER_CUSTOMER = LimitUse(LimitSpec("per-customer", 1, key="customer"))
-_numbers = count(1)
-
-
-def send(customer="nobody", order=1):
-    pass
-
-
-def function(name: str = "send", job: dict[str, Any] | None = None, **fields: Any) -> AppFunction:
-    task = TaskSpec(Python("m:send", deployed=f"shop/{name}"), items=items_encode([{}]), **fields)
-    return AppFunction("m:send", JobSpec("", task, is_call=True, **(job or {})), parameters_of(send))
-
-
-def admit(code: TaskSpec = CODE, letter: str = "a", **functions: AppFunction) -> apps.AdmittedVersion:
-    code = replace(code, env={"VERSION": letter, **code.env})
-    return apps.admit_version("shop", AppVersion(letter * 12, code, functions), WALL_MS)
-
-
-def deploy(cluster: Cluster, letter: str = "a", code: TaskSpec = CODE, **functions: AppFunction) -> None:
-    known = cluster.state.apps.get("shop")
-    admitted = admit(code, letter, **(functions or {"send": function()}))
-    cluster.run(apps.deploy, admitted, f"deploy-{next(_numbers)}", known.deploy if known else 0, "ada")
-
-
-def run(cluster: Cluster, admitted: admission.Admitted) -> Call:
-    token = admission.token_of(f"token-{next(_numbers)}", cluster.now_ms, admitted.request.id)
-    return cluster[cluster.run(admission.start, admitted, token).uid]
-
-
-def call(cluster: Cluster, arguments: EncodedArguments = ADA, id: str = "", **options: Any) -> Call:
-    job_id = id or f"job-{next(_numbers)}"
-    return run(cluster, named_calls.admit_call(cluster.state, "shop/send", arguments, options, "ada", job_id, not id))
 
 
 def task_spec_of(cluster: Cluster, job: Call) -> TaskSpec:

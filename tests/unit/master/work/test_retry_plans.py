@@ -5,8 +5,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.master.work.test_child_jobs import workflow
-from tests.unit.master.work.test_named_calls import CODE, call, deploy, function
+from tests.unit.master.work.support import CODE, call, deploy, function, workflow
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from tests.unit.raft.conftest import SHORT_TIMEOUTS, until
-from tests.unit.raft.storage.test_wal import indices, recovered
+from tests.unit.raft.storage.support import indices, recovered
 from tiflow.errors import NoSpace, Unavailable
 from tiflow.raft.storage.disk_space import DiskGuard, DiskSpace
 from tiflow.raft.storage.wal import Rotate, WalFile, WalRecord, entry_record

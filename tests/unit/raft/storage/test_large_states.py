@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.unit.raft.groups import History, OurGroup, patch_clock
-from tests.unit.raft.storage.test_snapshot import chunks, save, store, unchanged
+from tests.unit.raft.storage.support import chunks, save, store, unchanged
 from tiflow.raft.consensus.library import Fatal, RaftLimits
 from tiflow.raft.storage import large_files
 from tiflow.raft.storage.disk_space import DiskSpace

@@ -1,36 +1,7 @@
 import pytest
 
-from tiflow.raft.storage.snapshot import SnapshotDamaged, SnapshotStore, read_snapshot
-
-
-def inline(work, done):
-    try:
-        result = work()
-    except Exception as error:  # noqa: BLE001 - like the node
-        result = error
-    done(result)
-
-
-def unchanged(snapshot):
-    return snapshot
-
-
-def store(directory, **options):
-    return SnapshotStore(directory, run=inline, fsync=False, **options)
-
-
-def save(snapshots, index, *parts, term=1):
-    saved = []
-    snapshots.begin(index, term, iter(parts))
-    for _ in range(len(parts) + 1):
-        snapshots.step(saved.append, pytest.fail, lambda: None)
-    assert saved == [index]
-
-
-def chunks(snapshots, peer):
-    transfer = snapshots.transfer(peer)
-    while not transfer.finished:
-        yield snapshots.next_chunk(transfer)
+from tests.unit.raft.storage.support import chunks, save, store, unchanged
+from tiflow.raft.storage.snapshot import SnapshotDamaged, read_snapshot
 
 
 def test_a_saved_snapshot_can_be_loaded(tmp_path):

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.unit.raft.storage.support import Log, indices, recovered
 from tiflow.raft.storage.wal import (
     ENTRY,
     ENTRY_BYTES_MAX,
@@ -27,39 +28,9 @@ from tiflow.raft.storage.wal import (
 from tiflow.raft.storage.writer import WalWriter
 
 
-class Log:
-    """A write-ahead log and its file. `flush` writes immediately."""
-
-    def __init__(self, directory):
-        self.file = WalFile(directory, fsync=False)
-        self.wal = WriteAheadLog(self.file.recovered, self._submit)
-
-    def _submit(self, ops, position):
-        self.file.write(ops)
-        self.wal.mark_durable(position)
-
-    def add(self, *indices, term=1):
-        for index in indices:
-            self.wal.add(b"\x00entry%d" % index, index, term)
-        self.wal.flush()
-
-    def close(self):
-        self.file.close()
-
-
 @pytest.fixture
 def directory(tmp_path_factory):
     return tmp_path_factory.mktemp("raft")
-
-
-def recovered(directory):
-    log = Log(directory)
-    log.close()
-    return log.wal
-
-
-def indices(wal):
-    return [index for _, index, _ in wal[:]]
 
 
 def newest(directory):

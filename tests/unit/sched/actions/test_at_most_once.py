@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.sched.actions.recovery.test_unarchiving_and_rebuild import take_over
 from tests.unit.sched.support import Cluster, own
+from tests.unit.sched.takeover import take_over
 from tiflow.errors import FailedPrecondition
 from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.views.jobs import full_error

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.unit.sched.actions.recovery.test_unarchiving_and_rebuild import take_over
-from tests.unit.sched.actions.test_schedules import HOUR_MS, MINUTE_MS, Scheduled
+from tests.unit.sched.scheduled import HOUR_MS, MINUTE_MS, Scheduled
 from tests.unit.sched.support import Cluster, own
+from tests.unit.sched.takeover import take_over
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition
 from tiflow.master.replica.clock_skew import check_clock_for_restore

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster, own
+from tests.unit.sched.takeover import take_over
 from tiflow.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tiflow.sched.actions import archive, cancel_and_pause, limits, workflows
 from tiflow.sched.actions.inputs import InputSource
@@ -201,21 +202,6 @@ def test_a_workflow_is_archived_although_the_deletion_of_its_project_has_removed
 
 
 # ---- a lost cluster
-
-
-def take_over(lost: Cluster, *, resumes: bool = True) -> Cluster:
-    cluster = Cluster()
-    cluster.now_ms = lost.now_ms
-    unfinished = [uid for uid in sorted(lost.state.index.jobs.values()) if lost[uid].outcome is None]
-    for _ in range(2):  # the first leader fails just before the end
-        cluster.run(rebuild.begin, "lost", lost.state.cluster_row.origin, lost.state.next_uid)
-        cluster.run(rebuild.restore_receipts, lost.state.receipts.values())
-        cluster.commit(*(partial(rebuild.restore_job, rows=rows_of_job(lost.state, uid)) for uid in unfinished))
-    cluster.run(rebuild.finish)
-    cluster.join(slots=8)
-    if resumes:
-        cluster.run(rebuild.resume, with_limits=True)
-    return cluster
 
 
 def test_nothing_runs_or_fails_until_the_cluster_is_resumed() -> None:
