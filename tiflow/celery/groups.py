@@ -21,7 +21,7 @@ from tiflow.base.threads import OwnThread
 from tiflow.celery import sending
 from tiflow.celery.broker import Broker
 from tiflow.celery.messages import Message
-from tiflow.client.starting.batches import MESSAGE_BYTES_MAX, Batch, Pace
+from tiflow.client.starting.batches import MESSAGE_BYTES_MAX, BatchSizer, StartBatch
 from tiflow.client.starting.by_name import NamedFunction
 from tiflow.errors import AlreadyExists, NotFound, OutcomeUnknown, ResourceExhausted, Unavailable
 from tiflow.rpc.api.starts import StartAnswer
@@ -49,7 +49,7 @@ class _Buffer:
         self.next_id = ""  #: the Celery id of the member that is being published
         self.retry_policy: dict[str, Any] = {}
         self._members: dict[str, _Member] = {}  #: by the id of the job; all have the same broker
-        self._pace = Pace()
+        self._sizer = BatchSizer()
         self._lock = threading.Lock()  #: held while members are added or sent
         self._added = 0
         self._closed = threading.Event()
@@ -69,10 +69,10 @@ class _Buffer:
             self._send()
         self._members[job_id] = member
         size = sum(len(one.argument) for one in self._members.values())
-        if size < MESSAGE_BYTES_MAX and not self._pace.is_due(len(self._members)):
+        if size < MESSAGE_BYTES_MAX and not self._sizer.is_due(len(self._members)):
             return
         try:
-            self._pace.send(self._send)
+            self._sizer.send(self._send)
         except BaseException:
             self._members.pop(job_id, None)  # its publication has failed, so kombu decides whether to repeat it
             raise
@@ -128,7 +128,7 @@ class _Buffer:
                 del self._members[job_id]
 
     def _send_batch(self) -> None:
-        batch = Batch(self._first().broker.client)
+        batch = StartBatch(self._first().broker.client)
         try:
             for job_id, (_, argument, function) in self._members.items():
                 function._add(batch, (argument,), {})

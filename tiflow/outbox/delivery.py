@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 from msgspec.structs import replace
 
 from tiflow.client.client import Client
-from tiflow.client.starting.batches import Batch, NewJob
+from tiflow.client.starting.batches import NewJob, StartBatch
 from tiflow.client.starting.by_name import NamedFunction
 from tiflow.errors import (
     CLASSES,
@@ -91,7 +91,7 @@ class Delivery:
         if is_eager():
             self._add(None, rows[0], outcomes)
             return
-        batch = Batch(self.client)
+        batch = StartBatch(self.client)
         added: list[str] = []  # the ids of the rows, by their position in the batch
         try:
             for row in rows:
@@ -112,7 +112,7 @@ class Delivery:
             sent.update(added[position] for position in (*batch.started, *batch.uncertain))
             batch.release()
 
-    def _add(self, batch: Batch | None, row: Row, outcomes: _Outcomes) -> None:
+    def _add(self, batch: StartBatch | None, row: Row, outcomes: _Outcomes) -> None:
         """Add the job of a row to the batch, or else record an outcome. Eager mode has no batches."""
         try:
             loaded = self._load(row)

@@ -17,7 +17,7 @@ from kombu.exceptions import OperationalError
 from tests.support.cluster import Cluster, eventually
 from tests.system.celery_apps.deployed import HERE, Shop
 from tiflow.celery import sending
-from tiflow.client.starting.batches import Batch
+from tiflow.client.starting.batches import StartBatch
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 
 WAIT_S = 60
@@ -145,8 +145,8 @@ def test_a_group_is_batched_even_if_it_is_the_first_send_of_its_process(shop):
         signals.before_task_publish.connect(  # this must not load the transport before the group does
             lambda **_: setattr(sys.modules["tiflow.celery.groups"], "LINGER_S", 600), weak=False
         )
-        sizes, published, send = [], [], batches.Batch.send
-        batches.Batch.send = lambda batch: (sizes.append(len(batch.waiting)), send(batch))
+        sizes, published, send = [], [], batches.StartBatch.send
+        batches.StartBatch.send = lambda batch: (sizes.append(len(batch.waiting)), send(batch))
         signals.after_task_publish.connect(lambda **_: published.append(1), weak=False)
 
         task = mailer.send.s("a").set(queue="first", countdown=3_600)
@@ -158,7 +158,7 @@ def test_a_group_is_batched_even_if_it_is_the_first_send_of_its_process(shop):
 
 
 def test_a_group_survives_lost_answers_without_doubles(shop, monkeypatch):
-    send, tries = Batch.send, []
+    send, tries = StartBatch.send, []
 
     def lose_every_other_answer(batch):
         tries.append(len(batch.waiting))
@@ -170,7 +170,7 @@ def test_a_group_survives_lost_answers_without_doubles(shop, monkeypatch):
         send(batch)
 
     monkeypatch.setattr("tiflow.celery.groups.LINGER_S", 600)
-    monkeypatch.setattr(Batch, "send", lose_every_other_answer)
+    monkeypatch.setattr(StartBatch, "send", lose_every_other_answer)
     group(later(shop, "unanswered", 40), app=shop.app).delay()
     assert len(shop.waiting("unanswered")) == 40
 
@@ -206,10 +206,10 @@ def test_errors_of_a_group_reach_the_sender_and_leave_nothing_behind(shop, monke
         raise OutcomeUnknown("no answer")
 
     with monkeypatch.context() as patch, pytest.raises(OperationalError, match="no answer"):  # noqa: PT012
-        patch.setattr(Batch, "send", fail)
+        patch.setattr(StartBatch, "send", fail)
         group(later(shop, "failed", 3), app=shop.app).delay()
     with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
-        patch.setattr(Batch, "send", fail)
+        patch.setattr(StartBatch, "send", fail)
         group(exit_early(), app=shop.app).delay()
     group(later(shop, "failed", 2), app=shop.app).delay()
     assert len(shop.waiting("failed")) == 2
@@ -223,13 +223,13 @@ def test_a_group_follows_a_deploy_that_has_removed_a_limit(shop, monkeypatch):
 
 
 def test_a_generator_can_wait_for_earlier_members_and_for_other_tasks(shop, monkeypatch):
-    send = Batch.send
+    send = StartBatch.send
 
     def fail_once(_batch):
-        monkeypatch.setattr(Batch, "send", send)
+        monkeypatch.setattr(StartBatch, "send", send)
         raise Unavailable("no leader")
 
-    monkeypatch.setattr(Batch, "send", fail_once)
+    monkeypatch.setattr(StartBatch, "send", fail_once)
 
     def members():
         for number in range(8):  # Celery reads a few members ahead

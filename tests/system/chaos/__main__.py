@@ -54,7 +54,7 @@ from tests.system.chaos.history import Histories
 from tests.system.chaos.leaks import Leaks
 from tests.system.chaos.load import Load
 from tests.system.chaos.nemesis import COPY, EXECUTORS, Nemesis, console
-from tests.system.chaos.pace import Pace
+from tests.system.chaos.pace import LoadMeter
 from tests.system.chaos.past import Past
 from tests.system.chaos.patience import delete, patiently
 from tests.system.chaos.workloads import SLOTS
@@ -94,7 +94,7 @@ class Soak:
         self._seed = seed
         self._load = Load(cluster, seed)
         self._leaks = Leaks(cluster, past, cluster.masters, EXECUTORS)
-        self._pace = Pace(cluster, self._load.busy_calls)
+        self._pace = LoadMeter(cluster, self._load.busy_calls)
         self.problems = self._load.problems
 
     def run(self, seconds: float) -> None:

@@ -10,7 +10,7 @@ from statistics import median
 from tests.support.cluster import Cluster, leader_overview
 
 
-class Pace:
+class LoadMeter:
     """Averages over the times in which the cluster is whole, including the times in which it catches up."""
 
     def __init__(self, cluster: Cluster, count_calls: Callable[[], int]) -> None:

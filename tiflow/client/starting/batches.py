@@ -62,7 +62,7 @@ class _Sending(Struct):
     request: Start
 
 
-class Batch:
+class StartBatch:
     """Collects jobs, and sends them. After `send` has succeeded, it can collect further jobs.
 
     Attributes:
@@ -168,10 +168,10 @@ def _is_too_large(jobs: list[_Sending]) -> bool:
 
 
 def start_one(
-    client: AnyClient, add: Callable[Concatenate[Batch, P], None], /, *args: P.args, **kwargs: P.kwargs
+    client: AnyClient, add: Callable[Concatenate[StartBatch, P], None], /, *args: P.args, **kwargs: P.kwargs
 ) -> Job[Any]:
     """Start the job that `add` adds to a batch."""
-    batch = Batch(client)
+    batch = StartBatch(client)
     try:
         add(batch, *args, **kwargs)
         batch.send()
@@ -182,11 +182,11 @@ def start_one(
 
 
 def start_many(
-    client: AnyClient, add: Callable[[Batch, tuple[Any, ...]], None], rows: Iterable[tuple[Any, ...]]
+    client: AnyClient, add: Callable[[StartBatch, tuple[Any, ...]], None], rows: Iterable[tuple[Any, ...]]
 ) -> list[Job[Any]]:
     """Start a job for each row of arguments, which `add` adds to a batch. See `Task.start_many`."""
     refuse_in_workflow()
-    batch = Batch(client)
+    batch = StartBatch(client)
     try:
         _send_rows(batch, add, rows)
     except BaseException as error:
@@ -196,20 +196,22 @@ def start_many(
     return [batch.started[position] for position in range(len(batch.started))]
 
 
-def _send_rows(batch: Batch, add: Callable[[Batch, tuple[Any, ...]], None], rows: Iterable[tuple[Any, ...]]) -> None:
-    pace = Pace()
+def _send_rows(
+    batch: StartBatch, add: Callable[[StartBatch, tuple[Any, ...]], None], rows: Iterable[tuple[Any, ...]]
+) -> None:
+    sizer = BatchSizer()
     try:
         for row in rows:
             add(batch, row)
-            if pace.is_due(len(batch.waiting)):
-                pace.send(batch.send)
+            if sizer.is_due(len(batch.waiting)):
+                sizer.send(batch.send)
     except Exception:
         batch.send()  # as in a loop, the items before an invalid item start, wherever the batch happens to end
         raise
     batch.send()
 
 
-class Pace:
+class BatchSizer:
     """Decides when the jobs that a caller has collected are sent. See `FIRST_JOBS`."""
 
     def __init__(self) -> None:

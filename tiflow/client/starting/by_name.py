@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tiflow.base.startup import Deferred
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.jobs.job import Job
-from tiflow.client.starting.batches import Batch, NewJob, check_imported, start_many, start_one
+from tiflow.client.starting.batches import NewJob, StartBatch, check_imported, start_many, start_one
 from tiflow.errors import InvalidArgument
 from tiflow.python import middleware
 from tiflow.python.encoding import JSON, call_item, is_pickled, json_item, plain_arguments
@@ -116,7 +116,7 @@ class NamedFunction:
         """
         return start_one(self._client, self._add, args, kwargs)
 
-    def _add(self, batch: Batch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _add(self, batch: StartBatch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if middleware.installed and not self._is_prepared:
             self._prepared("start", (args, kwargs))._add(batch, args, kwargs)
             return
@@ -144,7 +144,7 @@ class NamedFunction:
         refuse_in_workflow()
         return self._data_only or finish(self._client.services.sends_only_data())
 
-    def _add_data(self, batch: Batch, args: tuple[Any, ...], kwargs: dict[str, Any], digest: int) -> None:
+    def _add_data(self, batch: StartBatch, args: tuple[Any, ...], kwargs: dict[str, Any], digest: int) -> None:
         item = data.arguments_item(args, kwargs)
         if item.code == JSON:
             self._add_encoded(batch, JsonArguments(data.text_of(item)))
@@ -257,7 +257,7 @@ class NamedFunction:
         return dataclasses.replace(self, _options=options, _is_prepared=True)
 
     def _add_encoded(
-        self, batch: Batch, arguments: EncodedArguments | JsonArguments, upload: "Upload | None" = None
+        self, batch: StartBatch, arguments: EncodedArguments | JsonArguments, upload: "Upload | None" = None
     ) -> None:
         if upload is not None:
             upload.flush()

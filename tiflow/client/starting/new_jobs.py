@@ -22,7 +22,7 @@ from tiflow.client.jobs.job import Job
 from tiflow.client.shipping import checks, refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.starting import encoding
-from tiflow.client.starting.batches import Batch, NewJob, check_imported, start_one
+from tiflow.client.starting.batches import NewJob, StartBatch, check_imported, start_one
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.python import commands, previews, running
 from tiflow.python.identity import NEED_IDENTITY, with_identity
@@ -64,7 +64,7 @@ _OF_JOBS = frozenset(JOB_KINDS) - {"id", "project"}
 
 
 def add_call(
-    batch: Batch,
+    batch: StartBatch,
     function: str | Callable[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
@@ -106,7 +106,7 @@ def map_items(iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> 
 
 
 def _add_python(
-    batch: Batch,
+    batch: StartBatch,
     function: str | Callable[..., Any],
     items: Iterable[Any],
     options: Mapping[str, Any],
@@ -141,7 +141,7 @@ def _add_python(
 
 
 def add_single(
-    batch: Batch, job: "PythonJob", upload: Upload, keys: Sequence[tuple[str, ...]], *, has_cron: bool
+    batch: StartBatch, job: "PythonJob", upload: Upload, keys: Sequence[tuple[str, ...]], *, has_cron: bool
 ) -> None:
     """Add a job that makes one call. `keys` has the limit keys of that call. See also `CallDetails.has_cron`."""
     if has_cron:
@@ -207,7 +207,7 @@ class _ByTemplate:
     With the same token, both requests start one job.
     """
 
-    def __init__(self, batch: Batch, job: PythonJob, upload: Upload) -> None:
+    def __init__(self, batch: StartBatch, job: PythonJob, upload: Upload) -> None:
         self._client, self._streams = batch.client, batch.streams
         self._job, self._upload = job, upload
         self._key = job.template_key(upload.project)
@@ -266,7 +266,7 @@ class _JobsInItems:
         return job_item(job.id, job.uid)
 
 
-def add_command(batch: Batch, task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+def add_command(batch: StartBatch, task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Add a job that runs a command once."""
     commands.check_call(task, args, kwargs)
     jobs = _JobsInItems(batch.client, task)
@@ -291,7 +291,7 @@ def start_command_map(
 
 
 def _add_command(
-    batch: Batch,
+    batch: StartBatch,
     task: Function,
     count: int,
     items: tuple[bytes, ...],
@@ -400,7 +400,7 @@ def upload_for(client: AnyClient, options: Mapping[str, Any]) -> Upload:
     return client.services.new_upload(project or DEFAULT_PROJECT)
 
 
-def add_spec(batch: Batch, spec: JobSpec, upload: Upload) -> None:
+def add_spec(batch: StartBatch, spec: JobSpec, upload: Upload) -> None:
     """Send the data and the files of a job, and add the job."""
     batch.uploads.append(upload)
     shipped = _shipped(batch.client, spec, upload)

@@ -5,7 +5,7 @@ from typing import Any
 
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.starting import by_name, new_jobs, workflows
-from tiflow.client.starting.batches import Batch, start_many, start_one
+from tiflow.client.starting.batches import StartBatch, start_many, start_one
 from tiflow.python import middleware
 from tiflow.python.identity import with_filled_key
 from tiflow.python.runner import Function, options_for
@@ -33,7 +33,7 @@ class ClusterStarter:
                 return self.start_many(complete, rows, kwargs)
         return start_many(self._client, lambda batch, args: self._add(batch, function, args, dict(kwargs)), rows)
 
-    def _add(self, batch: Batch, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _add(self, batch: StartBatch, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if "unique" in function._explicit_options and self._must_fill_key(function):
             function = with_filled_key(function, args, kwargs)
         if function.is_command:

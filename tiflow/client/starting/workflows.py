@@ -14,7 +14,7 @@ from tiflow.client.shipping.refs import Attachments, CallPacker, InputFuture, pl
 from tiflow.client.shipping.surroundings import Surroundings
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.starting import determinism, encoding, new_jobs
-from tiflow.client.starting.batches import Batch, check_imported
+from tiflow.client.starting.batches import StartBatch, check_imported
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, code, previews, running, signals, workflows
 from tiflow.python.identity import with_identity
@@ -91,7 +91,7 @@ class _Description:
         return self._pickled is None or self._pickled.is_current()
 
 
-def add_run(batch: Batch, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+def add_run(batch: StartBatch, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
     upload = new_jobs.upload_for(batch.client, job._explicit_options)
     item, input_jobs = arguments_of(job, args, kwargs, upload)
     known: _Description | None = job._reusable

@@ -58,7 +58,7 @@ async def start_jobs(context: Context, requests: Sequence[Start], caller: Caller
     """
     _ = context.leader
     request_bytes.set(request_bytes.get() // len(requests))  # each action counts its share of the message
-    batch = _Batch(context, caller)
+    batch = _BatchStarter(context, caller)
     try:
         await batch.run(requests)
         return batch.outcomes()
@@ -66,7 +66,7 @@ async def start_jobs(context: Context, requests: Sequence[Start], caller: Caller
         batch.audit()
 
 
-class _Batch:
+class _BatchStarter:
     def __init__(self, context: Context, caller: Caller) -> None:
         self._context = context
         self._caller = caller

@@ -12,7 +12,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs import deletion
 from tiflow.master.blobs.archived import ArchivedBlobs
 from tiflow.master.blobs.catalog import BlobId, Catalog, CatalogEntry, key_of
-from tiflow.master.blobs.pace import Pace
+from tiflow.master.blobs.pace import ListingPace
 from tiflow.master.blobs.references import BlobRows
 from tiflow.master.blobs.uses import UNUSED, Need
 from tiflow.master.replica.replica import Replica
@@ -26,7 +26,7 @@ log = structlog.get_logger()
 class BlobNeeds:
     """Works out why each blob must be kept. `rows.follow` must receive each log entry of the term."""
 
-    def __init__(self, replica: Replica, archive: Archive, catalog: Catalog, pace: Pace) -> None:
+    def __init__(self, replica: Replica, archive: Archive, catalog: Catalog, pace: ListingPace) -> None:
         self.rows = BlobRows(replica.machine)
         self.archived = ArchivedBlobs(replica, archive, catalog)
         self.lock = asyncio.Lock()  #: held by a sweep, and while a backup collects its blobs

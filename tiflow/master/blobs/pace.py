@@ -17,7 +17,7 @@ ARCHIVE_PAGES = 5  #: for each sweep
 QUESTIONS_PER_SWEEP = 500  #: about blobs that seem to lack copies, to all holders that are listing together
 
 
-class Pace:
+class ListingPace:
     def __init__(self, catalog: Catalog, recovered_s: float) -> None:
         self._catalog = catalog
         self._recovered_s = recovered_s

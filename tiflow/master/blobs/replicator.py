@@ -25,7 +25,7 @@ from tiflow.master.blobs.catalog import RESTARTS_MAX, BlobGroup, BlobId, Catalog
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import CopyTarget, Places, UnsafeGroups
 from tiflow.master.blobs.needs import BlobNeeds
-from tiflow.master.blobs.pace import PAGE_S, QUESTIONS_PER_SWEEP, RECOVERY_S, Pace
+from tiflow.master.blobs.pace import PAGE_S, QUESTIONS_PER_SWEEP, RECOVERY_S, ListingPace
 from tiflow.master.blobs.transfers import Transfers
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
@@ -77,7 +77,7 @@ class BlobReplicator:
     ) -> None:
         self.catalog = Catalog()
         self.census = Census(self.catalog)
-        self._pace = Pace(self.catalog, monotonic() + min(RECOVERY_S, replica.config.data.lease.seconds))
+        self._pace = ListingPace(self.catalog, monotonic() + min(RECOVERY_S, replica.config.data.lease.seconds))
         self.needs = BlobNeeds(replica, archive, self.catalog, self._pace)
         self.masters = replica.addresses  #: the leader's address comes first
         self._replica = replica

@@ -12,7 +12,7 @@ import pytest
 from tiflow.base.clock import SystemClock
 from tiflow.daemon.log import background, queued
 from tiflow.errors import NotFound, Unauthenticated
-from tiflow.master.api.starts import _Batch
+from tiflow.master.api.starts import _BatchStarter
 from tiflow.master.auth import audit as module
 from tiflow.master.auth.audit import ANY, LOST, UNKNOWN, AuditLog
 from tiflow.master.auth.authentication import Authenticator
@@ -143,7 +143,7 @@ async def test_the_routine_calls_of_one_caller_leave_room_for_other_callers(log:
 def test_failed_starts_are_not_counted_under_the_names_that_the_caller_chose():
     starts = Mock(_starts=[Mock(request=Mock(function="app/invented"), outcome=NotFound("no such function"))])
 
-    _Batch.audit(starts)
+    _BatchStarter.audit(starts)
 
     assert starts._context.audit.record.call_args.kwargs == {"counted_as": ANY}
 

@@ -14,7 +14,7 @@ import pytest
 from tests.unit.store.support import KEEP_MS, NOW_MS, World, add_executor, key_of, old_store, path_of, report
 from tiflow.errors import NotFound
 from tiflow.master.blobs.catalog import Catalog
-from tiflow.master.blobs.pace import Pace
+from tiflow.master.blobs.pace import ListingPace
 from tiflow.rpc.api.blobs import ReadBlobs
 from tiflow.spec.data.blobs import Key, Use
 
@@ -53,7 +53,7 @@ async def test_new_and_wanted_blobs_do_not_wait_for_the_listing_of_old_ones(tmp_
     assert len(catalog.entries) <= PAGE + 2
     assert (replicator.knows_holders, replicator.awaited_copies("m:1")) == (False, 1)
 
-    replicator._pace = Pace(catalog, recovered_s=0)
+    replicator._pace = ListingPace(catalog, recovered_s=0)
     while world.holder.store.listing:
         await world.holder._report()
     assert (replicator.knows_holders, set(catalog.entries)) == (True, {*keys, new})
