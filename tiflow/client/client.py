@@ -1,7 +1,7 @@
 """The client, which starts and finds jobs. All operations on a job are methods of `Job`."""
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, Unpack, overload
 
 from tiflow.base.arguments import check_type
@@ -195,26 +195,7 @@ class Client(Connection):
         job = self._masters.call(GetJob(id))
         return Job(self, job.id, job.uid)
 
-    def jobs(
-        self,
-        *,
-        limit: int = 100,
-        state: str | Iterable[str] = "",
-        project: str | Iterable[str] = "",
-        type: str | Iterable[str] = "",
-        labels: Mapping[str, str] | None = None,
-        function: str = "",
-        schedule: str = "",
-        search: str = "",
-        error: str = "",
-        signature: str = "",
-        submitted_after_ms: int = 0,
-        submitted_before_ms: int = 0,
-        ended_after_ms: int = 0,
-        ended_before_ms: int = 0,
-        arguments: str = "",
-        before_uid: int = 0,
-    ) -> JobList:
+    def jobs(self, *, limit: int = 100, before_uid: int = 0, **filters: Unpack[Filters]) -> JobList:
         """List the jobs that match all filters, newest first, including archived jobs.
 
         Args:
@@ -237,22 +218,7 @@ class Client(Connection):
             before_uid: To get the next page, pass the `next` attribute of the previous page.
         """
         check_type("limit", limit, int)
-        wanted = job_filter(
-            state=state,
-            project=project,
-            type=type,
-            labels=labels,
-            function=function,
-            schedule=schedule,
-            search=search,
-            error=error,
-            signature=signature,
-            submitted_after_ms=submitted_after_ms,
-            submitted_before_ms=submitted_before_ms,
-            ended_after_ms=ended_after_ms,
-            ended_before_ms=ended_before_ms,
-            arguments=arguments,
-        )
+        wanted = job_filter(**filters)
         return find_jobs(self._masters, wanted, limit or 100, before_uid)
 
     def cancel_jobs(

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
 from tiflow.master.views import history, results, tasks
-from tiflow.master.views.jobs import end_of_snooze, full_error, job_info, listed_info
+from tiflow.master.views.job_matcher import JobMatcher
+from tiflow.master.views.jobs import end_of_snooze, full_error, job_info
 from tiflow.master.views.published import has_value, page_of, with_previews
 from tiflow.master.work import admission, outcomes, payloads, published, steps
 from tiflow.master.work.locations import running_call
@@ -44,7 +45,6 @@ from tiflow.spec.steps import AWAIT
 from tiflow.testing import eager_caller
 from tiflow.testing.eager_executor import EagerExecutor, EagerWork
 from tiflow.testing.eager_scheduler import Scheduler, plain_job, plain_task_spec
-from tiflow.views.job_filter import matched_fields
 from tiflow.views.records import JobInfo, JobPage, JobUpdate
 
 NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
@@ -309,14 +309,13 @@ class EagerMasters:
         for name in ("arguments", "signature"):
             if getattr(request.filter, name):
                 raise FailedPrecondition(f"the filter `{name}` {NEEDS_CLUSTER}")
-        matches = request.filter.matcher()
+        matcher = JobMatcher(request.filter)
         found = []
         for uid in sorted(self._state.index.jobs.values(), reverse=True):
             info = job_info(self._state, self._state.calls[uid])
             if 0 < request.before_uid <= uid or info.state not in (request.filter.state or info.state):
                 continue
-            listed = listed_info(self._state, self._state.calls[uid], info)
-            if matches(*matched_fields(info)) and request.filter.matches_error(listed):
+            if matcher.matches(self._state, self._state.calls[uid]):
                 found.append(info)
         if len(found) <= request.limit:
             return JobPage(tuple(found))

@@ -1,9 +1,15 @@
-"""The filters for lists of jobs, which the REST API, the client and the command line share."""
+"""The filters for lists of jobs and for bulk actions.
+
+A filter is a field of `JobFilter` with a `Rule`. The REST API, the client and the command line derive their
+parameters from these fields. The rule decides whether a job matches, wherever that job is stored. Indexes and SQL
+(`meta.queries`) only skip jobs that cannot match, so a filter is correct without them.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Annotated, Literal, TypeAlias, get_args
+from typing import Annotated, Any, Literal, TypeAlias, get_args
 
 from msgspec import Meta, Struct
+from msgspec.structs import FieldInfo, asdict, fields, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import NOTIFICATION
@@ -18,28 +24,163 @@ STATES: tuple[State, ...] = get_args(State)
 _Text: TypeAlias = Annotated[str, Meta(max_length=4_096)]
 _Texts: TypeAlias = Annotated[tuple[_Text, ...], Meta(max_length=100)]
 _AtMs: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
-#: takes these fields of a `JobInfo`: id, type, project, labels, submitted_at_ms, ended_at_ms, function, arguments
-Matcher: TypeAlias = Callable[[str, str, str, Mapping[str, str], int, int | None, str, str], bool]
+
+
+class Candidate(Struct, frozen=True):
+    """A job as a rule sees it, with the names of `JobInfo`. The functions compute what only some rules need."""
+
+    id: str
+    type: str
+    project: str
+    labels: Mapping[str, str]
+    function: str
+    submitted_at_ms: int
+    ended_at_ms: int  #: 0 until the job has ended
+    arguments: Callable[[], str]
+    info: Callable[[], JobInfo]  #: expensive for a job that is not archived
+    has_signature: Callable[[JobInfo, str], bool]
+
+
+class Rule(Struct, frozen=True):
+    """How a filter matches jobs, and how users name it."""
+
+    matches: Callable[[Candidate, Any], bool]  #: takes the value of the filter, and is only called if that is set
+    option: str = ""  #: the flags and the metavar on the command line; "": only the REST API has this filter
+    help: str = ""
+    keyword: str = ""  #: the name in Python; by default, the name of the field
+
+
+def _is_run_of(job: Candidate, schedule: str) -> bool:
+    from tiflow.spec.cron import schedule_of  # slow to import
+
+    return job.id.startswith(schedule) and schedule_of(job.id) == schedule
+
+
+def _id_contains(job: Candidate, text: str) -> bool:
+    return bare(text) in bare(job.id) and project_in(text, "") in ("", job.project)
+
+
+def _calls_function(job: Candidate, name: str) -> bool:
+    if "/" in name or ":" in name:
+        return job.function == name
+    return f".{job.function}".replace(":", ".").replace("/", ".").endswith(f".{name}")
+
+
+def _error_contains(job: Candidate, text: str) -> bool:
+    info, part = job.info(), text.lower()
+    return part in info.error.lower() or (info.retrying is not None and part in info.retrying.error.lower())
 
 
 class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """A filter for jobs. A job must match every field that is set, and one value of `state`, `type` and `project`."""
 
-    state: Annotated[tuple[State, ...], Meta(max_length=100)] = ()
-    type: _Texts = ()
-    project: _Texts = ()
-    label: Annotated[_Texts, Meta(description="`key=value`; all must match")] = ()
-    schedule: Annotated[_Text, Meta(description="only jobs with the id of a run of this schedule")] = ""
-    q: Annotated[_Text, Meta(description="a part of the id")] = ""
-    submitted_after_ms: _AtMs = 0
-    submitted_before_ms: _AtMs = 0
-    function: Annotated[_Text, Meta(description="`app/f`, `module:f`, `module.f`, or `f` in any app or module")] = ""
-    error: Annotated[_Text, Meta(description="a part of the error, in any case")] = ""
-    signature: Annotated[_Text, Meta(description="only the failures that have this `signature` in the overview")] = ""
-    notifications: Annotated[bool, Meta(description="also list the deliveries to URLs, without a `type`")] = False
-    ended_after_ms: _AtMs = 0
-    ended_before_ms: _AtMs = 0
-    arguments: Annotated[_Text, Meta(description="a part of the preview of the arguments; not for viewers")] = ""
+    # Unset fields are not sent, and unknown fields are refused. So an older master never ignores a new filter.
+    state: Annotated[
+        tuple[State, ...],
+        Meta(max_length=100),
+        Rule(
+            lambda job, states: job.info().state in states,
+            "--state STATE,...",
+            "Only jobs in these states, such as running,failed.",
+        ),
+    ] = ()
+    project: Annotated[
+        _Texts,
+        Rule(
+            lambda job, projects: job.project in projects,
+            "--project NAME,...",
+            "Only jobs in these projects, or '*' for all. Default: the context's project, if any.",
+        ),
+    ] = ()
+    type: Annotated[
+        _Texts,
+        Rule(
+            lambda job, types: job.type in types,
+            "--type TYPE,...",
+            "Only jobs of these types, such as command or python.",
+        ),
+    ] = ()
+    notifications: Annotated[
+        bool,
+        Meta(description="also list the deliveries to URLs, without a `type`"),
+        Rule(lambda job, _: True),  # this field adds jobs; see `hides_notifications`
+    ] = False
+    label: Annotated[
+        _Texts,
+        Meta(description="`key=value`; all must match"),
+        Rule(
+            lambda job, labels: labels.items() <= job.labels.items(),
+            "-l --label KEY=VALUE",
+            "Only jobs with this label; may be repeated.",
+            keyword="labels",
+        ),
+    ] = ()
+    function: Annotated[
+        _Text,
+        Meta(description="`app/f`, `module:f`, `module.f`, or `f` in any app or module"),
+        Rule(_calls_function, "--function NAME", "Only calls of this function: app/f, module:f or f."),
+    ] = ""
+    schedule: Annotated[
+        _Text,
+        Meta(description="only jobs with the id of a run of this schedule"),
+        Rule(_is_run_of, "--schedule NAME", "Only runs of this schedule."),
+    ] = ""
+    q: Annotated[
+        _Text,
+        Meta(description="a part of the id"),
+        Rule(_id_contains, "--search TEXT", "Only jobs whose id contains this text.", keyword="search"),
+    ] = ""
+    submitted_after_ms: Annotated[
+        _AtMs,
+        Rule(
+            lambda job, at_ms: job.submitted_at_ms > at_ms,
+            "--since TIME",
+            "Only jobs submitted after this time, such as 2h (ago) or 2026-11-25T02:30.",
+        ),
+    ] = 0
+    submitted_before_ms: Annotated[
+        _AtMs,
+        Rule(lambda job, at_ms: job.submitted_at_ms < at_ms, "--until TIME", "Only jobs submitted before this time."),
+    ] = 0
+    ended_after_ms: Annotated[
+        _AtMs,
+        Rule(
+            lambda job, at_ms: job.ended_at_ms > at_ms, "--ended-since TIME", "Only jobs that ended after this time."
+        ),
+    ] = 0
+    ended_before_ms: Annotated[
+        _AtMs,
+        Rule(
+            lambda job, at_ms: 0 < job.ended_at_ms < at_ms,
+            "--ended-until TIME",
+            "Only jobs that ended before this time.",
+        ),
+    ] = 0
+
+    # The rules run in the order of the fields, so the expensive rules follow here.
+    arguments: Annotated[
+        _Text,
+        Meta(description="a part of the preview of the arguments; not for viewers"),
+        Rule(
+            lambda job, text: text in job.arguments(),
+            "--arguments TEXT",
+            "Only jobs whose input preview contains this text.",
+        ),
+    ] = ""
+    error: Annotated[
+        _Text,
+        Meta(description="a part of the error, in any case"),
+        Rule(_error_contains, "--error TEXT", "Only jobs whose error contains this text."),
+    ] = ""
+    signature: Annotated[
+        _Text,
+        Meta(description="only the failures that have this `signature` in the overview"),
+        Rule(
+            lambda job, signature: job.has_signature(job.info(), signature),
+            "--signature TEXT",
+            "Only these failures of `tiflow status`.",
+        ),
+    ] = ""
 
     @property
     def hides_notifications(self) -> bool:
@@ -55,54 +196,24 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
 
         return parse_labels(self.label, "label")
 
-    def matches_error(self, job: JobInfo) -> bool:
-        part = self.error.lower()
-        return part in job.error.lower() or (job.retrying is not None and part in job.retrying.error.lower())
-
-    def _matches_end(self, ended_at_ms: int | None) -> bool:
-        """An unfinished job matches only a filter that does not limit the time of the end."""
-        if not ended_at_ms:
-            return not (self.ended_after_ms or self.ended_before_ms)
-        return self.ended_after_ms < ended_at_ms < (self.ended_before_ms or float("inf"))
-
-    def matcher(self) -> Matcher:
-        """Return a predicate for the properties that `Matcher` lists. Raises InvalidArgument.
-
-        The predicate takes plain values, because a `JobInfo` is expensive to create. The archive narrows a search
-        with SQL first (`meta.queries`), but this predicate decides.
-        """
-        from tiflow.spec.cron import schedule_of  # slow to import
-
-        types, projects, wanted_labels = set(self.type), set(self.project), self.labels().items()
+    def matcher(self) -> Callable[[Candidate], bool]:
+        """Return a predicate that applies the rules of all fields that are set. Raises InvalidArgument."""
+        values = asdict(self) | {"label": self.labels()}
+        checks = [(RULES[name].matches, value) for name, value in values.items() if value]
         hidden_type = NOTIFICATION if self.hides_notifications else None
-        searched, part = project_in(self.q, ""), bare(self.q)
-        before_ms = self.submitted_before_ms or float("inf")
-        return lambda id, type, project, labels, submitted_at_ms, ended_at_ms, function, arguments: (
-            part in bare(id)
-            and searched in ("", project)
-            and (not types or type in types)
-            and type != hidden_type
-            and (not projects or project in projects)
-            and wanted_labels <= labels.items()
-            and (not self.schedule or (id.startswith(self.schedule) and schedule_of(id) == self.schedule))
-            and (self.submitted_after_ms or -1) < submitted_at_ms < before_ms
-            and self._matches_end(ended_at_ms)
-            and self.arguments in arguments
-            and (not self.function or is_function(self.function, function))
-        )
+        return lambda job: job.type != hidden_type and all(matches(job, value) for matches, value in checks)
 
 
-def matched_fields(job: JobInfo) -> tuple[str, str, str, Mapping[str, str], int, int | None, str, str]:
-    """Return the arguments of a `Matcher`."""
-    times = job.submitted_at_ms, job.ended_at_ms
-    return job.id, job.type, job.project, job.labels, *times, job.function, job.arguments
+def rule_of(field: FieldInfo) -> Rule:
+    """Return the rule in the annotation of a filter. Raises TypeError, because the filter would match every job."""
+    for rule in get_args(field.type):
+        if isinstance(rule, Rule):
+            return replace(rule, keyword=rule.keyword or field.name)
+    raise TypeError(f"the filter {field.name} has no rule; add a Rule to its annotation")
 
 
-def is_function(wanted: str, function: str) -> bool:
-    """Whether `JobInfo.function` is the function that a user has named; see `JobFilter.function`."""
-    if "/" in wanted or ":" in wanted:
-        return function == wanted
-    return f".{function}".replace(":", ".").replace("/", ".").endswith(f".{wanted}")
+RULES = {field.name: rule_of(field) for field in fields(JobFilter)}
+DEFAULTS = asdict(JobFilter())  #: () for a list of values, 0 for a time, and "" for a text
 
 
 def parse_states(names: Iterable[str], key: str) -> tuple[State, ...]:

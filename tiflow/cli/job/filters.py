@@ -11,11 +11,14 @@ from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import PROJECT, SCHEDULE
 from tiflow.cli.common.options import given
 from tiflow.errors import InvalidArgument
+from tiflow.views.job_filter import DEFAULTS, RULES, parse_states
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 ALL_PROJECTS = "*"
 AGE_MS_MAX = 3_650 * 86_400_000
+_OPTIONS = {name: rule for name, rule in RULES.items() if rule.option}
+_COMPLETED = {"project": PROJECT, "schedule": SCHEDULE}
 
 
 def _not_empty(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
@@ -31,47 +34,14 @@ def _split(context: click.Context, option: click.Parameter, values: tuple[str, .
     return parts
 
 
-_LIST: dict[str, Any] = {"multiple": True, "callback": _split}
-_OPTIONS = (
-    click.option("--state", metavar="STATE,...", help="Only jobs in these states, such as running,failed.", **_LIST),
-    click.option(
-        "--project",
-        type=PROJECT,
-        metavar="NAME,...",
-        help="Only jobs in these projects, or '*' for all. Default: the context's project, if any.",
-        **_LIST,
-    ),
-    click.option("--type", metavar="TYPE,...", help="Only jobs of these types, such as command or python.", **_LIST),
-    click.option(
-        "-l", "--label", multiple=True, metavar="KEY=VALUE", help="Only jobs with this label; may be repeated."
-    ),
-    click.option(
-        "--function", metavar="NAME", callback=_not_empty, help="Only calls of this function: app/f, module:f or f."
-    ),
-    click.option(
-        "--schedule", type=SCHEDULE, metavar="NAME", callback=_not_empty, help="Only runs of this schedule."
-    ),
-    click.option("--search", metavar="TEXT", callback=_not_empty, help="Only jobs whose id contains this text."),
-    click.option(
-        "--arguments", metavar="TEXT", callback=_not_empty, help="Only jobs whose input preview contains this text."
-    ),
-    click.option("--error", metavar="TEXT", callback=_not_empty, help="Only jobs whose error contains this text."),
-    click.option("--signature", metavar="TEXT", callback=_not_empty, help="Only these failures of `tiflow status`."),
-    click.option(
-        "--since",
-        metavar="TIME",
-        callback=_not_empty,
-        help="Only jobs submitted after this time, such as 2h (ago) or 2026-11-25T02:30.",
-    ),
-    click.option("--until", metavar="TIME", callback=_not_empty, help="Only jobs submitted before this time."),
-    click.option("--ended-since", metavar="TIME", callback=_not_empty, help="Only jobs that ended after this time."),
-    click.option("--ended-until", metavar="TIME", callback=_not_empty, help="Only jobs that ended before this time."),
-)
-
-
 def filter_options(function: F) -> F:
-    """Add the filter options. Pass their values to `list_arguments`."""
-    for option in reversed(_OPTIONS):
+    """Add an option for each field of `JobFilter`. Pass their values to `list_arguments`."""
+    for name, rule in reversed(_OPTIONS.items()):
+        *flags, metavar = rule.option.split()
+        settings: dict[str, Any] = {"callback": _not_empty}
+        if DEFAULTS[name] == ():
+            settings = {"multiple": True, "callback": _split if metavar.endswith(",...") else None}
+        option = click.option(*flags, type=_COMPLETED.get(name), metavar=metavar, help=rule.help, **settings)
         function = option(function)
     return function
 
@@ -79,7 +49,6 @@ def filter_options(function: F) -> F:
 def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of `Client.jobs` for the values of the options. Raises InvalidArgument."""
     from tiflow.base.values import parse_pairs
-    from tiflow.views.job_filter import parse_states
 
     labels = parse_pairs(filters["label"], "--label", "team=search")
     if len(labels) < len(set(filters["label"])):
@@ -87,22 +56,15 @@ def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
     projects: str | tuple[str, ...] = ()
     if ALL_PROJECTS not in filters["project"]:
         projects = filters["project"] or default_project(filters)
-    return {
-        "state": parse_states(filters["state"], "--state"),
-        "project": projects,
-        "type": filters["type"],
-        "labels": labels,
-        "function": filters["function"] or "",
-        "schedule": filters["schedule"] or "",
-        "search": filters["search"] or "",
-        "error": filters["error"] or "",
-        "signature": filters["signature"] or "",
-        "submitted_after_ms": _time_ms(filters["since"], "--since"),
-        "submitted_before_ms": _time_ms(filters["until"], "--until"),
-        "ended_after_ms": _time_ms(filters["ended_since"], "--ended-since"),
-        "ended_before_ms": _time_ms(filters["ended_until"], "--ended-until"),
-        "arguments": filters["arguments"] or "",
-    }
+    arguments: dict[str, Any] = {}
+    for name, rule in _OPTIONS.items():
+        *_, flag, metavar = rule.option.split()
+        value = filters[flag.removeprefix("--").replace("-", "_")]
+        if metavar == "TIME":
+            arguments[rule.keyword] = _time_ms(value, flag)
+        else:
+            arguments[rule.keyword] = value or DEFAULTS[name]
+    return arguments | {"state": parse_states(filters["state"], "--state"), "project": projects, "labels": labels}
 
 
 def default_project(filters: dict[str, Any]) -> str:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.display.progress_bar import ProgressBar
-from tiflow.client.jobs.job_list import Filters, job_filter, several
+from tiflow.client.jobs.job_list import FIELDS, Filters, job_filter, several
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.views.bulk import BulkResult, BulkSlice, selected_states
@@ -17,11 +17,11 @@ def change_jobs(client: AnyClient, request: ChangeJobs, filters: Filters, progre
     if not filters:
         raise InvalidArgument(f'the action {request.action} needs a filter; pass project="*" if you mean all jobs')
     for name in filters:
-        if name not in Filters.__annotations__:
-            raise InvalidArgument(f"{name}: is not a filter; use {', '.join(Filters.__annotations__)}")
+        if name not in FIELDS:
+            raise InvalidArgument(f"{name}: is not a filter; use {', '.join(FIELDS)}")
     wanted = job_filter(**filters)
     for name in filters:  # an unset variable must not select all jobs
-        if not getattr(wanted, {"search": "q", "labels": "label"}.get(name, name)):
+        if not getattr(wanted, FIELDS[name]):
             raise InvalidArgument(f"{name}: is empty, and would match all jobs; give it a value, or remove it")
     projects = wanted.project or several(client.project)
     if "*" in projects:

@@ -1,14 +1,15 @@
 """Lists of jobs."""
 
 from collections.abc import Iterable, Mapping
-from typing import Self, TypedDict, Unpack
+from typing import Any, Self, TypedDict, Unpack
 
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.views.job_filter import JobFilter, parse_states
+from tiflow.views.job_filter import DEFAULTS, RULES, JobFilter, parse_states
 from tiflow.views.records import JobInfo, JobPage
 
 LIST_MAX = 1_000
+FIELDS = {rule.keyword: name for name, rule in RULES.items() if rule.option}  #: of `JobFilter`, by keyword
 
 
 class JobList(tuple[JobInfo, ...]):
@@ -28,7 +29,7 @@ class JobList(tuple[JobInfo, ...]):
 
 
 class Filters(TypedDict, total=False):
-    """The filters of `Client.jobs`."""
+    """The filters of `Client.jobs`, for editors and type checkers. At run time, only `FIELDS` counts."""
 
     state: str | Iterable[str]
     project: str | Iterable[str]
@@ -47,24 +48,23 @@ class Filters(TypedDict, total=False):
 
 
 def job_filter(**filters: Unpack[Filters]) -> JobFilter:
-    """Convert the filters for a request. Raises InvalidArgument."""
-    labels = filters.get("labels") or {}
-    return JobFilter(
-        state=parse_states(several(filters.get("state", "")), "state"),
-        project=several(filters.get("project", "")),
-        type=several(filters.get("type", "")),
-        label=tuple(f"{key}={value}" for key, value in labels.items()),
-        function=filters.get("function", ""),
-        schedule=filters.get("schedule", ""),
-        q=filters.get("search", ""),
-        error=filters.get("error", ""),
-        signature=filters.get("signature", ""),
-        submitted_after_ms=filters.get("submitted_after_ms", 0),
-        submitted_before_ms=filters.get("submitted_before_ms", 0),
-        ended_after_ms=filters.get("ended_after_ms", 0),
-        ended_before_ms=filters.get("ended_before_ms", 0),
-        arguments=filters.get("arguments", ""),
-    )
+    """Convert the filters for a request. Raises InvalidArgument, or TypeError for an unknown keyword."""
+    values: dict[str, Any] = {}
+    for keyword, value in filters.items():
+        if keyword not in FIELDS:
+            raise TypeError(f"unexpected keyword argument {keyword!r}; the filters are {', '.join(FIELDS)}")
+        name = FIELDS[keyword]
+        values[name] = _field_value(name, value)
+    return JobFilter(**values)
+
+
+def _field_value(name: str, value: Any) -> Any:
+    if name == "state":
+        return parse_states(several(value), name)
+    if name == "label":
+        labels = value or {}
+        return tuple(f"{key}={text}" for key, text in labels.items())
+    return several(value) if DEFAULTS[name] == () else value
 
 
 def find_jobs(masters: MasterChannel, wanted: JobFilter, limit: int, before_uid: int) -> JobList:

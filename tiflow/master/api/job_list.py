@@ -13,26 +13,15 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
-from tiflow.master.views.jobs import (
-    archived_info,
-    job_function,
-    job_info,
-    job_state,
-    job_type,
-    listed_info,
-    with_running_retry,
-)
-from tiflow.master.views.problems import RETRYING_STATES, has_signature
+from tiflow.master.views.job_matcher import JobMatcher
+from tiflow.master.views.jobs import archived_info, job_info, job_state, listed_info
+from tiflow.master.views.problems import RETRYING_STATES
 from tiflow.master.views.tasks import LIST_MAX
-from tiflow.master.work import payloads
 from tiflow.meta.queries import UID_MAX, MirrorReader, newest_first
 from tiflow.meta.records import JobRow
 from tiflow.rpc.api.jobs import ListJobs
-from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.state.calls import Call
-from tiflow.sched.state.state import State
 from tiflow.spec.model import NOTIFICATION
-from tiflow.views.job_filter import STATES, JobFilter, matched_fields
+from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ENDED, JobInfo, JobPage
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
@@ -81,36 +70,6 @@ def job_counts(context: Context, projects: tuple[str, ...] = ()) -> dict[str, in
     counts.update(context.state.cluster_row.archived)
     left_out = {NOTIFICATION, *ENDED} if projects else {NOTIFICATION}
     return {name: count for name, count in sorted(counts.items()) if count and name not in left_out}
-
-
-class JobMatcher:
-    """Checks all fields of a filter except `state`. Lists and bulk actions share it, so they find the same jobs."""
-
-    def __init__(self, wanted: JobFilter) -> None:
-        self._wanted = wanted
-        self._matches = wanted.matcher()
-
-    def matches(self, state: State, job: Call) -> bool:
-        request, task, labels = job.request, payloads.task_spec_of(state, job), dict(options_of(state, job).labels)
-        kind, function = job_type(job, task), job_function(job, task, labels)
-        times = job.submitted_at_ms, job.ended_at_ms
-        arguments = payloads.preview_of(state, job) if self._wanted.arguments else ""
-        if not self._matches(request.id, kind, request.project, labels, *times, function, arguments):
-            return False
-        if not (self._wanted.error or self._wanted.signature):
-            return True
-        info = listed_info(state, job, job_info(state, job))
-        if self._wanted.signature:
-            info = with_running_retry(state, job, info)
-        return self._has_wanted_error(info)
-
-    def matches_info(self, job: JobInfo) -> bool:
-        return self._matches(*matched_fields(job)) and self._has_wanted_error(job)
-
-    def _has_wanted_error(self, job: JobInfo) -> bool:
-        if self._wanted.signature and not has_signature(job, self._wanted.signature):
-            return False
-        return self._wanted.matches_error(job)
 
 
 class _JobSearch:

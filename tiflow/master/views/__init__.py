@@ -14,6 +14,7 @@ job, which is loaded as a small state of its own.
     job_index.py              finds and counts jobs by their states; it follows the log, as does `failed_jobs.py`
     job_properties.py         the part of that index for functions, types, schedules and labels
     celery_queues.py          the part of that index for the messages of Celery applications
+    job_matcher.py            checks whether a job matches a filter
     problems.py               the failures of the overview, which are similar, and which are acknowledged
     executors.py, placed.py   executors and what occupies them; `usage.py` adds up their CPU and memory
     apps/                     apps, their functions, and the warnings of a deploy

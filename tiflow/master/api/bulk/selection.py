@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from tiflow.master.api.job_list import JobMatcher
 from tiflow.master.views.celery_queues import app_of, stage_of
+from tiflow.master.views.job_matcher import JobMatcher
 from tiflow.master.views.jobs import job_state
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.sched.actions.repairs.run_now import can_run_now
