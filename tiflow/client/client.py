@@ -215,6 +215,7 @@ class Client(Connection):
             ended_before_ms: Only list jobs that ended before this time.
             arguments: Only list jobs whose short preview, `JobInfo.arguments`, contains exactly this text. For a
                 viewer, this filter raises PermissionDenied.
+            version: Only list jobs whose last attempt used this version of their app; see `JobInfo.version`.
             before_uid: To get the next page, pass the `next` attribute of the previous page.
         """
         check_type("limit", limit, int)

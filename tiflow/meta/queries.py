@@ -248,8 +248,9 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
         yield "+ended_at_ms > ?", [wanted.ended_after_ms]
     if wanted.ended_before_ms:
         yield "+ended_at_ms < ?", [wanted.ended_before_ms]
-    if wanted.arguments:
-        yield "instr(info, ?) > 0", [wanted.arguments.encode()]
+    for part in wanted.arguments, wanted.version:
+        if part:
+            yield "instr(info, ?) > 0", [part.encode()]
 
 
 def _error_contains(part: str) -> Condition:

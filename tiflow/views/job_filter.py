@@ -181,6 +181,15 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
             "Only these failures of `tiflow status`.",
         ),
     ] = ""
+    version: Annotated[
+        _Text,
+        Meta(description="the version of the app that the last attempt used"),
+        Rule(
+            lambda job, version: job.info().version == version,
+            "--version VERSION",
+            "Only jobs whose last attempt used this version of an app.",
+        ),
+    ] = ""
 
     @property
     def hides_notifications(self) -> bool:

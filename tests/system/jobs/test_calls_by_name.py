@@ -15,6 +15,7 @@ import pytest
 import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
+from tests.support.rest import Http
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.types import Deployment
 
@@ -102,6 +103,19 @@ def test_calls_share_a_warm_process_until_a_deploy_replaces_it(shop: Shop):
     assert waiting.info(spec=True).spec.task.env["OPTION"] == "two"
     waiting.cancel()
     eventually(lambda: not Path(f"/proc/{first[2]}").exists())
+
+
+def test_jobs_are_listed_and_deleted_by_their_version(shop: Shop, cluster: Cluster):
+    old = shop.tasks.where.start().wait()
+    shop.deploy("two")
+    new = shop.tasks.where.start().wait()
+
+    assert [job.id for job in shop.client.jobs(version=old.version)] == [old.id]
+    assert cluster.cli("job", "list", "-q", "--version", new.version).stdout.split() == [new.id]
+    _, page = Http.of(cluster).send("GET", f"/api/v1/jobs?version={old.version}")
+    assert [job["id"] for job in page["jobs"]] == [old.id]
+    cluster.cli("job", "delete", "--all", "--yes", "--version", old.version, check=True)
+    assert [job.id for job in shop.client.jobs(function=new.function)] == [new.id]
 
 
 def test_many_calls_start_by_name_and_middleware_sees_each_of_them(shop: Shop, monkeypatch):

@@ -4,13 +4,20 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from msgspec.structs import replace
+
 from tests.system.metadata.masters import Master
 from tiflow.master.api import job_list
 from tiflow.master.views.job_index import JobIndex
 from tiflow.meta.archive_schema import PERIOD_MS
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.state.calls import Code
+from tiflow.sched.state.state import State
 from tiflow.views.job_filter import JobFilter
+
+
+def set_version(state: State, uid: int, version: str) -> None:
+    state.calls.put(replace(state.calls[uid], version=version))
 
 
 async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path, monkeypatch):
@@ -24,6 +31,7 @@ async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path,
         cluster.report(
             job.uid, Code.RAISED if name in errors else Code.SUCCEEDED, message=errors.get(name, ""), is_final=True
         )
+        cluster.run(set_version, job.uid, f"of-{name}")
         times_ms[name] = job.submitted_at_ms
         cluster.advance(PERIOD_MS)
 
@@ -46,5 +54,7 @@ async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path,
             assert await found(state=("failed",), ended_before_ms=times_ms["value"]) == {"key": errors["key"]}
             assert await found(state=("failed",), arguments="name=val") == {"value": "ValueError"}
             assert await found(state=("failed",), arguments="ValueError") == {}
+            assert await found(state=("failed",), version="of-value") == {"value": "ValueError"}
+            assert await found(state=("failed",), version="ValueError") == {}
             master.archive_ended()
             assert not master.state.calls

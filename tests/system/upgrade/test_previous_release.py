@@ -17,6 +17,7 @@ from tests.support import stores
 from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, Cluster
 from tests.system.upgrade.releases import PREVIOUS, RELEASES, extract, patch, roll_executors, roll_masters, versions
+from tiflow.errors import InvalidArgument
 from tiflow.python.pickling import pickler
 from tiflow.sched.state.cluster import FORMAT_MIN
 
@@ -57,6 +58,16 @@ def test_the_previous_release_loads_the_public_records_that_a_step_may_return(ol
 
     subprocess.run([sys.executable, "-c", program], input=data, check=True)
     assert pickle.loads(data) == records
+
+
+def test_a_master_of_the_previous_release_refuses_a_new_filter(new_cluster: Callable[..., Cluster], old: Path):
+    client = new_cluster(masters=1, executors=0, patches={"m1": patch(old)}).client()
+    job = start_command(client, ["true"]).cancel()
+
+    for method in client.jobs, client.delete_jobs:
+        with pytest.raises(InvalidArgument, match="unknown field `version`"):
+            method(state="canceled", version="3ae1cee0fb1b")
+    assert [deleted.id for deleted in client.delete_jobs(state="canceled").jobs] == [job.id]
 
 
 def check_large_values(cluster: Cluster) -> None:

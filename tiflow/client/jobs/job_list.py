@@ -45,6 +45,7 @@ class Filters(TypedDict, total=False):
     ended_after_ms: int
     ended_before_ms: int
     arguments: str
+    version: str
 
 
 def job_filter(**filters: Unpack[Filters]) -> JobFilter:
