@@ -1,5 +1,7 @@
-"""Wrong wall clocks for the processes of a cluster, and a virtual clock for one thread."""
+"""Wrong wall clocks for the processes of a cluster, and virtual clocks for one thread and for an event loop."""
 
+import asyncio
+import selectors
 import threading
 import time
 from pathlib import Path
@@ -47,3 +49,22 @@ class VirtualTime:
             self.slept_s += seconds
         else:
             time.sleep(seconds)
+
+
+class SkippingSelector(selectors.DefaultSelector):
+    """Skips the time that the loop would wait, so that the speed of the machine cannot change the result."""
+
+    now_s = 0.0
+
+    def select(self, timeout=None):
+        self.now_s += timeout
+        return []
+
+
+class SkippingLoop(asyncio.SelectorEventLoop):
+    def __init__(self) -> None:
+        self.clock = SkippingSelector()
+        super().__init__(self.clock)
+
+    def time(self) -> float:
+        return self.clock.now_s

@@ -2,7 +2,6 @@
 have the same result, give the same answers, and finish the same steps."""
 
 import asyncio
-import selectors
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -14,6 +13,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import steps_of
+from tests.support.clocks import SkippingLoop
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.system.like_asyncio.app.behaviors import PROGRAMS, SCRIPTS, log, work
 from tiflow.errors import FailedPrecondition
@@ -78,25 +78,6 @@ async def observe(run: Any) -> Observed:
     except ValueError as error:
         result = repr(error)
     return Observed(result, run.answers, sorted(line for line in run.lines() if line.startswith("end:")))
-
-
-class SkippingSelector(selectors.DefaultSelector):
-    """Skips the time that the loop would wait, so that the speed of the machine cannot change the reference."""
-
-    now_s = 0.0
-
-    def select(self, timeout=None):
-        self.now_s += timeout
-        return []
-
-
-class SkippingLoop(asyncio.SelectorEventLoop):
-    def __init__(self) -> None:
-        self.clock = SkippingSelector()
-        super().__init__(self.clock)
-
-    def time(self) -> float:
-        return self.clock.now_s
 
 
 class PlainWorld:
