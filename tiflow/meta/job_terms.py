@@ -4,7 +4,7 @@ A *term* is a number that stands for a state together with one more property of 
 schedule, one of its labels, or the day on which it ended. Most terms are hashes, and the index may list jobs that are
 gone, so a search must still check each job that it finds.
 
-The table `job_terms` lists the ended jobs of each term. Release 0.2.0 can use the same database, but does not update
+The table `job_terms` lists the ended jobs of each term. Release 0.2.0 has written jobs without updating
 this table. So the single row of `term_index` records the position of the database at which the index was last
 updated. If the database has another position, all jobs are indexed again, a few at a time and the newest first.
 """
@@ -94,7 +94,7 @@ def _number(text: str) -> int:
 
 
 def create_tables(connection: SqlConnection) -> None:
-    """The tables are no part of a version of the schema, because release 0.2.0 refuses any other version."""
+    """The tables are no part of a version of the schema, because the previous release refuses a newer version."""
     options = "WITHOUT ROWID" if connection.is_sqlite else ""
     terms = "term BIGINT NOT NULL, uid BIGINT NOT NULL, PRIMARY KEY (term, uid)"
     connection.execute(f"CREATE TABLE IF NOT EXISTS job_terms ({terms}) {options}")

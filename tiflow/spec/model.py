@@ -181,8 +181,8 @@ RULES_0_4 = 3  #: the models within the value of a typed signal keep their unset
 CURRENT_RULES = RULES_0_4
 
 
-#: "never" is `fork = false`. Only executors of release 0.2 tell the other two apart, of which "shared" is
-#: `fork = true`. See `deployed.apps.SHARING_VARIABLE` for the rest of this setting.
+#: "never" is `fork = false`. Executors treat the other two alike, but stored versions contain both.
+#: See `deployed.apps.SHARING_VARIABLE` for the rest of this setting.
 ForkMode: TypeAlias = Literal["never", "auto", "shared"]
 
 

@@ -193,7 +193,6 @@ def test_executors_know_the_grace_period_of_their_pods(settings: str, drain_s: i
     assert pod["terminationGracePeriodSeconds"] == period_s
     assert {"name": "TIFLOW_STOP_LIMIT_SECONDS", "value": str(period_s)} in pod["containers"][0]["env"]
     assert f'drain-timeout = "{drain_s}s"' in text
-    assert "shutdown-timeout" not in text, "the executors of 0.2 refuse this setting"
 
 
 def test_pods_have_the_documented_names_and_peers(rendered: dict[tuple[str, str], Output]):

@@ -150,7 +150,7 @@ class ClientBlobs:
     ) -> BlobPinStatus:
         if sum(blob.size_bytes for blob in blobs) <= PART_BYTES:
             content = b"".join(read(0, blob.size_bytes) for blob, read in blobs.items())
-            with suppress(InvalidArgument):  # the leader is of 0.2.0, or the data has changed
+            with suppress(InvalidArgument):  # the data has changed since it was hashed
                 return self._keep(pin, replace(request, content=content), wait)
         return self._keep(pin, request, wait)
 

@@ -96,7 +96,7 @@ class ResultCopies:
         masters = self._context.masters
         if request.blob.size_bytes <= PART_BYTES:
             async with self._sending:
-                with suppress(InvalidArgument):  # the leader is of 0.2.0, or the task has changed the file
+                with suppress(InvalidArgument):  # the task has changed the file
                     return await masters.call(replace(request, content=self._holder.read_result(file, request.blob)))
         return await masters.call(request)
 

@@ -21,7 +21,7 @@ from tiflow.security.files import write_file
 
 KEY_BYTES = 32
 PEER_S = 1.0
-RETIRED = "retired"  #: the subdirectory, which release 0.2 leaves alone
+RETIRED = "retired"  #: the subdirectory for retired keys
 
 log = structlog.get_logger()
 

@@ -349,7 +349,7 @@ class BlobReplicator:
         except Unavailable as error:
             self.note_failure(holder, sum(key.blob.size_bytes for key in parts), error)
             return
-        except TiflowError:  # a holder of 0.2.0 does not know the request, but accepts copies
+        except TiflowError:  # a later copy repairs the refused push
             return
         finally:
             stored = self.transfers.take_receipt(holder, parts)

@@ -21,7 +21,7 @@ MESSAGE_BYTES_MAX = 3 << 20  #: executors send batches of about 1 MiB
 FIELDS_MAX = 5_000
 EVENTS_MAX = 512  #: per batch, as in `exec.agent.report_queue`
 HELD_MAX = 50_000  #: leases of an executor
-KEPT_MAX = 50_000  #: jobs in a `Kept` message; executors of release 0.2 send this many
+KEPT_MAX = 10_000  #: jobs in a `Kept` message: twice `exec.run.job_data.ASKED_AT_ONCE`
 
 _VARINT, _FIXED_64, _LENGTH, _FIXED_32 = 0, 1, 2, 5  # the wire types of protobuf
 

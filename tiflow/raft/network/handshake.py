@@ -10,7 +10,7 @@ from tiflow.raft.wire import raft_pb2 as pb
 #: Newest supported protocol version. Increase it for messages that peers must understand, but not for fields that
 #: they may ignore. Keep supporting the version of the previous release.
 PROTOCOL: Final = 3
-PROTOCOL_OLDEST: Final = 3  #: 0.1.0 uses 2, and cannot read the entries of later releases
+PROTOCOL_OLDEST: Final = 3
 
 
 class Greeting(Struct, frozen=True):

@@ -24,7 +24,7 @@ from tiflow.spec.data.blobs import (
 from tiflow.spec.model import Blob
 
 #: The content of all blobs of a request, one after another, which the leader passes on to their holders. Without it,
-#: the sender must write the blobs to a holder when the reply says so. Masters of 0.2.0 refuse this field.
+#: the sender must write the blobs to a holder when the reply says so.
 Content: TypeAlias = Annotated[bytes, Meta(max_length=PART_BYTES)]
 
 
@@ -114,7 +114,7 @@ class ReportBlobs(Request[Orders], frozen=True):
     lacks_bytes: Count = 0  #: disk space that the holder needs
     is_leaving: bool = False
     awaits_copies: bool = False  #: see `Orders.awaited_copies`
-    has_paused_listing: bool = False  #: only set after `Orders.pauses_listing`, because 0.2.0 refuses this field
+    has_paused_listing: bool = False  #: only set after `Orders.pauses_listing`
 
 
 class HolderRequest(Request[Reply], frozen=True):

@@ -14,7 +14,7 @@ from tiflow.rpc.api.starts import StartJobs, SubmitJob
 from tiflow.spec.record import Record, share_defaults
 
 SERVICE = "tiflow.internal.Tiflow"  #: name of the gRPC service
-#: Ends the name of each method of `SERVICE`; 0.1.0 has no suffix. A master answers an unknown name with its release.
+#: Ends the name of each method of `SERVICE`. A master answers an unknown name with its release.
 #: So a new suffix makes clients and masters refuse each other in both directions, and rules out a rolling upgrade.
 METHOD_SUFFIX = "_v2"
 #: the gRPC service under which executors serve the subclasses of `HolderRequest`

@@ -120,7 +120,6 @@ class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
     A job that is archived, deleted or in another project counts as ended, and only its `uid` is returned.
 
     With a `waiter`, UNKNOWN_JOB never ends, and the task waits for it as long as one request follows another.
-    Masters of 0.2 take that uid for a deleted job, so the task keeps its slot there.
     """
 
     right = Right(VIEWER, is_filtered=True)

@@ -39,8 +39,7 @@ class StartCall(Request[JobInfo], frozen=True, tag="call"):
     target: Text = ""  #: module:qualname of the function, if the caller has its code
     waiter: CallingTask | None = None
     waited_ms: Count = 0  #: how much of its `expires` the call has already spent in an outbox
-    #: whether the masters apply the rules of the role `caller`, whoever sends the request. Masters of 0.2.0 refuse
-    #: this field
+    #: whether the masters apply the rules of the role `caller`, whoever sends the request
     data_only: bool = False
     #: whether the job inherits the priority and the failure handlers of the `waiter`. Masters of 0.3 refuse
     #: this field

@@ -88,7 +88,5 @@ class Orders(Struct, frozen=True):
     #: Only set on request: the number of blobs that need more copies before the holder may leave. For a master that
     #: has just started, the number that need more copies before the next master may be replaced.
     awaited_copies: int = 0
-    #: If true, the next report must not continue the listing of the store. A holder of 0.2.0 ignores this field and
-    #: the next one.
-    pauses_listing: bool = False
+    pauses_listing: bool = False  #: if true, the next report must not continue the listing of the store
     wanted: tuple[Key, ...] = ()  #: blobs that the holder must report as added or as removed, ahead of its listing

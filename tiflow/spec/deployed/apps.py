@@ -38,8 +38,7 @@ DEFAULTS_VARIABLE, QUALIFIED_VARIABLE = "TIFLOW_APP_DEFAULTS", "TIFLOW_APP_QUALI
 MIDDLEWARE_VARIABLE = "TIFLOW_APP_MIDDLEWARE"
 MODULES_VARIABLE = "TIFLOW_APP_MODULES"  #: the modules with the functions of an app, which a fork server imports
 #: The name of the app whose directories the workers share. Versions with `fork = false` lack it, and so do those that
-#: release 0.2 has deployed. This variable and the next are no fields, so that processes of 0.2 can read every
-#: version.
+#: release 0.2 has deployed.
 SHARING_VARIABLE = "TIFLOW_APP_SHARING"
 ALWAYS_FORK_VARIABLE = "TIFLOW_APP_ALWAYS_FORK"  #: set for `fork = "always"`
 #: The functions that the code of a version with workflows may start, separated by spaces. If the variable is missing,

@@ -45,8 +45,7 @@ class Catalog(Struct, frozen=True):
     """Versions store this record across upgrades, so a new field needs a default."""
 
     tasks: dict[str, TaskEntry]
-    #: The options of each known queue; `limit` is a list. The queue of another app has only `app`. A sender of 0.2.0
-    #: refuses that as an unknown option, and so never runs the message in the wrong app.
+    #: The options of each known queue; `limit` is a list. The queue of another app has only `app`.
     queues: dict[str, dict[str, Any]]
     bindings: tuple[Binding, ...]
     priorities: str

@@ -85,7 +85,7 @@ async def test_values_are_safe_only_when_both_holders_have_answered(tmp_path: Pa
     assert not leader.calls, "a value that the cluster has is not passed on"
 
 
-@pytest.mark.parametrize(("error", "next_holder"), [(FailedPrecondition("0.2.0"), "e2"), (NoSpace("full"), "m:1")])
+@pytest.mark.parametrize(("error", "next_holder"), [(FailedPrecondition("refused"), "e2"), (NoSpace("full"), "m:1")])
 async def test_a_failed_push_is_repaired_by_a_copy(tmp_path: Path, error: Exception, next_holder: str):
     leader = Leader(tmp_path, "e1", "e2")
     kept = leader.keep(b"value")
