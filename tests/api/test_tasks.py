@@ -26,7 +26,7 @@ from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.user_scripts import python
 from tests.support.work.decorated import add, add_inside, fail
 from tiflow.client.futures.parts import Part
-from tiflow.client.shipping.refs import Ref
+from tiflow.client.shipping.refs import StoredValue
 
 LONG_S = 60 * SLOWDOWN
 sleep = tiflow.task(time.sleep)
@@ -310,7 +310,7 @@ def test_a_large_result_that_only_tasks_have_read_survives_an_exception(client: 
     assert tiflow.task(len).submit(large).result(LONG_S) == 5 << 20
     client.close(cancel=True)
 
-    assert not isinstance(large.outcome, Ref)
+    assert not isinstance(large.outcome, StoredValue)
     assert len(large.result(0)) == 5 << 20
 
 

@@ -22,7 +22,7 @@ import tiflow
 from tests.support.cluster import eventually
 from tests.support.principals import named
 from tiflow.client.futures.future import CallFuture
-from tiflow.client.shipping.refs import Ref
+from tiflow.client.shipping.refs import StoredValue
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.worker.surroundings import environment, sent_directory, unfinished
@@ -58,8 +58,8 @@ def test_a_future_knows_whether_it_has_callbacks():
 def test_a_download_replaces_the_outcome_of_a_finished_future():
     fetched, lost = new_future(), new_future()
     error = OSError("lost")
-    fetched.resolve(Mock(Ref, _read_outcome=Mock(return_value=msgpack.encode(7))))
-    lost.resolve(Mock(Ref, _read_outcome=Mock(side_effect=error)))
+    fetched.resolve(Mock(StoredValue, read_outcome=Mock(return_value=msgpack.encode(7))))
+    lost.resolve(Mock(StoredValue, read_outcome=Mock(side_effect=error)))
     lost.add_done_callback(Mock())
 
     assert fetched.result() == 7

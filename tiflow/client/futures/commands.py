@@ -9,7 +9,7 @@ from tiflow.client.futures.inputs import PendingCall
 from tiflow.client.futures.job import CallGroup
 from tiflow.client.futures.queue import SubmitQueue
 from tiflow.client.futures.templates import ClientTemplate
-from tiflow.client.shipping.refs import Packed
+from tiflow.client.shipping.packed_calls import Packed
 from tiflow.client.shipping.uploads import Upload
 from tiflow.python import commands
 from tiflow.python.limits import KeyReader

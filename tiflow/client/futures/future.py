@@ -16,7 +16,8 @@ from msgspec import msgpack
 from tiflow.base.threads import WAIT_S_MAX
 from tiflow.client.display import notebook
 from tiflow.client.jobs.outcomes import TaskOutcome
-from tiflow.client.shipping.refs import InputFuture, Ref
+from tiflow.client.shipping.packed_calls import InputFuture
+from tiflow.client.shipping.refs import StoredValue
 from tiflow.errors import CallCanceled, TaskFailed, escape
 from tiflow.python import calls
 from tiflow.python.future import seconds_of, timed_out
@@ -82,7 +83,7 @@ class CallFuture(InputFuture):
         super().__init__()
         self.queue, self.group, self.function_name = queue, group, function_name
 
-    def resolve(self, outcome: TaskOutcome | Ref[Any] | BaseException | None) -> None:
+    def resolve(self, outcome: TaskOutcome | StoredValue | BaseException | None) -> None:
         """End the future with an outcome, a result that stays in the cluster, an error, or None to cancel."""
         if outcome is None:
             try:
@@ -93,7 +94,7 @@ class CallFuture(InputFuture):
         error: BaseException | None = outcome if isinstance(outcome, BaseException) else None
         value: Any = outcome
         try:
-            if isinstance(outcome, Ref):
+            if isinstance(outcome, StoredValue):
                 self.outcome = outcome
             elif isinstance(outcome, TaskOutcome) and outcome.error:
                 error = outcome.load_exception(is_exact=self.queue.is_of_executor)
@@ -107,7 +108,7 @@ class CallFuture(InputFuture):
             error = problem
         if error is None:
             self.set_result(value)
-            self._has_value = not isinstance(outcome, Ref)
+            self._has_value = not isinstance(outcome, StoredValue)
             return
         if not (self.is_input or isinstance(error, CancelledError)):  # the dependent calls pass the error on
             self._unread = error
@@ -190,7 +191,7 @@ class CallFuture(InputFuture):
         """Canceling the coroutine also cancels the call, unless the call is known to be running."""
         is_awaited = True
         try:
-            if self.done() and isinstance(self.outcome, Ref):
+            if self.done() and isinstance(self.outcome, StoredValue):
                 await asyncio.to_thread(self.fetch_deferred, Wait(is_wanted=lambda: is_awaited))
             return await super()._awaited()
         except asyncio.CancelledError:
@@ -220,8 +221,8 @@ class CallFuture(InputFuture):
     def fetch_deferred(self, wait: Wait | None = None) -> None:
         """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
         left = self.outcome
-        if isinstance(left, Ref):
-            encoded = left._read_outcome(wait)
+        if isinstance(left, StoredValue):
+            encoded = left.read_outcome(wait)
             with self._condition:
                 if self.outcome is left:  # otherwise another thread was faster
                     self._result = self._decode(encoded)

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from tiflow.base.threads import OnDemandThreads
 from tiflow.client.futures.templates import ClientTemplate
-from tiflow.client.shipping.refs import CallPacker, Packed
+from tiflow.client.shipping.packed_calls import CallPacker, Packed
 from tiflow.errors import CallCanceled
 from tiflow.spec.model import Blob
 

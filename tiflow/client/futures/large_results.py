@@ -15,7 +15,7 @@ from tiflow.client.cluster.services import AnyClient
 from tiflow.client.futures.future import CallFuture
 from tiflow.client.futures.job import CallsJob
 from tiflow.client.jobs.outcomes import FETCH_THREADS, OutcomeReader, TaskOutcome
-from tiflow.client.shipping.refs import Ref, of_outcome
+from tiflow.client.shipping.refs import StoredValue, of_outcome
 from tiflow.rpc.request_timeouts import UNLIMITED
 from tiflow.spec.data.blobs import ResultFile
 
@@ -120,7 +120,7 @@ class LargeResults:
         data = self._client.services.blobs.read(job.group.spec.project, kept.file.blob, UNLIMITED)
         return replace(outcome, data=bytes(data))
 
-    def _leave(self, kept: StoredResult, future: CallFuture) -> Ref[Any] | None:
+    def _leave(self, kept: StoredResult, future: CallFuture) -> StoredValue | None:
         """Turn a result that other calls wait for into a blob, so that it goes from executor to executor."""
         row, index, file = kept
         if not future.is_input or row.error or file.url or file.size_bytes <= LEFT_BYTES_MIN:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.client.futures.inputs import PendingCall
 from tiflow.client.futures.templates import ClientTemplate
-from tiflow.client.shipping.refs import Attachments
+from tiflow.client.shipping.packed_calls import Attachments
 from tiflow.python.encoding import call_item
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.arguments import EncodedArguments

@@ -8,7 +8,7 @@ from msgspec import msgpack
 from tiflow.client.futures.future import CallFuture
 from tiflow.client.futures.inputs import PendingCall
 from tiflow.client.futures.queue import SubmitQueue
-from tiflow.client.shipping.refs import CallPacker, Packed
+from tiflow.client.shipping.packed_calls import CallPacker, Packed
 from tiflow.client.shipping.surroundings import Surroundings
 from tiflow.python import calls, previews
 from tiflow.python.identity import identity_of

@@ -16,7 +16,7 @@ from tiflow.client.futures.inputs import Inputs, PendingCall
 from tiflow.client.futures.job import CallGroup
 from tiflow.client.futures.prepared import Prepared, Reusable, SplitOptions
 from tiflow.client.futures.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, SubmitQueue
-from tiflow.client.shipping.refs import CallPacker
+from tiflow.client.shipping.packed_calls import CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.starting.batches import check_imported
 from tiflow.client.starting.encoding import check_traveling, checked_options

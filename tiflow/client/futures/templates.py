@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tiflow.client.shipping import program
 from tiflow.client.shipping.blobs import ClientBlobs
 from tiflow.client.shipping.checks import warn_about
-from tiflow.client.shipping.refs import Attachments, CallPacker
+from tiflow.client.shipping.packed_calls import Attachments, CallPacker
 from tiflow.client.shipping.ship import ship, with_modules
 from tiflow.client.shipping.uploads import Upload
 from tiflow.python import calls, running

@@ -6,7 +6,7 @@ Start with `ship`. Files and large values travel as blobs, and a job only refers
     sent_files, sent_paths, packing            pack the files, and rewrite the paths in a task spec
     package_files, local_projects, stale_lock  read and check what the option `packages` names
     program, autoreload                        identify the version of the code that this process runs
-    refs                                       the handles of large values
+    refs, packed_calls                         stored values, and the calls that take such values or futures
     data                                       encodes values without pickles, for the role `caller`
     uploads, blobs, pins                       write the blobs, and keep them until a job refers to them
 """

@@ -62,6 +62,14 @@ class Upload:
         """Return an empty upload for the same project."""
         return Upload(self.blobs, self.project, is_deferred=self.is_deferred)
 
+    def has_same_place(self, other: "Upload") -> bool:
+        """Whether another upload goes to the same project of the same cluster. This may ask the masters."""
+        if other.blobs is self.blobs and other.project == self.project:
+            return True
+        if other.blobs is not self.blobs and not other.blobs.addresses & self.blobs.addresses:
+            return False
+        return other.blobs.resolve(other.project, self.wait) == self.blobs.resolve(self.project, self.wait)
+
     def may_have_expired(self) -> bool:
         """Whether the cluster may have removed the blobs, for example while this machine slept."""
         return any(map(self.blobs.pins.may_have_expired, self.pins))

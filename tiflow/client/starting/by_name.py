@@ -48,7 +48,7 @@ from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Pyt
 from tiflow.spec.options import START, Options
 
 if TYPE_CHECKING:
-    from tiflow.client.shipping import data, refs, ship
+    from tiflow.client.shipping import data, packed_calls, ship
     from tiflow.client.shipping.uploads import Upload
     from tiflow.client.starting import encoding, new_jobs
     from tiflow.python import calls
@@ -58,7 +58,7 @@ else:  # a call with small, plain arguments needs none of them, and they would d
     new_jobs = Deferred("tiflow.client.starting.new_jobs")
     encoding = Deferred("tiflow.client.starting.encoding")
     data = Deferred("tiflow.client.shipping.data")
-    refs = Deferred("tiflow.client.shipping.refs")
+    packed_calls = Deferred("tiflow.client.shipping.packed_calls")
     ship = Deferred("tiflow.client.shipping.ship")
     calls = Deferred("tiflow.python.calls")
     app_classes = Deferred("tiflow.python.pickling.app_classes")
@@ -131,7 +131,7 @@ class NamedFunction:
             return
         upload = self._upload()
         batch.uploads.append(upload)
-        attachments, packer = refs.Attachments(), refs.CallPacker(upload, takes_jobs=True)
+        attachments, packer = packed_calls.Attachments(), packed_calls.CallPacker(upload, takes_jobs=True)
         with pickler.only_importable() as classes:
             item = encoding.ArgumentsItem(args, kwargs)
             pickled = encoding.pickle_item(item, None, self._local, None, packer)
@@ -195,8 +195,8 @@ class NamedFunction:
             for items, column in zip(iterables, columns, strict=True)
         ]
         with self._upload() as upload:
-            attachments = refs.Attachments()
-            packer = refs.CallPacker(upload, encoding.ITEM_BYTES_MAX, takes_jobs=True)
+            attachments = packed_calls.Attachments()
+            packer = packed_calls.CallPacker(upload, encoding.ITEM_BYTES_MAX, takes_jobs=True)
             with pickler.only_importable() as classes:
                 items = new_jobs.map_items(sources, kwargs)
                 blocks, _ = encoding.encode_items(items, self._local, None, packer, attachments)

@@ -13,7 +13,7 @@ from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from tiflow.client.shipping import program
-from tiflow.client.shipping.refs import Attachments, CallPacker
+from tiflow.client.shipping.packed_calls import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, previews

@@ -19,7 +19,7 @@ from tiflow.base import ids
 from tiflow.base.arguments import check_type
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.jobs.job import Job
-from tiflow.client.shipping import checks, refs, ship
+from tiflow.client.shipping import checks, packed_calls, refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.starting import encoding
 from tiflow.client.starting.batches import NewJob, StartBatch, check_imported, start_one
@@ -252,11 +252,11 @@ class _JobsInItems:
 
     def __init__(self, client: AnyClient, task: Function) -> None:
         self._client, self._task = client, task
-        self.attachments = refs.Attachments()
+        self.attachments = packed_calls.Attachments()
 
     def value_of(self, index: int | None, source: Any) -> Any:
         """Return the placeholder for a job in an item, or else wait for the value. See `commands.plain_item`."""
-        job = refs.placeholder_for(source, upload_for(self._client, self._task._explicit_options))
+        job = packed_calls.placeholder_for(source, upload_for(self._client, self._task._explicit_options))
         if job is None:
             return commands.wait_for_value(source)
         self.attachments.add_job(job.uid, index)
@@ -387,7 +387,7 @@ def put(client: AnyClient, value: Any, project: str) -> refs.Ref[Any]:
     """See `Client.put`."""
     check_type("project", project, str)
     upload = upload_for(client, {"project": project})
-    reference = refs.put(value, upload)
+    reference = refs.Ref[Any](refs.put(value, upload))
     upload.flush()
     for pin in upload.pins:  # a cache may keep the reference for later tasks
         pin.outlives_client = client.services.is_of_tasks

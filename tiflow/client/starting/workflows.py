@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.shipping import program
-from tiflow.client.shipping.refs import Attachments, CallPacker, InputFuture, placeholder_for
+from tiflow.client.shipping.packed_calls import Attachments, CallPacker, InputFuture, placeholder_for
 from tiflow.client.shipping.surroundings import Surroundings
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.starting import determinism, encoding, new_jobs
