@@ -124,7 +124,7 @@ def event(report: PendingReport) -> pb.TaskEvent:
         fence=report.fence,
         start=report.start,
         stop=report.stop,
-        kind="failed" if report.kind == "snoozed" else report.kind,  # masters of 0.2 would ignore a new kind
+        kind="failed" if report.kind == "snoozed" else report.kind,  # the leader knows a snooze by its exit code
         results=b"" if report.results is None else _encode(report.results),
         exception=b"" if report.exception is None else _encode(report.exception),
         error=report.error,
