@@ -17,6 +17,11 @@ An assignment goes through these steps:
 6. When a task ends, the driver moves its results to the data directory (`data/`) and tells the state machine. The
    report is written to the spool (`reports/`), and the session sends it to the leader.
 
+One frozen record, `TaskEnd` in `ends.py`, says how a task has ended, and its `Cause` says why. The drivers and the
+salvage of a dead agent create it from the exit of a process or from a worker's message. That message is untrusted,
+and can claim only a few causes. The state machine passes the record on whole, or overrules it if the task was
+stopped. Only `report_of` in `agent/report_queue.py` knows how the spool and the wire encode a cause.
+
 `dev/` connects an executor to the terminal of `tiflow dev`.
 
 `linux/` wraps the operating system for all of these. The supervisor and the worker processes fork, so their code

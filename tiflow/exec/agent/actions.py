@@ -7,6 +7,7 @@ from typing import TypeAlias, TypeGuard
 from msgspec import Raw, Struct
 
 from tiflow.exec.agent.output_masking import Mask
+from tiflow.exec.ends import TaskEnd
 from tiflow.exec.linux.credentials import TaskUser
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.model import KeptResult, Result, TaskSpec
@@ -141,30 +142,8 @@ class EndedAttempt(Struct, frozen=True):
     assigned_at: float
     start: int
     tasks: int
-    kind: str
-    run_us: int
-    error: str
-    exit_code: int | None
-    cpu_us: int = 0
-    memory_bytes: int = 0
+    end: TaskEnd
     devices: tuple[str, ...] = ()
-
-
-class CallEnd(Struct, frozen=True):
-    """The outcome of a call in a shared process."""
-
-    call: int  #: see `call_id`
-    result: Result | None  #: None if the call failed or was stopped
-    run_us: int
-    error: str = ""
-    final: bool = False
-    exception: Result | None = None
-    exit_code: int = 0
-    stopped: bool = False
-    cpu_us: int = 0
-    memory_bytes: int = 0
-    retry_after_ms: int = 0
-    is_unloaded: bool = False  #: see `End.is_unloaded`
 
 
 def call_id(number: int, index: int) -> int:

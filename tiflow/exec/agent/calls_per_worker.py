@@ -20,13 +20,14 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Cancel, Kill, Run, call_id
+from tiflow.exec.agent.actions import Action, Assignment, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.deadlines import Deadlines
-from tiflow.exec.agent.lease_expiry import LEASE_ENDED
+from tiflow.exec.agent.lease_expiry import outcome_of_stop
 from tiflow.exec.agent.report_queue import ReportQueue
+from tiflow.exec.ends import STOPS, Cause, TaskEnd
 from tiflow.spec.failures import CLEARING_STOPS, cut
-from tiflow.spec.model import HUNG, RUN_ALONE, TIMED_OUT, TaskSpec
+from tiflow.spec.model import TaskSpec
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 #: The time limit for loading a task that has a shorter timeout. Without it, an import could hang forever.
@@ -60,7 +61,7 @@ class SentCall(Struct):
     kill_at: float = math.inf
     #: The outcome of a function that failed before any stop, while the call waits for its threads. It is reported
     #: however the wait ends, or the call would run more often than its retries allow.
-    failure: CallEnd | None = None
+    failure: TaskEnd | None = None
 
     @property
     def due_at(self) -> float:
@@ -82,14 +83,6 @@ class SentCall(Struct):
     def grace_s(self) -> float:
         """The time from a stop or a failure to the kill of the process."""
         return max(self.assignment.spec.grace_ms / 1_000, GRACE_S_MIN)
-
-
-class ForcedOutcome(NamedTuple):
-    """How to report a call whose own result or exception does not apply."""
-
-    kind: str
-    error: str = ""
-    exit_code: int = 0
 
 
 class Death(NamedTuple):
@@ -179,10 +172,10 @@ class SharedProcess:
                 actions += self._kill()
         return actions
 
-    def note_failures(self, failures: Iterable[CallEnd], now: float) -> None:
+    def note_failures(self, failures: Iterable[tuple[int, TaskEnd]], now: float) -> None:
         """Record that the functions of these calls have failed. Their threads get the grace period to finish."""
-        for failure in failures:
-            call = self.calls.get(failure.call)
+        for id, failure in failures:
+            call = self.calls.get(id)
             if call is not None and not call.reason:
                 call.failure = failure
                 self._begin_grace(call, now)
@@ -278,35 +271,35 @@ class SharedProcess:
                 call.start_clocks(now)
                 self._schedule(call)
 
-    def verdict_of(self, call: SentCall, end: CallEnd) -> ForcedOutcome | None:
+    def verdict_of(self, call: SentCall, end: TaskEnd) -> TaskEnd | None:
         """Decide how to report a call that has ended. Return None if its own result or exception applies.
 
         As in a batch, an outcome counts only if the agent knew of it before it decided to stop the call. The
         exception is a thread that has not noticed a drain or a shutdown."""
         if call.failure is not None:
             return None
-        if call.may_finish and self.has_threads and not end.stopped:
+        if call.may_finish and self.has_threads and end.cause not in STOPS:
             return None
         if call.reason:
-            return _stopped(call, TIMED_OUT)
-        if end.stopped:
-            return ForcedOutcome("released")
+            return _stopped(call, end, Cause.TIMED_OUT)
+        if end.cause in STOPS:
+            return end.overruled(Cause.RELEASED)
         return None
 
-    def verdict_after(self, death: Death, call: SentCall) -> ForcedOutcome | None:
+    def verdict_after(self, death: Death, call: SentCall, end: TaskEnd) -> TaskEnd | None:
         """Decide how to report a call whose process has died. Return None if its `failure` applies."""
         if call.failure is not None:
             return None
         if call.reason:
-            return _stopped(call, HUNG)
+            return _stopped(call, end, Cause.HUNG)
         if self._calls_total == 1 and death.has_begun:
-            return ForcedOutcome("failed", death.error)
+            return end.overruled(Cause.FAILED, death.error)
         if not self._is_killed:
-            return _run_alone(call, f"it shared its process with other calls, and the {death.error}")
+            return _run_alone(call, end, f"it shared its process with other calls, and the {death.error}")
         repeats = call.assignment.attempt - 1 - call.assignment.failures
         if repeats >= REPEATS_MAX:
-            return _run_alone(call, "its process was killed to stop another call")
-        return ForcedOutcome("released", "its process was killed to stop another call")
+            return _run_alone(call, end, "its process was killed to stop another call")
+        return end.overruled(Cause.RELEASED, "its process was killed to stop another call")
 
     def _kill(self) -> list[Action]:
         if self._is_killed:
@@ -315,20 +308,18 @@ class SharedProcess:
         return [Kill(self.slot)]
 
 
-def _stopped(call: SentCall, timeout_code: int) -> ForcedOutcome:
-    if call.reason == "lost":
-        return ForcedOutcome("released", LEASE_ENDED)
+def _stopped(call: SentCall, end: TaskEnd, timeout_cause: Cause) -> TaskEnd:
     if call.reason != "timeout":
-        return ForcedOutcome(call.reason)
+        return end.overruled(*outcome_of_stop(call.reason))
     if call.silent_at < call.timeout_at:
-        return ForcedOutcome("failed", silence_error(call.assignment.spec), timeout_code)
-    return ForcedOutcome("failed", f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s", timeout_code)
+        return end.overruled(timeout_cause, silence_error(call.assignment.spec))
+    return end.overruled(timeout_cause, f"timed out after {call.assignment.spec.timeout_ms / 1_000:g} s")
 
 
-def _run_alone(call: SentCall, reason: str) -> ForcedOutcome:
+def _run_alone(call: SentCall, end: TaskEnd, reason: str) -> TaskEnd:
     if call.assignment.spec.at_most_once:  # the leader fails the call instead
-        return ForcedOutcome("released", cut(reason), RUN_ALONE)
-    return ForcedOutcome("released", cut(f"runs again alone: {reason}"), RUN_ALONE)
+        return end.overruled(Cause.RUN_ALONE, cut(reason))
+    return end.overruled(Cause.RUN_ALONE, cut(f"runs again alone: {reason}"))
 
 
 def silence_error(spec: TaskSpec) -> str:

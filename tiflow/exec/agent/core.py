@@ -8,9 +8,8 @@ has expired. Then one part of the package handles the event. Finally, `_fill` gi
 
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence
-from typing import Unpack
 
-from tiflow.exec.agent.actions import Action, Assignment, CallEnd, Skip, Stage
+from tiflow.exec.agent.actions import Action, Assignment, Skip, Stage
 from tiflow.exec.agent.batch_size import Paces
 from tiflow.exec.agent.calls_per_worker import Death
 from tiflow.exec.agent.decisions.backlog import Backlog
@@ -30,9 +29,10 @@ from tiflow.exec.agent.gangs import GangReservations
 from tiflow.exec.agent.lease_expiry import ExecutorLease
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.probes import Probes
-from tiflow.exec.agent.report_queue import ReportQueue, TaskEnd, Used
+from tiflow.exec.agent.report_queue import ReportQueue
 from tiflow.exec.agent.slots import Slots
-from tiflow.spec.model import EXECUTOR_FAULT, Result
+from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.spec.model import Result
 
 
 class Agent:
@@ -124,7 +124,7 @@ class Agent:
             if assignment.allocation:
                 allocations.add(assignment.allocation)
             if self.intake.is_closed and not self.intake.still_accepts(assignment):
-                self.leases.end_waiting(lease, "released")  # the leader did not know this when it placed the tasks
+                self.leases.end_waiting(lease, Cause.RELEASED)  # the leader placed the tasks before it knew this
         for allocation in allocations:
             self._backlog.release_stuck(allocation, now)
         actions += self._priorities.admit(accepted)
@@ -133,7 +133,7 @@ class Agent:
     def refuse(self, fence: int, start: int, stop: int, error: str) -> None:
         """Fail tasks whose assignment cannot be decoded; they can be retried on a newer executor."""
         if not self.executor_lease.has_lapsed:
-            self.report_queue.ended(fence, start, stop, "failed", error=error, exit_code=EXECUTOR_FAULT)
+            self.report_queue.ended(fence, start, stop, TaskEnd(Cause.EXECUTOR_FAULT, error=error))
 
     def revoke(self, fences: Iterable[int], now: float, why: str = "canceled") -> list[Action]:
         """Cancel the waiting tasks and stop the running ones. `why` is the reason that the tasks are told."""
@@ -192,61 +192,17 @@ class Agent:
         """Report a task after `Replicate`. Without a result, the task fails with `error`, or is released."""
         self.reporting.replicated(fence, result, error)
 
-    # ---- events of batches. `used` holds the total cpu_us of the tasks, and memory_bytes of the largest task
+    # ---- events of batches
 
-    def succeeded(
-        self, slot: int, number: int, results: Sequence[Result], run_us: int, now: float, **used: Unpack[Used]
-    ) -> list[Action]:
-        """Record that the next `len(results)` tasks of the batch succeeded, in `run_us` together."""
+    def tasks_ended(self, slot: int, number: int, end: TaskEnd, now: float) -> list[Action]:
+        """Record the end of the next task of a worker's batch or, after successes, of one task for each result."""
         actions = self._check_lease(now)
         batch = self.slots.edit(slot, number)
-        if batch is not None:
-            actions += self._outcomes.succeeded(batch, results, run_us, used, now)
-        return actions
-
-    def failed(
-        self,
-        slot: int,
-        number: int,
-        error: str,
-        final: bool,
-        run_us: int,
-        now: float,
-        *,
-        exception: Result | None = None,
-        exit_code: int = 0,
-        retry_after_ms: int = 0,
-        step: int = 0,
-        **used: Unpack[Used],
-    ) -> list[Action]:
-        """Record that the next task of the batch failed. `exception` is what the task, or its `step`, raised."""
-        actions = self._check_lease(now)
-        batch = self.slots.edit(slot, number)
-        if batch is not None:
-            end = TaskEnd("failed", run_us, used, error, exit_code, final, exception, retry_after_ms, step)
-            actions += self._outcomes.failed(batch, end, now)
-        return actions
-
-    def stopped(
-        self,
-        slot: int,
-        number: int,
-        run_us: int,
-        now: float,
-        *,
-        leaves: bool = False,
-        cleanup: tuple[str, Result | None] = ("", None),
-        **used: Unpack[Used],
-    ) -> list[Action]:
-        """Record that the next task of the batch was stopped. Its worker process exits, too.
-
-        `leaves` means that the task stopped itself, in order to continue in another attempt. `cleanup` has the error
-        and the exception of a canceled task whose cleanup has failed."""
-        actions = self._check_lease(now)
-        batch = self.slots.edit(slot, number)
-        if batch is not None:
-            self._outcomes.stopped(batch, run_us, used, now, leaves=leaves, cleanup=cleanup)
-        return actions
+        if batch is None:
+            return actions
+        if end.cause is Cause.SUCCEEDED:
+            return actions + self._outcomes.succeeded(batch, end, now)
+        return actions + self._outcomes.failed(batch, end, now)
 
     def not_loaded(self, slot: int, number: int) -> bool:
         """Record that the next task of the batch has ended before its code was loaded, and that its process begins
@@ -268,53 +224,22 @@ class Agent:
             self._outcomes.batch_ended(batch)
         return actions + self._fill(now)
 
-    def worker_died(
-        self,
-        slot: int,
-        number: int,
-        running: int | None,
-        error: str,
-        now: float,
-        step: int = 0,
-        *,
-        is_shared: bool = False,
-        final: bool = False,
-        **used: Unpack[Used],
-    ) -> list[Action]:
+    def worker_died(self, slot: int, number: int, running: int | None, end: TaskEnd, now: float) -> list[Action]:
         """Free the slot of a worker process that died. The rest of its batch had not started.
 
-        `running` is the task that was running, or None if the process died between two tasks. `step` is the step
-        that a workflow was running in this process. `is_shared` means that threads of earlier tasks were also
-        running. `final` means that a retry cannot help."""
+        `running` is the task that was running, or None if the process died between two tasks."""
         actions = self._check_lease(now)
         batch = self.slots.find(slot, number)
         if batch is not None:
-            end = TaskEnd("failed", 0, used, error, final=final, step=step, has_died=True)
-            self._outcomes.worker_died(batch, running, end, now, is_shared=is_shared)
+            self._outcomes.worker_died(batch, running, end, now)
         return actions + self._fill(now)
 
-    def command_ended(
-        self,
-        slot: int,
-        number: int,
-        exit_code: int,
-        error: str,
-        final: bool,
-        run_us: int,
-        now: float,
-        *,
-        result: Result | None = None,
-        last_line: str = "",
-        **used: Unpack[Used],
-    ) -> list[Action]:
-        """Report the end of a command and free its slot.
-
-        An empty `error` means success. `last_line` is the last line of its stderr."""
+    def command_ended(self, slot: int, number: int, end: TaskEnd, now: float, last_line: str = "") -> list[Action]:
+        """Report the end of a command and free its slot. The `last_line` of its stderr is added to any error."""
         actions = self._check_lease(now)
         batch = self.slots.find(slot, number)
         if batch is not None:
-            end = TaskEnd("failed" if error else "succeeded", run_us, used, error, exit_code, final)
-            actions += self._outcomes.command_ended(batch, end, result, last_line)
+            actions += self._outcomes.command_ended(batch, end, last_line)
         return actions + self._fill(now)
 
     def yield_slot(self, slot: int, number: int, now: float) -> list[Action]:
@@ -334,14 +259,14 @@ class Agent:
     def calls_ended(
         self,
         slot: int,
-        ends: Iterable[CallEnd],
+        ends: Iterable[tuple[int, TaskEnd]],
         now: float,
         *,
         refused: Sequence[int] = (),
-        failures: Sequence[CallEnd] = (),
+        failures: Sequence[tuple[int, TaskEnd]] = (),
         is_closed: bool = False,
     ) -> list[Action]:
-        """Record the outcomes of calls. The slot of the process becomes free once it runs no calls.
+        """Record the ends of calls, each with its `call_id`. The slot becomes free once its process runs no calls.
 
         `refused` lists the calls that did not start because they need a new process. `failures` has the outcomes of
         failed calls whose threads still work. `is_closed` means that the process cannot accept more calls."""

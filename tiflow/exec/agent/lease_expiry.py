@@ -14,8 +14,16 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from tiflow.exec.agent.actions import Action, KillAll
+from tiflow.exec.ends import Cause
 
 LEASE_ENDED = "its lease ended while the executor had no contact with the masters"
+
+
+def outcome_of_stop(reason: str) -> tuple[Cause, str]:
+    """Return the cause and the error of a task that was stopped as "lost", or because of its lease's `ending`."""
+    if reason == "canceled":
+        return Cause.CANCELED, ""
+    return Cause.RELEASED, LEASE_ENDED if reason == "lost" else ""
 
 
 class ExecutorLease:

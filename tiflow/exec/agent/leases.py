@@ -8,9 +8,9 @@ from msgspec import Struct
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.expiries import Expiries
 from tiflow.exec.agent.lanes import LaneKey, Lanes
-from tiflow.exec.agent.report_queue import ReportQueue, TaskEnd
+from tiflow.exec.agent.report_queue import ReportQueue
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.spec.gangs import GANG_BROKEN
-from tiflow.spec.model import NOT_STARTED, STOPPED_WITH_GANG
 
 #: A task that fails to load once more, although this many trials of its version have succeeded, is at fault itself.
 TRIALS_MAX = 2
@@ -48,11 +48,11 @@ class Lease(Struct):
         self.ending = self.ending or ending
         self.stop_reason = self.stop_reason or why
 
-    def code_of(self, kind: str) -> int:
-        """Return the exit code that tells the leader why tasks were stopped, or 0 if the leader does not need it."""
-        if kind == "canceled" and self.stop_reason == GANG_BROKEN:
-            return STOPPED_WITH_GANG
-        return 0
+    def refine(self, cause: Cause) -> Cause:
+        """Return the cause to report, which is more specific if the tasks were canceled with their gang."""
+        if cause is Cause.CANCELED and self.stop_reason == GANG_BROKEN:
+            return Cause.STOPPED_WITH_GANG
+        return cause
 
 
 class Leases:
@@ -109,9 +109,9 @@ class Leases:
         lease = self.by_fence.get(fence)
         if lease is None or (error and self.await_trial(lease)):
             return
-        kind, code = ("failed", NOT_STARTED) if error else ("released", 0)
+        cause = Cause.NOT_STARTED if error else Cause.RELEASED
         for start, stop in lease.waiting:
-            self._queue.ended(fence, start, stop, kind, error=error, exit_code=code, final=final)
+            self._queue.ended(fence, start, stop, TaskEnd(cause, error=error, final=final))
         self._remove(lease)
 
     def await_trial(self, lease: Lease) -> bool:
@@ -137,7 +137,7 @@ class Leases:
             self._update_lane(lease)
         else:
             lease.is_outdated = True
-            self.end_waiting(lease, "released", NOT_STARTED)
+            self.end_waiting(lease, Cause.NOT_LOADED)
 
     def move_to_end(self, lease: Lease) -> None:
         if self.in_lanes.pop(lease.fence, None) is not None:
@@ -204,10 +204,10 @@ class Leases:
 
     # ---- ending
 
-    def end_waiting(self, lease: Lease, kind: str, exit_code: int = 0) -> None:
+    def end_waiting(self, lease: Lease, cause: Cause) -> None:
         """Report all waiting tasks of a lease as canceled or released."""
         for start, stop in lease.waiting:
-            self._queue.ended(lease.fence, start, stop, kind, exit_code=exit_code or lease.code_of(kind))
+            self._queue.ended(lease.fence, start, stop, TaskEnd(lease.refine(cause)))
         self._set_waiting(lease, deque())
         self.drop_if_done(lease.fence)
 
@@ -218,7 +218,7 @@ class Leases:
             return
         for index in indexes:
             if index in lease.revoked:
-                self._queue.ended(lease.fence, index, index + 1, "canceled")
+                self._queue.ended(lease.fence, index, index + 1, TaskEnd(Cause.CANCELED))
         self._set_waiting(lease, _ranges(index for index in indexes if index not in lease.revoked))
         self.drop_if_done(lease.fence)
 

@@ -7,10 +7,11 @@ reconnect the same batch must be sent again.
 
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import TypedDict
 
 from msgspec import Struct
 
+from tiflow.exec.ends import KINDS, Cause, TaskEnd
+from tiflow.spec import model
 from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.model import Result
 
@@ -21,37 +22,27 @@ BATCH_BYTES_MAX = 1 << 20
 _fence_of = attrgetter("fence")
 _outcome_of = attrgetter("kind", "error", "exit_code", "final", "retry_after_ms", "exception")
 
-
-class Used(TypedDict, total=False):
-    """Resources that tasks used: CPU time of all of them (us), peak memory of the largest (bytes)."""
-
-    cpu_us: int
-    memory_bytes: int
-
-
-class TaskEnd(Struct):
-    """How a task has ended, apart from its result. The agent completes this record before it reports the task."""
-
-    kind: str  #: succeeded, failed, snoozed, canceled, released
-    run_us: int
-    used: Used
-    error: str = ""
-    exit_code: int = 0
-    final: bool = False  #: whether a retry cannot help
-    exception: Result | None = None
-    retry_after_ms: int = 0
-    step: int = 0  #: the step of the workflow that has failed
-    has_died: bool = False  #: whether its process has died
-    log_ends: Sequence[LogEnd] = ()
+#: The wire and the spool have no field for the cause, and carry these invented exit codes instead.
+_EXIT_CODES: dict[Cause | None, int] = {
+    Cause.SNOOZED: model.SNOOZED,
+    Cause.NOT_STARTED: model.NOT_STARTED,
+    Cause.EXECUTOR_FAULT: model.EXECUTOR_FAULT,
+    Cause.TIMED_OUT: model.TIMED_OUT,
+    Cause.HUNG: model.HUNG,
+    Cause.STOPPED_WITH_GANG: model.STOPPED_WITH_GANG,
+    Cause.NOT_LOADED: model.NOT_STARTED,
+    Cause.RUN_ALONE: model.RUN_ALONE,
+    Cause.PROCESS_STOPPING: model.PROCESS_STOPPING,
+}
 
 
 class PendingReport(Struct, array_like=True):
-    """An event of tasks [start, stop) of a lease; see `TaskEvent` in tiflow.proto."""
+    """An event of tasks [start, stop) of a lease, in the format of the spool and of `TaskEvent` in tiflow.proto."""
 
     fence: int
     start: int
     stop: int
-    kind: str  #: started, succeeded, failed, canceled, released
+    kind: str  #: "started", or one of `KINDS`
     results: list[Result] | None = None  #: None: events of this kind have no results
     error: str = ""
     exit_code: int = 0
@@ -64,6 +55,26 @@ class PendingReport(Struct, array_like=True):
     step: int = 0
     retry_after_ms: int = 0
     log_ends: tuple[LogEnd, ...] = ()  #: no part of the outcome, so tasks that print different text share a report
+
+
+def report_of(fence: int, start: int, stop: int, end: TaskEnd) -> PendingReport:
+    """Convert the end of tasks [start, stop) to the format in which it is spooled and sent."""
+    report = PendingReport(fence, start, stop, KINDS[end.cause])
+    report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes
+    if end.results:
+        report.results = list(end.results)
+        report.bytes += sum(map(_size, end.results))
+        return report
+    if end.has_begun:  # the leader takes a run time of 0 to mean that the task has not begun
+        report.run_us = max(1, end.run_us)
+    report.exit_code = _EXIT_CODES.get(end.cause) or _EXIT_CODES.get(end.own_cause) or end.exit_code or 0
+    report.error, report.exception, report.step = end.error, end.exception, end.step
+    report.final, report.retry_after_ms = end.final, end.retry_after_ms
+    report.bytes += 4 * len(end.error) + _size(end.exception or b"")
+    report.log_ends = tuple(end.log_ends)
+    for log_end in end.log_ends:
+        report.bytes += sum(64 + len(stream.data) for stream in log_end.streams)
+    return report
 
 
 class ReportBatch(Struct, frozen=True):
@@ -104,50 +115,36 @@ class ReportQueue:
         if stop == start + 1:
             self._started[fence, start] = self._number
 
-    def succeeded(
-        self,
-        fence: int,
-        start: int,
-        results: Sequence[Result],
-        run_us: int,
-        *,
-        cpu_us: int = 0,
-        memory_bytes: int = 0,
-    ) -> None:
-        """Report that tasks [start, start + len(results)) succeeded, with these results."""
-        size = sum(map(_size, results))
-        report = PendingReport(fence, start, start + len(results), "succeeded", list(results), run_us=run_us)
-        report.cpu_us, report.memory_bytes = cpu_us, memory_bytes
-        report.bytes += size
-        self._end(report)
-
-    def ended(
-        self,
-        fence: int,
-        start: int,
-        stop: int,
-        kind: str,
-        *,
-        error: str = "",
-        exit_code: int = 0,
-        final: bool = False,
-        retry_after_ms: int = 0,
-        exception: Result | None = None,
-        step: int = 0,
-        log_ends: Sequence[LogEnd] = (),
-        run_us: int = 0,
-        cpu_us: int = 0,
-        memory_bytes: int = 0,
-    ) -> None:
-        """Report that tasks [start, stop) ended without a result."""
-        report = PendingReport(fence, start, stop, kind, None, error, exit_code, final, run_us, cpu_us, memory_bytes)
-        report.exception = exception
-        report.bytes += 4 * len(error) + _size(exception or b"")
-        report.step, report.retry_after_ms = step, retry_after_ms
-        if log_ends:
-            report.log_ends = tuple(log_ends)
-            report.bytes += sum(64 + len(stream.data) for end in log_ends for stream in end.streams)
-        self._end(report)
+    def ended(self, fence: int, start: int, stop: int, end: TaskEnd) -> None:
+        """Report that tasks [start, stop) of a lease have ended."""
+        report = report_of(fence, start, stop, end)
+        self.totals[report.kind] = self.totals.get(report.kind, 0) + report.stop - report.start
+        if self._started:
+            for index in range(report.start, report.stop):
+                number = self._started.pop((report.fence, index), None)
+                if number is not None:  # the end replaces a `started` that was not sent
+                    del self.pending[number]
+        number = self._open.pop((report.fence, report.start), None)
+        if number is not None and _may_merge(self.pending[number], report):
+            last = self.pending[number]
+            last.stop = report.stop
+            last.run_us += report.run_us
+            last.cpu_us += report.cpu_us
+            last.memory_bytes = max(last.memory_bytes, report.memory_bytes)
+            if last.results is not None and report.results is not None:
+                last.results += report.results
+                last.bytes += report.bytes - 64
+            elif report.log_ends:
+                last.log_ends += report.log_ends
+                last.bytes += report.bytes
+            if number not in self.unspooled:  # the report spool has the first part of the report
+                self._number += 1
+                self.unspooled[self._number] = report
+        else:
+            self._append(report)
+            number = self._number
+            self.unspooled[number] = report
+        self._open[report.fence, report.stop] = number
 
     def take(self) -> ReportBatch:
         """Return the next batch, with the oldest reports. Call this only if `sendable` is true."""
@@ -198,35 +195,6 @@ class ReportQueue:
         self._open.clear()
         self._started.clear()
         self.unspooled.clear()
-
-    def _end(self, report: PendingReport) -> None:
-        self.totals[report.kind] = self.totals.get(report.kind, 0) + report.stop - report.start
-        if self._started:
-            for index in range(report.start, report.stop):
-                number = self._started.pop((report.fence, index), None)
-                if number is not None:  # the end replaces a `started` that was not sent
-                    del self.pending[number]
-        number = self._open.pop((report.fence, report.start), None)
-        if number is not None and _may_merge(self.pending[number], report):
-            last = self.pending[number]
-            last.stop = report.stop
-            last.run_us += report.run_us
-            last.cpu_us += report.cpu_us
-            last.memory_bytes = max(last.memory_bytes, report.memory_bytes)
-            if last.results is not None and report.results is not None:
-                last.results += report.results
-                last.bytes += report.bytes - 64
-            elif report.log_ends:
-                last.log_ends += report.log_ends
-                last.bytes += report.bytes
-            if number not in self.unspooled:  # the report spool has the first part of the report
-                self._number += 1
-                self.unspooled[self._number] = report
-        else:
-            self._append(report)
-            number = self._number
-            self.unspooled[number] = report
-        self._open[report.fence, report.stop] = number
 
     def _append(self, report: PendingReport) -> None:
         self._number += 1

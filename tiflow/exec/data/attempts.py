@@ -20,6 +20,7 @@ from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import EndedAttempt
 from tiflow.exec.agent.batch_size import BATCH_TASKS_MAX
 from tiflow.exec.data.database import Database, for_rows
+from tiflow.exec.ends import KINDS
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.views.attempts import ATTEMPTS_MAX, Attempt
 
@@ -63,10 +64,12 @@ class AttemptStore:
         for one in ended[: PENDING_MAX - len(self._pending)]:
             task = (one.assignment.job_uid, cluster, one.start, one.tasks)
             placed_ms = now_ms - int((now - one.assigned_at) * 1_000)
-            times = (placed_ms, max(placed_ms, now_ms - one.run_us // 1_000), now_ms)
-            reason = one.error and elided(one.error, REASON_CHARS_MAX)
-            end = (one.run_us, one.cpu_us, one.memory_bytes, one.exit_code, reason)
-            self._pending.append((*task, one.assignment.attempt, one.kind, *times, *end, ",".join(one.devices)))
+            end = one.end
+            times = (placed_ms, max(placed_ms, now_ms - end.run_us // 1_000), now_ms)
+            reason = end.error and elided(end.error, REASON_CHARS_MAX)
+            run_us = max(1, end.run_us) if end.has_begun else end.run_us  # as in the report
+            details = (run_us, end.cpu_us, end.memory_bytes, end.exit_code, reason, ",".join(one.devices))
+            self._pending.append((*task, one.assignment.attempt, KINDS[end.cause], *times, *details))
         if self._writing is None or self._writing.done():
             self._writing = self._tasks.spawn(self._write_soon())
 

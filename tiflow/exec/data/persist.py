@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from tiflow.base.files import sync_directory
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout, output_files
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.trees import remove_tree, size_bytes
 from tiflow.spec.failures import cut

@@ -5,9 +5,8 @@ Worker processes import this.
 
 import errno
 import hashlib
-from typing import Annotated, TypeAlias
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from tiflow.base import shared_store
 from tiflow.errors import redact
@@ -16,53 +15,13 @@ from tiflow.exec.linux.trees import create_file
 from tiflow.spec.model import (
     COLLECTED_INLINE_BYTES_MAX,
     DURABLE_INLINE_BYTES_MAX,
-    EXECUTOR_FAULT,
     RESULT_INLINE_BYTES_MAX,
-    SNOOZED,
-    TRACEBACK_CHARS_MAX,
-    BatchResult,
-    ErrorText,
     KeptResult,
     Result,
     TaskSpec,
 )
 
-Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
-
 NO_ROOM_PAUSE_S = 1.0  #: pause between attempts to write a durable result to a full disk
-
-
-class End(Struct, array_like=True, frozen=True):
-    """The outcome of one task. The Ends of a batch are in the order of its tasks."""
-
-    result: BatchResult | None  #: None: the task failed or was stopped
-    run_us: Count
-    error: ErrorText = ""
-    final: bool = False
-    stopped: bool = False  #: whether the agent stopped the task
-    cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
-    memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
-    leaves: bool = False  #: whether a workflow has stopped itself, see `WorkflowHost.leave`
-    exception: Result | None = None  #: the exception that the task raised
-    trace: Annotated[str, Meta(max_length=TRACEBACK_CHARS_MAX)] = ""  #: the agent adds it to the task's log
-    is_fault: bool = False  #: whether the executor has caused the failure, for example by a full disk
-    retry_after_ms: Count = 0  #: see `Raised.retry_after_ms`
-    step: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: the step of a workflow that has raised `exception`
-    is_snooze: bool = False
-    #: Whether the task has ended while its process was loading a deployed version. The process begins no more tasks.
-    is_unloaded: bool = False
-
-    @property
-    def exit_code(self) -> int:
-        if self.is_snooze:
-            return SNOOZED
-        return EXECUTOR_FAULT if self.is_fault else 0
-
-
-class DurableEnd(End, frozen=True):
-    """The outcome of a task with a durable result, which may be larger than other results."""
-
-    result: Result | None
 
 
 def is_out_of_room(error: OSError) -> bool:

@@ -29,6 +29,7 @@ from tiflow.exec.data.logs import SHORT_BYTES_MAX, BoundedLog, chunk, chunks, lo
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.data.shared_store_logs import StoredLogs
 from tiflow.exec.dev.feed import Feed, dropped_notice
+from tiflow.exec.ends import Cause
 from tiflow.spec import names
 from tiflow.spec.data.logs import END_BYTES_MAX, LogEnd, StreamEnd
 
@@ -98,7 +99,7 @@ class TaskLogs:
             for index in range(ended.start, ended.start + ended.tasks):
                 output = self.unended.pop((task.job_uid, index, task.attempt), None)
                 if output is not None:
-                    self._finish(output, is_routine=task.spec.is_attached and ended.kind == "succeeded")
+                    self._finish(output, is_routine=task.spec.is_attached and ended.end.cause is Cause.SUCCEEDED)
                     traceback = output.traceback
             if self.feed is not None:
                 self.feed.ended(ended, traceback)

@@ -9,6 +9,7 @@ from msgspec import json, msgpack
 
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.dev.protocol import CallEvent, Dropped, Ended, Printed
+from tiflow.exec.ends import KINDS, Cause
 from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, OUTBOX_SWEEP
 from tiflow.spec.model import Command, Python
 from tiflow.spec.steps import StepRequest
@@ -32,17 +33,17 @@ class Feed:
         if lines:
             self._send(Printed(*_origin(task, index), [line.decode(errors="replace") for line in lines]))
 
-    def ended(self, end: EndedAttempt, traceback: str) -> None:
-        task = end.assignment
+    def ended(self, ended: EndedAttempt, traceback: str) -> None:
+        task, end = ended.assignment, ended.end
         if _is_deploy_check(task):  # the deploy reports its outcome
             return
-        if end.kind == "succeeded" and _is_outbox_sweep(task):  # the calls that it starts have their own lines
+        if end.cause is Cause.SUCCEEDED and _is_outbox_sweep(task):  # the calls that it starts have their own lines
             return
-        kind = end.kind
+        kind = KINDS[end.cause]
         if kind == "released" and task.spec.is_workflow:
             kind = "suspended"
-        origin = _origin(task, end.start)
-        self._send(Ended(*origin, kind, end.run_us, end.error, traceback, task.failures + 1, end.tasks))
+        origin = _origin(task, ended.start)
+        self._send(Ended(*origin, kind, end.run_us, end.error, traceback, task.failures + 1, ended.tasks))
 
     def steps_ended(self, workflow: Assignment, request: bytes) -> None:
         """Report the steps in a request that have run in the process of their workflow."""

@@ -32,7 +32,7 @@ class Printed(CallEvent, frozen=True):
 class Ended(CallEvent, frozen=True):
     """The end of an attempt, or of `count` adjacent calls that have succeeded."""
 
-    kind: str  #: as in `EndedAttempt`, or "suspended" for a workflow
+    kind: str  #: one of `tiflow.exec.ends.KINDS`, or "suspended" for a workflow
     run_us: int
     error: str = ""
     traceback: str = ""

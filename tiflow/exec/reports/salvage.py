@@ -8,14 +8,15 @@ from contextlib import closing
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Run, is_only_here
-from tiflow.exec.agent.report_queue import PendingReport
+from tiflow.exec.agent.report_queue import PendingReport, report_of
 from tiflow.exec.data import layout, persist
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import STOPS, Cause, End, task_ends
 from tiflow.exec.supervisor.protocol import EndedCommand
 from tiflow.exec.worker.protocol.memory import DamagedMemory, SharedMemory
-from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED
+from tiflow.spec.model import ERROR_CHARS_MAX
 
 
 def commands(fd: int) -> list[PendingReport]:
@@ -23,14 +24,9 @@ def commands(fd: int) -> list[PendingReport]:
     found = []
     for command in msgspec.json.decode(os.pread(fd, os.fstat(fd).st_size, 0), type=list[EndedCommand]):
         exited = command.exited
-        kind, error = "succeeded", ""
-        if exited.exit_code:
-            kind, error = "failed", exited.describe()[:ERROR_CHARS_MAX]
-        report = PendingReport(
-            command.fence, command.index, command.index + 1, kind, error=error, exit_code=exited.exit_code
-        )
-        report.run_us, report.cpu_us, report.memory_bytes = command.run_us, exited.cpu_us, exited.memory_bytes
-        found.append(report)
+        error = exited.describe()[:ERROR_CHARS_MAX] if exited.exit_code else ""
+        end = exited.to_task_end(command.run_us, error)
+        found.append(report_of(command.fence, command.index, command.index + 1, end))
     return found
 
 
@@ -91,20 +87,12 @@ def _reports_of(sandbox: str, batch: _SalvagedBatch, part: _Tasks, ends: list[En
     found = []
     # the next agent scans the directories that its index does not know
     stored = persist.store_ends(sandbox, first, ends, lambda _: None, has_outputs=batch.has_outputs)
-    for at, end in enumerate(stored, start=part.start):
-        if batch.has_durable_result and is_only_here(end.result or end.exception):
+    for at, message in enumerate(stored, start=part.start):
+        if batch.has_durable_result and is_only_here(message.result or message.exception):
             continue  # the task does not count as ended until its outcome is on two machines
-        if end.result is not None:
-            report = PendingReport(part.fence, at, at + 1, "succeeded", [end.result])
-        elif end.is_unloaded:
-            report = PendingReport(part.fence, at, at + 1, "released", exit_code=NOT_STARTED)
-        elif end.stopped:
-            continue  # only the agent knew the reason
-        else:
-            report = PendingReport(
-                part.fence, at, at + 1, "failed", error=end.error, exit_code=end.exit_code, final=end.final
-            )
-            report.exception, report.retry_after_ms = end.exception, end.retry_after_ms
-        report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes
-        found.append(report)
+        (end,) = task_ends([message])
+        if end.is_unloaded:
+            end = end.overruled(Cause.NOT_LOADED)
+        if end.cause not in STOPS:  # only the agent knew the reason for a stop
+            found.append(report_of(part.fence, at, at + 1, replace(end, step=0)))
     return found

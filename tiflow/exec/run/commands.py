@@ -10,17 +10,17 @@ import signal
 import struct
 import tempfile
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Action, Perform, Run
-from tiflow.exec.agent.report_queue import Used
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.data.task_logs import AttemptOutput
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables, identity_variables
@@ -38,7 +38,7 @@ from tiflow.exec.worker.surroundings import streams, task_paths
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import item_text
 from tiflow.spec.failures import CannotRun, cut, stop_reason_for_task
-from tiflow.spec.model import ERROR_CHARS_MAX, EXECUTOR_FAULT, NOT_STARTED, Command, Result
+from tiflow.spec.model import ERROR_CHARS_MAX, Command, Result
 
 STOP_FILE_VARIABLE = "TIFLOW_STOP_FILE"  #: names the file that appears, with the reason, when a command is stopped
 _IN_MEMORY_BYTES = 1 << 20  #: a larger result is buffered in a file
@@ -203,18 +203,6 @@ class CommandProcess:
         self._output.write(stream, data, is_shown=not is_result)
 
 
-@dataclass
-class CommandOutcome:
-    """How the task of a program has ended. See `Agent.command_ended`."""
-
-    error: str  #: empty if the task has succeeded
-    exit_code: int
-    used: Used
-    final: bool = False  #: whether a retry would not help
-    result: Result | None = None
-    last_line: str = ""  #: the last line of stderr, which is added to the error
-
-
 class CommandDriver(Driver[CommandProcess]):
     """Each batch has one task, which ends when its program exits."""
 
@@ -239,8 +227,9 @@ class CommandDriver(Driver[CommandProcess]):
         self._context.tasks.spawn(self._finish(process, end, kill_reason))
 
     def fail_running(self, error: str) -> None:
+        end = TaskEnd(Cause.FAILED, error=error, exit_code=-signal.SIGKILL)
         for slot, process in self.busy.items():
-            self._agent.command_ended(slot, process.run.number, -signal.SIGKILL, error, False, 0, now())
+            self._agent.command_ended(slot, process.run.number, end, now())
 
     def forget_all(self) -> None:
         for process in self.busy.values():
@@ -258,7 +247,8 @@ class CommandDriver(Driver[CommandProcess]):
         try:
             work, own_env = expand_command(run, variables)
         except InvalidCommand as error:
-            return self._agent.command_ended(run.slot, run.number, 127, str(error), True, 0, now())
+            end = TaskEnd(Cause.FAILED, error=str(error), final=True, exit_code=127)
+            return self._agent.command_ended(run.slot, run.number, end, now())
         command = CommandProcess(self._context, f"c{next(self._numbers)}", run, has_result=bool(spec.work.result))
         if work.stdin:
             command.child_fds.append(_file_with(work.stdin))
@@ -321,10 +311,10 @@ class CommandDriver(Driver[CommandProcess]):
         super().terminate(slot, reason)
 
     async def _finish(self, command: CommandProcess, end: ChildEnded, kill_reason: str) -> None:
-        ended = now()
-        outcome = self._outcome(end, kill_reason)
+        run_us = int((now() - command.started) * 1e6)
+        outcome = self._outcome(end, kill_reason, run_us)
         if not command.has_room:
-            outcome.final = False  # another executor may have space
+            outcome = replace(outcome, final=False)  # another executor may have space
         command.read_remaining()  # before any note, so that the error gets the command's own last line
         if kill_reason:
             await asyncio.to_thread(clear, command.work_dir)  # its files are not kept
@@ -335,41 +325,45 @@ class CommandDriver(Driver[CommandProcess]):
                 "tiflow: background processes of this command were killed, and their output may be incomplete;"
                 " wait for them, end them, or change `grace`"
             )
-        await self._store_outputs(command, outcome)
+        outcome = await self._store_outputs(command, outcome)
         if not self._is_current(command):
             return
         self._close(command)
         self._context.supervisor.release_child(command.token)
         if outcome.error:
             self._log_failure(command.run, outcome.error)
-        _explain(command, outcome)
-        self._report(command, outcome, ended)
+        self._report(command, outcome)
 
-    async def _store_outputs(self, command: CommandProcess, outcome: CommandOutcome) -> None:
-        """Store the output files and the result. If that is not possible, the task fails."""
+    async def _store_outputs(self, command: CommandProcess, end: TaskEnd) -> TaskEnd:
+        """Store the output files and the result. Return the end with that result, or a failure if storing fails."""
         run = command.run
         try:
             if run.assignment.spec.outputs or command.has_left_files():
                 await self._outputs.collect(run, run.start, command.sandbox, command.note)
-            if not outcome.error and self._is_current(command):
+            if end.cause is Cause.SUCCEEDED and self._is_current(command):
                 writer = self._context.settings.result_writer(command.sandbox.path).for_task(run.assignment.spec)
-                outcome.result = await self._store_result(command, lambda: command.store(writer))
+                result = await self._store_result(command, lambda: command.store(writer))
+                if result is not None:
+                    end = replace(end, results=[result])
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             error = self._describe_problem(run, problem)
             command.note(f"tiflow: {error}")
-            if not outcome.error and isinstance(problem, OSError):
-                outcome.exit_code = EXECUTOR_FAULT
-            outcome.error = outcome.error or error
-            outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
+            if end.cause is Cause.SUCCEEDED and isinstance(problem, OSError):
+                end = end.overruled(Cause.EXECUTOR_FAULT, error)
+            elif end.cause is Cause.SUCCEEDED:
+                end = replace(end, cause=Cause.FAILED, error=error)
+            if isinstance(problem, ResultTooLarge):
+                end = replace(end, final=True)
+        return end
 
-    def _outcome(self, end: ChildEnded, kill_reason: str) -> CommandOutcome:
+    def _outcome(self, end: ChildEnded, kill_reason: str, run_us: int) -> TaskEnd:
         """Return the outcome of a program as far as the supervisor knows it."""
         if isinstance(end, StartFailed):
-            return CommandOutcome(end.error[:ERROR_CHARS_MAX], NOT_STARTED, Used(cpu_us=0, memory_bytes=0), end.final)
+            return TaskEnd(Cause.NOT_STARTED, run_us, error=end.error[:ERROR_CHARS_MAX], final=end.final)
         error = kill_reason
         if end.exit_code and not error:
             error = self._describe_exit(end)
-        return CommandOutcome(error, end.exit_code, Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes))
+        return end.to_task_end(run_us, error)
 
     async def _store_result(
         self, process: CommandProcess, store: Callable[[], Awaitable[Result | None]]
@@ -398,30 +392,14 @@ class CommandDriver(Driver[CommandProcess]):
         del self.busy[process.run.slot]
         process.close()
 
-    def _report(self, process: CommandProcess, outcome: CommandOutcome, ended: float) -> None:
-        """Pass an outcome to the agent. `ended` is the time at which the program exited."""
-        actions = self._agent.command_ended(
-            process.run.slot,
-            process.run.number,
-            outcome.exit_code,
-            outcome.error,
-            outcome.final,
-            int((ended - process.started) * 1e6),
-            now(),
-            result=outcome.result,
-            last_line=outcome.last_line,
-            **outcome.used,
-        )
-        self._perform(actions)
-
-
-def _explain(command: CommandProcess, outcome: CommandOutcome) -> None:
-    """Add the last line of stderr to the outcome of a failed command, and how its sandbox may have caused it."""
-    last_line = command.last_line if outcome.exit_code not in (0, EXECUTOR_FAULT) else ""
-    if last_line:
-        outcome.last_line = command.sandbox.explain(last_line)
-    elif outcome.error:
-        outcome.error = cut(command.sandbox.explain(outcome.error))
+    def _report(self, command: CommandProcess, end: TaskEnd) -> None:
+        """Pass an end to the agent. A failure gets the last line of stderr, and a hint if the sandbox is to blame."""
+        last_line = ""
+        if command.last_line and (end.exit_code or end.cause is Cause.NOT_STARTED):
+            last_line = command.sandbox.explain(command.last_line)
+        elif end.error:
+            end = replace(end, error=cut(command.sandbox.explain(end.error)))
+        self._perform(self._agent.command_ended(command.run.slot, command.run.number, end, now(), last_line))
 
 
 class InvalidCommand(Exception):
@@ -430,7 +408,7 @@ class InvalidCommand(Exception):
 
 def expand_command(run: Run, variables: dict[str, str]) -> tuple[Command, dict[str, str]]:
     """Return a command and its env, with the placeholders replaced. The values of env may refer to `variables`.
-    Raises CannotStart."""
+    Raises InvalidCommand."""
     spec = run.assignment.spec
     assert isinstance(spec.work, Command)
     try:

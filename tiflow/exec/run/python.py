@@ -7,9 +7,8 @@ import structlog
 
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage
 from tiflow.exec.agent.local_steps import TimedStep
-from tiflow.exec.agent.report_queue import Used
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import STOPS, Cause, TaskEnd, task_ends
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables
 from tiflow.exec.run.worker_pool import WorkerPool
@@ -124,7 +123,8 @@ class PythonDriver(Driver[WorkerProcess]):
             ends = worker.ends(blocks=blocks)
             if not ends and worker.lacks_room:
                 agent.end_time_limit(slot, run.number)
-            actions += self._report(run, ends)
+            for end in task_ends(ends):
+                actions += self._report(run, end)
             if not worker.move_on():
                 break
             agent.moved_on(slot, run.number)
@@ -135,60 +135,16 @@ class PythonDriver(Driver[WorkerProcess]):
             actions += agent.batch_ended(slot, run.number, now())
         return actions
 
-    def _report(self, run: Run, ends: list[End]) -> list[Action]:
-        """Consecutive successes are passed together, because there may be thousands."""
-        actions: list[Action] = []
-        successes: list[End] = []
-        for end in ends:
-            if end.result is not None:
-                successes.append(end)
-                continue
-            if successes:
-                actions += self._report_successes(run, successes)
-                successes = []
-            actions += self._report_failure(run, end)
-        if successes:
-            actions += self._report_successes(run, successes)
-        return actions
-
-    def _report_successes(self, run: Run, ends: list[End]) -> list[Action]:
-        results = []
-        run_us = cpu_us = memory_bytes = 0
-        for end in ends:
-            assert end.result is not None
-            results.append(end.result)
-            run_us += end.run_us
-            cpu_us += end.cpu_us
-            memory_bytes = max(memory_bytes, end.memory_bytes)
-        used = Used(cpu_us=cpu_us, memory_bytes=memory_bytes)
-        return self._agent.succeeded(run.slot, run.number, results, run_us, now(), **used)
-
-    def _report_failure(self, run: Run, end: End) -> list[Action]:
+    def _report(self, run: Run, end: TaskEnd) -> list[Action]:
         if end.is_unloaded and self._agent.not_loaded(run.slot, run.number):
             self.workers.servers.note_outdated(self.busy[run.slot])
             return []
-        used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
-        if end.leaves:  # the last report of a workflow is shown while it waits
+        if end.cause is Cause.LEFT:  # the last report of a workflow is shown while it waits
             self.busy[run.slot].ends_job = False
             self._context.progress.read(self.busy[run.slot].sandbox, {run.assignment.fence: run.assignment})
-        if end.stopped:
-            return self._agent.stopped(
-                run.slot, run.number, end.run_us, now(), leaves=end.leaves, cleanup=(end.error, end.exception), **used
-            )
-        self._log_failure(run, end.error)
-        return self._agent.failed(
-            run.slot,
-            run.number,
-            end.error,
-            end.final,
-            end.run_us,
-            now(),
-            exception=end.exception,
-            exit_code=end.exit_code,
-            retry_after_ms=end.retry_after_ms,
-            step=end.step,
-            **used,
-        )
+        if not end.results and end.cause not in STOPS:
+            self._log_failure(run, end.error)
+        return self._agent.tasks_ended(run.slot, run.number, end, now())
 
     # ---- ends of processes
 
@@ -242,7 +198,9 @@ class PythonDriver(Driver[WorkerProcess]):
             last_line = worker.last_line(running)
             if last_line:
                 error = f"{error}: {last_line}"
-        if is_shared:
+        cause = Cause.FAILED
+        if is_shared:  # a thread of an earlier task may be to blame, so the death must not count as a failure
+            cause = Cause.EXECUTOR_FAULT
             error = cut(f"{error} (threads of earlier calls were still running)")
         was_loading = running == worker.next_index and not (worker.memory.has_loaded or worker.is_damaged)
         is_taken_back = was_loading and self._agent.not_loaded(run.slot, run.number)
@@ -251,18 +209,8 @@ class PythonDriver(Driver[WorkerProcess]):
             self._mark_shared(run)
         worker.close()
         memory_bytes = end.memory_bytes if isinstance(end, Exited) else 0
-        actions = self._agent.worker_died(
-            run.slot,
-            run.number,
-            running,
-            error,
-            now(),
-            step,
-            is_shared=is_shared,
-            final=is_unusable,
-            memory_bytes=memory_bytes,
-        )
-        self._perform(actions)
+        death = TaskEnd(cause, memory_bytes=memory_bytes, error=error, final=is_unusable, step=step)
+        self._perform(self._agent.worker_died(run.slot, run.number, running, death, now()))
 
     async def _collect_files(self, worker: WorkerProcess, run: Run, index: int) -> None:
         if not index == worker.next_index < run.stop:
@@ -277,7 +225,7 @@ class PythonDriver(Driver[WorkerProcess]):
             position = self.position(slot)
             if position is not None:
                 number, index, _ = position
-                self._agent.worker_died(slot, number, index, error, now())
+                self._agent.worker_died(slot, number, index, TaskEnd(Cause.FAILED, error=error), now())
 
     def forget_all(self) -> None:
         for worker in self.busy.values():

@@ -12,12 +12,13 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.task_variables import CALL_TOKEN
-from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, Stage, call_id
+from tiflow.exec.agent.actions import Action, Perform, Run, Stage, call_id
 from tiflow.exec.agent.calls_per_worker import Death
 from tiflow.exec.agent.output_masking import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import persist
 from tiflow.exec.data.task_logs import AttemptOutput
+from tiflow.exec.ends import TaskEnd
 from tiflow.exec.linux.procs import boot_ns, now
 from tiflow.exec.run.driver import Driver, RunningTasks, batch_variables, identity_variables
 from tiflow.exec.run.start_ups import Reply
@@ -48,7 +49,7 @@ class _RunningCall:
     output: AttemptOutput | None = None  #: set by the first write
     masks: dict[str, Mask] = field(default_factory=dict)  #: by stream, added on the first write
     request_id: int = 0  #: id of the call's last request to the leader
-    failure: CallEnd | None = None  #: see `protocol.Failed`
+    failure: TaskEnd | None = None  #: see `protocol.Failed`
     start_up_reply: Reply | None = None  #: identifies the call to `StartUps`
 
 
@@ -174,9 +175,9 @@ class _Channel:
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
         self._unsent = bytearray()
-        self._ends: list[CallEnd] = []
+        self._ends: list[tuple[int, TaskEnd]] = []
         self._refused: list[int] = []
-        self._failures: list[CallEnd] = []
+        self._failures: list[tuple[int, TaskEnd]] = []
         self._is_damaged = False
         self._newest = 0  #: number of the newest batch
         self._token_call = 0  #: the call whose token is in the sandbox, for threads that have no call
@@ -243,7 +244,7 @@ class _Channel:
             raise ValueError(str(error)) from None
         self._renew_token()
 
-    def take_outcomes(self) -> tuple[list[CallEnd], list[int], list[CallEnd]]:
+    def take_outcomes(self) -> tuple[list[tuple[int, TaskEnd]], list[int], list[tuple[int, TaskEnd]]]:
         """Return the `ends`, `refused` and `failures` for `Agent.calls_ended`."""
         outcomes = self._ends, self._refused, self._failures
         self._ends, self._refused, self._failures = [], [], []
@@ -266,12 +267,12 @@ class _Channel:
                 self._ask_about_start_up(call, message.call)
             case protocol.Failed():
                 call.failure = self._end_of(call, message)
-                self._failures.append(call.failure)
+                self._failures.append((message.call, call.failure))
             case protocol.Refused():
                 self._refused.append(message.call)
                 self._finish(self.calls.pop(message.call))
             case protocol.Ended():
-                self._ends.append(self._end_of(call, message))
+                self._ends.append((message.call, self._end_of(call, message)))
                 self._finish(self.calls.pop(message.call))
 
     def _ask(self, call: _RunningCall, ask: protocol.Ask) -> None:
@@ -297,8 +298,8 @@ class _Channel:
             self._context.agent.end_start_up(slot, id, now())
         self.send(protocol.LeaderReply(id, answer))
 
-    def _end_of(self, call: _RunningCall, ended: protocol.Ended | protocol.Failed) -> CallEnd:
-        """Move the result of a call out of the sandbox."""
+    def _end_of(self, call: _RunningCall, ended: protocol.Ended | protocol.Failed) -> TaskEnd:
+        """Return how a call has ended, after moving its result out of the sandbox and logging its traceback."""
         if call.failure is not None:  # its exception has been moved already
             return replace(call.failure, cpu_us=ended.end.cpu_us, memory_bytes=ended.end.memory_bytes)
         spec, sandbox, result = call.run.assignment.spec, self.process.sandbox, ended.end.result
@@ -311,20 +312,8 @@ class _Channel:
             self._log(call, "stderr", end.trace.encode(), is_last=True, is_traceback=True)
         if end.is_unloaded:
             self._servers.note_outdated(self.process)
-        return CallEnd(
-            ended.call,
-            end.result,
-            end.run_us,
-            error=end.error and cut(sandbox.explain(end.error)),
-            final=end.final,
-            retry_after_ms=end.retry_after_ms,
-            exception=end.exception,
-            exit_code=end.exit_code,
-            stopped=end.stopped,
-            is_unloaded=end.is_unloaded,
-            cpu_us=end.cpu_us,
-            memory_bytes=end.memory_bytes,
-        )
+        error = end.error and cut(sandbox.explain(end.error))
+        return replace(end, error=error, step=0).to_task_end()  # workflows share no process, so no step can fail here
 
     def _on_output(self, stream: str, data: bytes) -> bool:
         """Log what was written to a descriptor, if there is only one call that can have written it.

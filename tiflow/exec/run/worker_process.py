@@ -18,8 +18,9 @@ from tiflow.exec.agent.gpu_choice import Share
 from tiflow.exec.agent.output_masking import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, persist
-from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, is_out_of_room
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, is_out_of_room
 from tiflow.exec.data.task_logs import AttemptOutput
+from tiflow.exec.ends import End
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.driver import identity_variables

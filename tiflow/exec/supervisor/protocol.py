@@ -18,6 +18,7 @@ from msgspec import Struct, convert, to_builtins
 
 from tiflow.base.values import show_bytes
 from tiflow.exec.agent.actions import Container
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.exec.supervisor.isolation.entry import SandboxSpec
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.spec.model import Ulimits
@@ -230,6 +231,11 @@ class Exited(SupervisorMessage, frozen=True):
             if self.limit_bytes:
                 text += f", its limit is {show_bytes(self.limit_bytes)}"
         return text
+
+    def to_task_end(self, run_us: int, error: str) -> TaskEnd:
+        """Return the end of the command that this child has run. An empty `error` means success."""
+        cause = Cause.FAILED if error else Cause.SUCCEEDED
+        return TaskEnd(cause, run_us, self.cpu_us, self.memory_bytes, error, exit_code=self.exit_code)
 
 
 class StartFailed(SupervisorMessage, frozen=True):

@@ -6,7 +6,7 @@ The worker may stop before any task. The agent then takes back the tasks that ha
 import os
 
 from tiflow.exec.agent.batch_size import BATCH_S
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker.current import CurrentTask
 from tiflow.exec.worker.process import Worker

@@ -13,7 +13,7 @@ from typing import Never
 
 from msgspec import msgpack
 
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.worker import breakpoints
 from tiflow.exec.worker.batches import BatchRunner
 from tiflow.exec.worker.loading import functions

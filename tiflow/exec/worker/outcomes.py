@@ -5,7 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, ResultTooLarge, is_out_of_room
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, is_out_of_room
+from tiflow.exec.ends import End
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.protocol.memory import SharedMemory
 from tiflow.exec.worker.protocol.messages import WorkerBatch

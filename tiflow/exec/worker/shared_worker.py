@@ -30,7 +30,7 @@ from msgspec import msgpack
 from tiflow.base.task_variables import CALL_TOKEN, call_variables
 from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.outcomes import end_of_leaving

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import msgpack
 
 from tiflow.errors import TaskStopped
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.worker.current import CurrentTask
 from tiflow.exec.worker.process import Withdrawn, Worker
 from tiflow.exec.worker.workflow_host import ProcessHost

@@ -16,7 +16,7 @@ from typing import Never
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Stage
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker.current import CurrentTask
 from tiflow.exec.worker.outcomes import end_of_leaving

@@ -16,6 +16,7 @@ from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.dev.debugger import Debugger
 from tiflow.exec.dev.feed import Feed
 from tiflow.exec.dev.protocol import Ended, Printed
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.python import running
 from tiflow.spec.model import Command, Python, TaskSpec
 
@@ -68,7 +69,7 @@ def test_a_sweep_of_the_outbox_is_shown_only_if_it_fails(kind: str, count: int):
     lines: list[str] = []
     task = Assignment(1, "sweep-1", 1, TaskSpec(work=Python(function="shop:outbox._sweep")), 0, 1, 1)
 
-    Feed(lines.append).ended(EndedAttempt(task, 0, 0, 1, kind, 1, "", None), "")
+    Feed(lines.append).ended(EndedAttempt(task, 0, 0, 1, TaskEnd(Cause[kind.upper()], 1)), "")
 
     assert len(lines) == count
 

@@ -7,9 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.exec.agent.support import check_indexes
-from tiflow.exec.agent.actions import Assignment, CallEnd, Cancel, Kill, Run, call_id
+from tiflow.exec.agent.actions import Assignment, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.calls_per_worker import FINISH_S_MAX, Death
 from tiflow.exec.agent.core import Agent
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.spec.model import HUNG, PROCESS_STOPPING, RUN_ALONE, TIMED_OUT, Python, TaskSpec
 
 
@@ -39,7 +40,7 @@ def test_a_call_that_times_out_while_the_loop_is_blocked_fails_instead_of_runnin
         assert agent.tick({}, now=2.0) == [Kill(victim.slot)]
         agent.shared_worker_died(victim.slot, Death("killed"), now=2.1)
     else:
-        agent.calls_ended(victim.slot, [CallEnd(call, b"\xc0", 1)], now=1.9)
+        agent.calls_ended(victim.slot, [(call, TaskEnd(Cause.SUCCEEDED, 1, results=[b"\xc0"]))], now=1.9)
 
     assert ends(agent)[1] == ("failed", HUNG if is_killed else TIMED_OUT)
 
@@ -53,7 +54,7 @@ def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at
     assert agent.release(now=0.1) == [Cancel(run.slot, call, "shutdown")]
 
     second_stops = agent.tick({}, now=ends_at)
-    agent.calls_ended(run.slot, [CallEnd(call, b"\xc0", 1)], now=ends_at)
+    agent.calls_ended(run.slot, [(call, TaskEnd(Cause.SUCCEEDED, 1, results=[b"\xc0"]))], now=ends_at)
 
     assert second_stops == ([] if kind == "succeeded" else [Cancel(run.slot, call, "timeout")])
     assert ends(agent)[1] == (kind, 0)
@@ -110,7 +111,7 @@ def test_a_process_takes_no_calls_until_its_stopped_thread_has_ended():
     assert agent.assign([calls(3, 1)], now=1.1) == []
     agent.tick({}, now=3.0)
 
-    agent.calls_ended(run.slot, [CallEnd(call_id(run.number, 0), b"late", 1)], now=4.0)
+    agent.calls_ended(run.slot, [(call_id(run.number, 0), TaskEnd(Cause.SUCCEEDED, 1, results=[b"late"]))], now=4.0)
     (started,) = agent.assign([calls(4, 1)], now=4.0)
 
     assert (started.slot, started.assignment.fence) == (run.slot, 4)
@@ -138,7 +139,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
     sizes: dict[int, int] = {}
     running: dict[int, list[int]] = {}
     stopped: set[int] = set()
-    failures: dict[int, CallEnd] = {}  # as in the driver, a call that has failed ends with that failure
+    failures: dict[int, tuple[int, TaskEnd]] = {}  # as in the driver, a failed call ends with its failure
 
     def perform(actions):
         for action in actions:
@@ -159,7 +160,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
 
     def end(number):
         slot, call = take(number)
-        returned = CallEnd(call, b"partial" if call in stopped else b"x", 1)
+        returned = (call, TaskEnd(Cause.SUCCEEDED, 1, results=[b"partial" if call in stopped else b"x"]))
         perform(agent.calls_ended(slot, [failures.get(call, returned)], now))
 
     for event, number in events:
@@ -179,7 +180,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
             end(number)
         elif event == "fail" and running:
             slot = min(running)
-            failure = failures[running[slot][0]] = CallEnd(running[slot][0], None, 1, "E")
+            failure = failures[running[slot][0]] = (running[slot][0], TaskEnd(Cause.FAILED, 1, error="E"))
             perform(agent.calls_ended(slot, [], now, failures=[failure]))
         elif event == "refuse" and running:
             slot, call = take(number)
@@ -200,7 +201,9 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
 def test_the_threads_of_a_failed_call_get_its_grace_period():
     agent = leased(1)
     failed, _ = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
-    agent.calls_ended(failed.slot, [], now=0.5, failures=[CallEnd(call_id(failed.number, 0), None, 1, "E")])
+    agent.calls_ended(
+        failed.slot, [], now=0.5, failures=[(call_id(failed.number, 0), TaskEnd(Cause.FAILED, 1, error="E"))]
+    )
 
     assert agent.tick({}, now=1.4) == []
     assert agent.tick({}, now=1.5) == [Kill(failed.slot)]
@@ -211,7 +214,7 @@ def test_the_threads_of_a_failed_call_get_its_grace_period():
 def test_a_call_that_had_failed_before_its_stop_keeps_its_failure():
     agent = leased(1)
     runs = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
-    early, late = (CallEnd(call_id(run.number, 0), None, 1, "E") for run in runs)
+    early, late = ((call_id(run.number, 0), TaskEnd(Cause.FAILED, 1, error="E")) for run in runs)
     agent.calls_ended(runs[0].slot, [], now=0.5, failures=[early])
 
     agent.release(now=1.0)

@@ -21,7 +21,7 @@ from tests.support.python_calls import counted_calls
 from tests.unit.exec.conftest import context_in
 from tiflow.exec.agent.actions import Assignment, Run, call_id
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import Cause, End, TaskEnd
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.protocol import shared_calls
@@ -208,7 +208,7 @@ def test_a_call_costs_the_same_in_a_long_backlog():
         (run,) = agent.assign(backlog, 0.0)
         with counted_calls(with_lines=True) as calls:
             agent.assign([newest], 0.0)
-            agent.succeeded(run.slot, run.number, [b""], 1, 0.0)
+            agent.tasks_ended(run.slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b""]), 0.0)
             assert agent.batch_ended(run.slot, run.number, 0.0)
         return calls
 

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from tests.unit.exec.agent.support import check_indexes, leased, reports
 from tiflow.exec.agent.actions import (
     Assignment,
-    CallEnd,
     Kill,
     KillAll,
     Replicate,
@@ -30,6 +29,7 @@ from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.decisions.yielding import RESUME_S_MAX, YIELDED_PER_SLOT
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.report_queue import PendingReport
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.spec.model import EXECUTOR_FAULT, HUNG, NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
@@ -50,7 +50,7 @@ def test_one_spare_batch_runs_beside_the_slots_and_takes_none_of_them():
     assert not agent.revoke([4], 0.0)
 
     for ending, following in ((busy, 2), (spare, 5)):
-        agent.stopped(ending.slot, ending.number, 1, 0.0, leaves=True)
+        agent.tasks_ended(ending.slot, ending.number, TaskEnd(Cause.LEFT, 1), 0.0)
         (run,) = agent.batch_ended(ending.slot, ending.number, 0.0)
         assert run.assignment.fence == following
 
@@ -61,9 +61,13 @@ def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work
     forged = KeptResult(9_999, "sha", is_blob=True)
     (run,) = agent.assign([single], 0.0)
     if work is COMMAND:
-        actions = agent.command_ended(run.slot, run.number, 0, "", False, 1, 0.0, result=forged)
+        actions = agent.command_ended(
+            run.slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, exit_code=0, results=[forged]), 0.0
+        )
     else:
-        actions = agent.succeeded(run.slot, run.number, [forged], 1, 0.0) + agent.batch_ended(0, run.number, 0.0)
+        actions = agent.tasks_ended(
+            run.slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[forged]), 0.0
+        ) + agent.batch_ended(0, run.number, 0.0)
 
     assert actions == [Replicate(single, forged)]
     assert agent.assign([single], 0.0) + agent.drain(0.0) + agent.revoke([1], 0.0, "drained") == []
@@ -77,7 +81,9 @@ def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work
 def test_a_failure_keeps_its_step_and_exit_code_while_its_exception_is_replicated():
     agent, exception = leased(), KeptResult(9_999, "sha", is_blob=True)
     (run,) = agent.assign([assignment(1, 1)], 0.0)
-    agent.failed(run.slot, run.number, "error", False, 1, 0.0, exception=exception, exit_code=EXECUTOR_FAULT, step=3)
+    agent.tasks_ended(
+        run.slot, run.number, TaskEnd(Cause.EXECUTOR_FAULT, 1, error="error", exception=exception, step=3), 0.0
+    )
 
     agent.replicated(1, exception)
 
@@ -88,7 +94,9 @@ def test_a_failure_keeps_its_step_and_exit_code_while_its_exception_is_replicate
 def test_with_at_most_once_a_failed_replication_is_not_the_tasks_own_failure():
     agent = leased()
     (run,) = agent.assign([Assignment(1, "j", 1, TaskSpec(PYTHON, 1, at_most_once=True), 0, 1, 1)], 0.0)
-    agent.succeeded(run.slot, run.number, [KeptResult(9_999, "sha", is_blob=True)], 1, 0.0)
+    agent.tasks_ended(
+        run.slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[KeptResult(9_999, "sha", is_blob=True)]), 0.0
+    )
 
     agent.replicated(1, None, "no room")
 
@@ -103,7 +111,12 @@ def test_results_of_batches_and_in_a_shared_store_are_reported_at_once(tasks, wo
     agent = leased()
     (run,) = agent.assign([assignment(1, tasks, work=work)], 0.0)
 
-    assert agent.succeeded(run.slot, run.number, [KeptResult(9_999, "sha", url)], 1, 0.0) == []
+    assert (
+        agent.tasks_ended(
+            run.slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[KeptResult(9_999, "sha", url)]), 0.0
+        )
+        == []
+    )
     assert reports(agent) == [("succeeded", 1, 0, 1)]
 
 
@@ -118,7 +131,9 @@ def test_workflows_share_a_slot_while_their_steps_are_committed_but_never_run_at
     assert [agent.answered(run.slot, 0.0) for run in runs[:3]] == [True, False, False]
     assert agent.yield_slot(first.slot, first.number, 0.0) == [Resume(runs[1].slot)]
     assert agent.drain(0.0) == [Skip(run.slot, run.number) for run in runs]
-    assert agent.worker_died(runs[1].slot, runs[1].number, 0, "killed", 0.0) == [Resume(runs[2].slot)]
+    assert agent.worker_died(runs[1].slot, runs[1].number, 0, TaskEnd(Cause.FAILED, error="killed"), 0.0) == [
+        Resume(runs[2].slot)
+    ]
 
 
 def test_a_workflow_whose_slot_was_taken_by_a_long_task_leaves_between_its_steps():
@@ -164,7 +179,7 @@ def test_only_the_deadline_of_the_running_step_stops_a_workflow():
     assert agent.tick({}, 5.0) == [Skip(0, run.number), Terminate(0, "timeout")]
     assert agent.tick({}, 5.0 + STEP_GRACE_S) == [Kill(0)]
 
-    agent.worker_died(0, run.number, 0, "killed", 20.0, step=3)
+    agent.worker_died(0, run.number, 0, TaskEnd(Cause.FAILED, error="killed", step=3), 20.0)
     (report,) = agent.report_queue.take().reports
     assert (report.error, report.exit_code, report.step) == ("timed out after 2 s", HUNG, 2)
 
@@ -205,7 +220,7 @@ def test_a_task_with_a_timeout_cannot_hang_before_its_function(stage, limit_s, e
 
     assert agent.tick({0: (run.number, 0, 0.0)}, limit_s - 0.1, {0: stage}) == []
     assert Kill(0) in agent.tick({0: (run.number, 0, 0.0)}, limit_s, {0: stage})
-    agent.worker_died(0, run.number, 0, "killed", limit_s)
+    agent.worker_died(0, run.number, 0, TaskEnd(Cause.FAILED, error="killed"), limit_s)
 
     assert [report.error for report in agent.report_queue.take().reports] == [error]
 
@@ -242,9 +257,9 @@ def test_heartbeats_count_from_the_start_of_the_function_and_do_not_extend_its_t
 
     assert now == pytest.approx(stopped_at)
     if worker:
-        agent.calls_ended(run.slot, [CallEnd(call_id(run.number, 0), b"\xc0", 1)], now)
+        agent.calls_ended(run.slot, [(call_id(run.number, 0), TaskEnd(Cause.SUCCEEDED, 1, results=[b"\xc0"]))], now)
     else:
-        agent.worker_died(run.slot, run.number, 0, "killed", now)
+        agent.worker_died(run.slot, run.number, 0, TaskEnd(Cause.FAILED, error="killed"), now)
     *_, report = agent.report_queue.unacknowledged()
     assert (report.kind, report.exit_code) == ("failed", TIMED_OUT if worker else HUNG)
     assert re.search(error, report.error)
@@ -265,7 +280,7 @@ def test_calls_that_share_a_process_begin_after_its_import():
 def test_the_tasks_behind_a_slow_task_move_to_an_idle_slot_or_to_the_leader(allocation):
     agent = leased(slots=2)
     (first,) = agent.assign([assignment(1, 1)], 0.0)
-    agent.succeeded(first.slot, first.number, [b""], 1, 0.0)
+    agent.tasks_ended(first.slot, first.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b""]), 0.0)
     agent.batch_ended(first.slot, first.number, 0.0)
     (run,) = agent.assign([assignment(2, 9, start=1, allocation=allocation)], 0.0)
     positions = {run.slot: (run.number, 1, 0.0)}
@@ -301,7 +316,7 @@ def test_a_large_backlog_of_tasks_that_turn_out_to_be_long_is_released():
 def test_a_small_backlog_is_released_if_it_would_delay_other_jobs_for_seconds(task_us: int, is_released: bool):
     agent = leased()
     (run,) = agent.assign([assignment(1, 64)], now=0.0)
-    agent.succeeded(run.slot, run.number, [b"r"], task_us, 0.2)
+    agent.tasks_ended(run.slot, run.number, TaskEnd(Cause.SUCCEEDED, task_us, results=[b"r"]), 0.2)
     agent.batch_ended(run.slot, run.number, 0.2)
 
     agent.grant(10.0, now=4.0)
@@ -312,7 +327,7 @@ def test_a_small_backlog_is_released_if_it_would_delay_other_jobs_for_seconds(ta
 def test_the_tasks_of_an_allocation_run_one_after_another_and_do_not_wait_behind_a_long_one():
     agent = leased(slots=4)
     (first,) = agent.assign([assignment(number, 1, allocation=7) for number in (1, 2, 3)], now=0.0)
-    agent.succeeded(first.slot, first.number, [b"\xc0"], 100, now=0.0)
+    agent.tasks_ended(first.slot, first.number, TaskEnd(Cause.SUCCEEDED, 100, results=[b"\xc0"]), now=0.0)
     (second,) = agent.batch_ended(first.slot, first.number, now=0.0)
 
     assert not agent.tick({second.slot: (second.number, 0, 0.0)}, now=0.1)
@@ -370,11 +385,11 @@ def test_a_medium_task_does_not_wait_behind_a_blocked_task():
 def test_a_higher_priority_passes_the_prefetched_items_of_a_running_batch():
     agent = leased()
     (first,) = agent.assign([assignment(1, 20, tentative=True)], 0.0)
-    agent.succeeded(first.slot, first.number, [b""], 1, 0.0)
+    agent.tasks_ended(first.slot, first.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b""]), 0.0)
     (run,) = agent.batch_ended(first.slot, first.number, 0.0)
 
     assert agent.assign([assignment(2, 1, priority=1)], 0.0) == [Skip(run.slot, run.number)]
-    agent.succeeded(run.slot, run.number, [b""], 1, 0.0)
+    agent.tasks_ended(run.slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b""]), 0.0)
     (urgent,) = agent.batch_ended(run.slot, run.number, 0.0)
 
     assert urgent.assignment.fence == 2
@@ -385,8 +400,10 @@ def test_a_command_has_a_slot_of_its_own_and_may_have_a_result():
     runs = agent.assign([assignment(1, 2, work=COMMAND)], now=0.0)
     assert [(run.slot, run.start, run.stop) for run in runs] == [(0, 0, 1), (1, 1, 2)]
 
-    agent.command_ended(0, runs[0].number, 0, "", False, 5, now=1.0, result=b"r")
-    agent.command_ended(1, runs[1].number, 0, "ValueError: x", True, 5, now=1.0)
+    agent.command_ended(0, runs[0].number, TaskEnd(Cause.SUCCEEDED, 5, exit_code=0, results=[b"r"]), now=1.0)
+    agent.command_ended(
+        1, runs[1].number, TaskEnd(Cause.FAILED, 5, error="ValueError: x", final=True, exit_code=0), now=1.0
+    )
 
     ended = [(r.kind, r.start, r.results, r.error, r.final) for r in agent.report_queue.take().reports]
     assert ended == [("succeeded", 0, [b"r"], "", False), ("failed", 1, None, "ValueError: x", True)]
@@ -401,7 +418,9 @@ def test_a_task_receives_the_reason_why_it_is_stopped():
     assert agent.revoke([2], now=1.0) == [Skip(1, second.number), Terminate(1, "canceled")]
     assert agent.tick({}, now=1.1) == [Kill(0), Kill(1)]
     for slot, run in enumerate((first, second)):
-        agent.command_ended(slot, run.number, -9, "killed by SIGKILL", False, 5, now=1.2)
+        agent.command_ended(
+            slot, run.number, TaskEnd(Cause.FAILED, 5, error="killed by SIGKILL", exit_code=-9), now=1.2
+        )
     assert reports(agent) == [("canceled", 1, 0, 1), ("canceled", 2, 0, 1)]
 
 
@@ -425,7 +444,7 @@ def test_all_tasks_are_killed_when_the_lease_expires_and_are_not_reported():
 
     assert agent.tick({}, now=2.9) == []
     assert agent.tick({}, now=3.0) == [KillAll()]
-    assert agent.succeeded(0, 1, [b"x"], 5, now=3.1) == []
+    assert agent.tasks_ended(0, 1, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x"]), now=3.1) == []
     assert agent.executor_lease.has_lapsed
     assert not agent.report_queue
     assert agent.leases.held() == []
@@ -435,7 +454,7 @@ def test_a_task_that_ends_after_the_lease_is_not_reported():
     agent = leased(until=3.0)
     agent.assign([assignment(1, 5)], now=0.1)
 
-    assert agent.succeeded(0, 1, [b"x"], 5, now=3.0) == [KillAll()]
+    assert agent.tasks_ended(0, 1, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x"]), now=3.0) == [KillAll()]
     assert not agent.report_queue
 
 
@@ -459,7 +478,9 @@ def test_batches_of_short_tasks_grow():
     sizes = []
     while run is not None:
         sizes.append(run.stop - run.start)
-        agent.succeeded(0, run.number, [b"x"] * sizes[-1], 10 * sizes[-1], now=0.1)
+        agent.tasks_ended(
+            0, run.number, TaskEnd(Cause.SUCCEEDED, 10 * sizes[-1], results=[b"x"] * sizes[-1]), now=0.1
+        )
         run = next(iter(agent.batch_ended(0, run.number, now=0.1)), None)
 
     assert sizes == [1, 8, 64, 439]
@@ -469,7 +490,7 @@ def test_batches_of_short_tasks_grow():
 def test_a_long_task_is_alone_in_its_batch():
     agent = leased()
     (run,) = agent.assign([assignment(1, 512)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 30_000, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 30_000, results=[b"x"]), now=0.1)
 
     (run,) = agent.batch_ended(0, run.number, now=0.1)
 
@@ -490,7 +511,7 @@ def test_a_repeated_assignment_starts_nothing_twice():
     agent.assign([assignment(1, 1)], now=0.0)
 
     assert agent.assign([assignment(1, 1)], now=0.1) == []
-    agent.succeeded(0, 1, [b"x"], 5, now=0.2)
+    agent.tasks_ended(0, 1, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x"]), now=0.2)
     agent.batch_ended(0, 1, now=0.2)
     assert agent.assign([assignment(1, 1)], now=0.3) == []
     assert agent.leases.held() == [1]
@@ -499,11 +520,13 @@ def test_a_repeated_assignment_starts_nothing_twice():
 def test_a_crash_fails_only_the_running_task():
     agent = leased()
     (run,) = agent.assign([assignment(1, 200)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
-    agent.succeeded(0, run.number, [b"x", b"x"], 2, now=0.2)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 2, results=[b"x", b"x"]), now=0.2)
 
-    (again,) = agent.worker_died(0, run.number, 3, "worker was killed by SIGSEGV", now=0.3)
+    (again,) = agent.worker_died(
+        0, run.number, 3, TaskEnd(Cause.FAILED, error="worker was killed by SIGSEGV"), now=0.3
+    )
 
     assert (again.start, again.stop) == (4, 9)
     assert reports(agent) == [("succeeded", 1, 0, 3), ("failed", 1, 3, 4)]
@@ -515,7 +538,7 @@ def test_the_run_time_of_a_task_that_crashed_its_worker_is_reported():
     (run,) = agent.assign([assignment(1, 3)], now=0.0)
     agent.tick({0: (run.number, 0, 0.5)}, now=1.0)
 
-    agent.worker_died(0, run.number, 0, "worker was killed by SIGSEGV", now=3.5)
+    agent.worker_died(0, run.number, 0, TaskEnd(Cause.FAILED, error="worker was killed by SIGSEGV"), now=3.5)
 
     failed = [report for report in agent.report_queue.take().reports if report.kind == "failed"]
     assert [report.run_us for report in failed] == [3_000_000]
@@ -527,7 +550,9 @@ def test_a_task_fails_after_three_workers_have_died_before_they_started_it():
     deaths = 0
     while run is not None:
         deaths += 1
-        run = next(iter(agent.worker_died(0, run.number, None, "worker ended", now=0.1)), None)
+        run = next(
+            iter(agent.worker_died(0, run.number, None, TaskEnd(Cause.FAILED, error="worker ended"), now=0.1)), None
+        )
 
     assert deaths == 3
     assert [report.exit_code for report in agent.report_queue.unacknowledged()] == [NOT_STARTED]
@@ -550,11 +575,13 @@ def test_a_task_is_reported_as_started_after_it_has_run_for_a_while():
 def test_a_function_that_times_out_is_killed_and_the_rest_of_its_batch_runs():
     agent = leased()
     (run,) = agent.assign([assignment(1, 200, timeout_ms=500)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
 
     assert agent.tick({0: (run.number, 1, 0.1)}, now=0.6) == [Skip(0, run.number), Kill(0)]
-    (again,) = agent.worker_died(0, run.number, 1, "worker was killed by SIGKILL", now=0.7)
+    (again,) = agent.worker_died(
+        0, run.number, 1, TaskEnd(Cause.FAILED, error="worker was killed by SIGKILL"), now=0.7
+    )
 
     assert (again.start, again.stop) == (2, 9)
     failed = next(r for r in agent.report_queue.take().reports if r.kind == "failed")
@@ -575,12 +602,14 @@ def test_the_timeout_of_a_task_begins_when_its_worker_is_ready():
 def test_a_function_is_terminated_before_it_is_killed():
     agent = leased()
     (run,) = agent.assign([assignment(1, 200, timeout_ms=500, grace_ms=1_000)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
 
     assert agent.tick({0: (run.number, 1, 0.1)}, now=0.6) == [Skip(0, run.number), Terminate(0, "timeout")]
-    assert agent.stopped(0, run.number, 500_000, now=0.7) == []
-    (again,) = agent.worker_died(0, run.number, 1, "worker ended with exit code 0", now=0.7)
+    assert agent.tasks_ended(0, run.number, TaskEnd(Cause.STOPPED, 500_000), now=0.7) == []
+    (again,) = agent.worker_died(
+        0, run.number, 1, TaskEnd(Cause.FAILED, error="worker ended with exit code 0"), now=0.7
+    )
 
     assert (again.start, again.stop) == (2, 9)
     assert [r for r in reports(agent) if r[0] == "failed"] == [("failed", 1, 1, 2)]
@@ -601,17 +630,19 @@ def test_a_stop_decides_the_outcome_of_the_running_task_but_not_of_those_that_ha
     stop, kind = STOPS[reason]
     agent = leased()
     (run,) = agent.assign([assignment(1, 9, timeout_ms=500, grace_ms=1_000)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
     agent.probes.count_ended = lambda *_: 2  # the outcomes of tasks 1 and 2 are on their way
 
     assert stop(agent, run)[-1] == Terminate(0, reason)
     assert agent.grace_left_s(0.6) == pytest.approx(1.0)
     if raises:
-        agent.succeeded(0, run.number, [b"x", b"x"], 1, now=0.7)
-        agent.failed(0, run.number, "OSError: in the cleanup", True, 1, now=0.7)
+        agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x", b"x"]), now=0.7)
+        agent.tasks_ended(
+            0, run.number, TaskEnd(Cause.FAILED, 1, error="OSError: in the cleanup", final=True), now=0.7
+        )
     else:
-        agent.succeeded(0, run.number, [b"x", b"x", b"partial"], 1, now=0.7)
+        agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x", b"x", b"partial"]), now=0.7)
 
     ends = [(r.kind, r.start, r.stop, r.error, r.final) for r in agent.report_queue.unacknowledged()]
     error = "timed out after 0.5 s" if reason == "timeout" else ""
@@ -626,7 +657,7 @@ def test_exit_code_0_counts_only_if_the_command_had_exited_before_its_stop(has_e
     agent.probes.count_ended = lambda *_: int(has_exited)
 
     agent.release(now=1.0)
-    agent.command_ended(0, run.number, 0, "", False, 1, now=1.1)
+    agent.command_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, exit_code=0), now=1.1)
 
     assert reports(agent) == [(kind, 1, 0, 1)]
 
@@ -638,7 +669,7 @@ def test_a_command_is_terminated_before_it_is_killed():
     assert agent.revoke([1], now=1.0) == [Skip(0, 1), Terminate(0, "canceled")]
     assert agent.tick({}, now=1.9) == []
     assert agent.tick({}, now=2.0) == [Kill(0)]
-    agent.command_ended(0, 1, -9, "killed by SIGKILL", False, 0, now=2.1)
+    agent.command_ended(0, 1, TaskEnd(Cause.FAILED, 0, error="killed by SIGKILL", exit_code=-9), now=2.1)
     assert reports(agent) == [("canceled", 1, 0, 1)]
 
 
@@ -648,16 +679,16 @@ def test_a_revoked_lease_does_not_continue_after_a_timeout():
     assert agent.tick({0: (run.number, 0, 0.0)}, now=0.5) == [Skip(0, run.number), Kill(0)]
     agent.revoke([1], now=0.6)
 
-    assert agent.worker_died(0, run.number, 0, "killed", now=0.7) == []
+    assert agent.worker_died(0, run.number, 0, TaskEnd(Cause.FAILED, error="killed"), now=0.7) == []
     assert reports(agent) == [("canceled", 1, 1, 200), ("failed", 1, 0, 1)]
 
 
 def test_finished_tasks_of_a_revoked_batch_are_not_canceled():
     agent = leased()
     (run,) = agent.assign([assignment(1, 200)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
-    agent.succeeded(0, run.number, [b"x"] * 3, 1, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"] * 3), now=0.1)
 
     agent.revoke([1], now=0.2)
     agent.batch_ended(0, run.number, now=0.3)
@@ -668,12 +699,12 @@ def test_finished_tasks_of_a_revoked_batch_are_not_canceled():
 def test_single_tasks_are_revoked_and_the_others_of_their_batch_run():
     agent = leased()
     (run,) = agent.assign([assignment(1, 200, grace_ms=100)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
     assert (run.start, run.stop) == (1, 9)
 
     assert agent.revoke_tasks(1, [0, 4, 20, 21, 300], now=0.2) == [Skip(0, run.number)], "4 is returned"
-    agent.succeeded(0, run.number, [b"x"] * 2, 1, now=0.2)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"] * 2), now=0.2)
     (run,) = agent.batch_ended(0, run.number, now=0.3)
 
     assert (run.start, run.stop) == (3, 4)
@@ -691,9 +722,9 @@ def test_a_running_task_that_is_revoked_is_stopped_and_the_others_continue():
     assert agent.revoke_tasks(1, [0], now=0.2) == [Skip(0, first.number), Terminate(0, "canceled")]
     assert agent.revoke_tasks(1, [0], now=0.2) == [], "the task is being stopped already"
     assert agent.revoke_tasks(7, [0], now=0.2) == [], "the lease is unknown"
-    agent.stopped(0, first.number, 10, now=0.25)
-    agent.worker_died(0, first.number, 1, "", now=0.25)
-    agent.succeeded(1, second.number, [b"x"], 1, now=0.3)
+    agent.tasks_ended(0, first.number, TaskEnd(Cause.STOPPED, 10), now=0.25)
+    agent.worker_died(0, first.number, 1, TaskEnd(Cause.FAILED), now=0.25)
+    agent.tasks_ended(1, second.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.3)
 
     assert reports(agent) == [("canceled", 1, 0, 1), ("succeeded", 1, 1, 2)]
 
@@ -702,7 +733,7 @@ def test_the_batch_size_for_calls_of_a_function_does_not_depend_on_their_options
     agent = leased()
     work = Python("", attached=True, functions=(b"f",))
     (run,) = agent.assign([assignment(1, 1, work=work)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 10, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 10, results=[b"x"]), now=0.1)
     agent.batch_ended(0, run.number, now=0.1)
 
     other = assignment(2, 20, work=work, grace_ms=1)
@@ -716,7 +747,7 @@ def test_a_drain_releases_tasks_that_have_not_started():
     (run,) = agent.assign([assignment(1, 5)], now=0.0)
 
     assert agent.drain(now=0.1) == [Skip(0, run.number)]
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.2)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.2)
     assert agent.batch_ended(0, run.number, now=0.2) == []
     assert reports(agent) == [("released", 1, 1, 5), ("succeeded", 1, 0, 1)]
 
@@ -724,9 +755,9 @@ def test_a_drain_releases_tasks_that_have_not_started():
 def test_a_batch_of_reports_never_changes_and_is_kept_until_it_is_acknowledged():
     agent = leased(slots=2)
     agent.assign([assignment(1, 1), assignment(2, 1)], now=0.0)
-    agent.succeeded(0, 1, [b"x"], 5, now=0.1)
+    agent.tasks_ended(0, 1, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x"]), now=0.1)
     first = agent.report_queue.take()
-    agent.succeeded(1, 2, [b"y"], 5, now=0.1)
+    agent.tasks_ended(1, 2, TaskEnd(Cause.SUCCEEDED, 5, results=[b"y"]), now=0.1)
     second = agent.report_queue.take()
 
     assert list(agent.report_queue.in_flight.values()) == [first, second]
@@ -740,7 +771,7 @@ def test_an_unhealthy_agent_releases_waiting_tasks_and_starts_none_until_it_is_h
     run_slot, number = 0, 1
 
     assert agent.set_health("disk full", now=0.1) == [Skip(0, number)]
-    agent.succeeded(run_slot, number, [b"x"], 10, now=0.2)
+    agent.tasks_ended(run_slot, number, TaskEnd(Cause.SUCCEEDED, 10, results=[b"x"]), now=0.2)
     assert agent.batch_ended(run_slot, number, now=0.2) == []
     assert agent.assign([assignment(2, 1)], now=0.3) == []
     assert {(r.fence, r.start, r.stop, r.kind) for r in agent.report_queue.take().reports} == {
@@ -771,7 +802,7 @@ def test_a_task_that_waits_for_room_has_no_time_limit_and_the_backlog_of_its_pro
 def test_a_blocked_task_lets_another_batch_run_and_gives_up_the_rest_of_its_own():
     agent = leased()
     (run,) = agent.assign([assignment(1, 9)], now=0.0)
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.1)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.1)
     (run,) = agent.batch_ended(0, run.number, now=0.1)
     assert (run.start, run.stop) == (1, 9)
 
@@ -782,9 +813,9 @@ def test_a_blocked_task_lets_another_batch_run_and_gives_up_the_rest_of_its_own(
 
     assert agent.block([], now=0.3) == [], "the task continues, and both batches run to their end"
     agent.assign([assignment(2, 1)], now=0.4)
-    agent.succeeded(0, run.number, [b"x"], 1, now=0.5)
+    agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.5)
     assert agent.batch_ended(0, run.number, now=0.5) == [], "the agent has only one slot"
-    agent.succeeded(1, other.number, [b"x"] * 7, 1, now=0.6)
+    agent.tasks_ended(1, other.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"] * 7), now=0.6)
     (last,) = agent.batch_ended(1, other.number, now=0.6)
     assert (last.slot, last.assignment.fence) == (0, 2)
 
@@ -937,17 +968,33 @@ def check_events(events, slots):
             case "succeed" if run and isinstance(run.assignment.spec.work, Python):
                 count = min(amount, world.stop(run) - world.progress[slot])
                 world.note_returns(run, count)
-                world.do(agent.succeeded(slot, run.number, [b"x"] * count, count * 10, now))
+                world.do(
+                    agent.tasks_ended(
+                        slot, run.number, TaskEnd(Cause.SUCCEEDED, count * 10, results=[b"x"] * count), now
+                    )
+                )
             case "fail" if (
                 run and isinstance(run.assignment.spec.work, Python) and world.progress[slot] < world.stop(run)
             ):
                 world.progress[slot] += 1
-                world.do(agent.failed(slot, run.number, "E", False, 10, now))
+                world.do(agent.tasks_ended(slot, run.number, TaskEnd(Cause.FAILED, 10, error="E"), now))
             case "end" if run:
                 del world.running[slot]
                 if isinstance(run.assignment.spec.work, Command):
                     world.note_returns(run, 1)
-                    world.do(agent.command_ended(slot, run.number, amount % 2, "E" * (amount % 2), False, 1, now))
+                    world.do(
+                        agent.command_ended(
+                            slot,
+                            run.number,
+                            TaskEnd(
+                                Cause.FAILED if amount % 2 else Cause.SUCCEEDED,
+                                1,
+                                error="E" * (amount % 2),
+                                exit_code=amount % 2,
+                            ),
+                            now,
+                        )
+                    )
                 elif world.progress[slot] == run.stop or run.number in world.skipped:
                     world.do(agent.batch_ended(slot, run.number, now))
                 else:
@@ -955,12 +1002,20 @@ def check_events(events, slots):
             case "die" if run:
                 del world.running[slot]
                 if isinstance(run.assignment.spec.work, Command):
-                    world.do(agent.command_ended(slot, run.number, -9, "killed", False, 1, now))
+                    world.do(
+                        agent.command_ended(
+                            slot, run.number, TaskEnd(Cause.FAILED, 1, error="killed", exit_code=-9), now
+                        )
+                    )
                 else:
                     at = world.progress[slot]
                     world.do(
                         agent.worker_died(
-                            slot, run.number, at if amount % 2 and at < world.stop(run) else None, "E", now
+                            slot,
+                            run.number,
+                            at if amount % 2 and at < world.stop(run) else None,
+                            TaskEnd(Cause.FAILED, error="E"),
+                            now,
                         )
                     )
             case "stop" if (
@@ -970,9 +1025,13 @@ def check_events(events, slots):
                 and world.progress[slot] < world.stop(run)
             ):
                 del world.running[slot]
-                world.do(agent.stopped(slot, run.number, 10, now))
+                world.do(agent.tasks_ended(slot, run.number, TaskEnd(Cause.STOPPED, 10), now))
                 if not world.all_dying:
-                    world.do(agent.worker_died(slot, run.number, world.progress[slot], "E", now))
+                    world.do(
+                        agent.worker_died(
+                            slot, run.number, world.progress[slot], TaskEnd(Cause.FAILED, error="E"), now
+                        )
+                    )
             case "time":
                 world.now += amount / 50
                 world.do(agent.tick(world.positions(), world.now))
@@ -1009,7 +1068,9 @@ def check_events(events, slots):
                 agent.executor_lease.begin_incarnation()
                 world.incarnation += 1
             case "late" if run:
-                world.do(agent.succeeded(slot, run.number - 1, [b"x"], 1, now))  # for an earlier batch
+                world.do(
+                    agent.tasks_ended(slot, run.number - 1, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now)
+                )  # for an earlier batch
         check_indexes(agent)
         at = agent.next_tick()
         assert at is None or at <= agent.executor_lease.until
@@ -1037,11 +1098,15 @@ def check_events(events, slots):
         for slot, run in list(world.running.items()):
             del world.running[slot]
             if isinstance(run.assignment.spec.work, Command):
-                world.do(agent.command_ended(slot, run.number, 0, "", False, 1, world.now))
+                world.do(agent.command_ended(slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, exit_code=0), world.now))
             else:
                 count = world.stop(run) - world.progress[slot]
                 world.note_returns(run, count)
-                world.do(agent.succeeded(slot, run.number, [b"x"] * count, 1, world.now))
+                world.do(
+                    agent.tasks_ended(
+                        slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"] * count), world.now
+                    )
+                )
                 world.do(agent.batch_ended(slot, run.number, world.now))
         world.take()
         agent.report_queue.acknowledge(1 << 60)
@@ -1057,7 +1122,7 @@ def test_a_long_lease_lets_tasks_continue_but_not_begin():
     agent.grant(5.0, now=0.0, long_until=120.0)
     (run,) = agent.assign([assignment(1, 1), assignment(2, 1)], 4.0)
 
-    agent.succeeded(run.slot, run.number, [b"1"], 1, 6.0)
+    agent.tasks_ended(run.slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"1"]), 6.0)
 
     assert agent.batch_ended(run.slot, run.number, 6.0) == []
     assert reports(agent) == [("succeeded", 1, 0, 1)]

@@ -13,6 +13,7 @@ from tiflow.config.executor import load_executor
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.exec.linux.gpus import Gpus, detect
 from tiflow.spec.model import Command, TaskSpec
 from tiflow.spec.validate import check_task_spec
@@ -107,7 +108,7 @@ def test_no_device_is_overbooked_and_all_tasks_start(needs, data):
             load.update(dict.fromkeys(run.devices, min(need, 1_000)))
         assert max(load.values(), default=0) <= 1_000
         ended = running.pop(data.draw(st.integers(0, len(running) - 1)))
-        further = agent.command_ended(ended.slot, ended.number, 0, "", False, 1, 0.0)
+        further = agent.command_ended(ended.slot, ended.number, TaskEnd(Cause.SUCCEEDED, 1, exit_code=0), 0.0)
         running += further
         started += further
 
@@ -131,7 +132,7 @@ def test_members_reserve_all_their_devices_or_none_and_then_nothing_delays_them(
     first, _ = agent.assign([task(1, 600), task(2, 600, device=1), gang], 0.0)
     assert agent.reservations.devices_of(3) is None
 
-    agent.command_ended(first.slot, first.number, 0, "", False, 1, 0.0)
+    agent.command_ended(first.slot, first.number, TaskEnd(Cause.SUCCEEDED, 1, exit_code=0), 0.0)
     assert agent.reservations.devices_of(3) == ("a", "c")
     assert not agent.assign([task(4)], 0.0)
     # a blocked task lends its slot, and continues before the peers are ready

@@ -8,6 +8,7 @@ from msgspec import msgpack
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.task_logs import last_line
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, TaskSpec
 
@@ -22,7 +23,14 @@ async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_i
     (path := tmp_path / "attempts.db").write_bytes(b"damaged" * 1_000)
     store = AttemptStore(str(path), bytes_max=1 << 20)
     for _ in range(2):
-        store.add("c", [EndedAttempt(ASSIGNMENT, 0, at, 1, "failed", 5, "x" * 999, 1) for at in range(5_000)], 1)
+        store.add(
+            "c",
+            [
+                EndedAttempt(ASSIGNMENT, 0, at, 1, TaskEnd(Cause.FAILED, 5, error="x" * 999, exit_code=1))
+                for at in range(5_000)
+            ],
+            1,
+        )
         await store.flush()
 
     assert path.stat().st_size <= 1 << 20
@@ -38,7 +46,14 @@ async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_i
 @pytest.mark.parametrize("damage", ["schema", "encoding", "free pages"])
 async def test_recording_continues_after_damage_that_sqlite_does_not_call_so(tmp_path: Path, damage: str):
     async def record(count: int) -> None:
-        store.add("c", [EndedAttempt(ASSIGNMENT, 0, at, 1, "failed", 5, "x" * 300, 1) for at in range(count)], 1)
+        store.add(
+            "c",
+            [
+                EndedAttempt(ASSIGNMENT, 0, at, 1, TaskEnd(Cause.FAILED, 5, error="x" * 300, exit_code=1))
+                for at in range(count)
+            ],
+            1,
+        )
         await store.flush()
 
     store = AttemptStore(str(path := tmp_path / "attempts.db"), bytes_max=1 << 17)

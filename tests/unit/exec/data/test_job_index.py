@@ -19,6 +19,7 @@ from tiflow.exec.data.index.changes import ChangeQueue, LogKey, Stored, Written
 from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.data.set_aside import Lineage
 from tiflow.exec.data.task_logs import AttemptOutput, TaskLogs
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.spec.idempotency_keys import FIRST_FENCE_MAX
 from tiflow.spec.model import Command, TaskSpec
 
@@ -54,7 +55,7 @@ def run_task(index: JobIndex, job_uid: int, *writes: bytes, task: int = 0) -> No
     for data in writes:
         output.write("stdout", data)
     output.close()
-    task_logs.end([EndedAttempt(assignment, 0.0, task, 1, "succeeded", 0, "", None)])
+    task_logs.end([EndedAttempt(assignment, 0.0, task, 1, TaskEnd(Cause.SUCCEEDED, 0))])
 
 
 def leave_old_log(data_dir: Path, job_uid: int, text: bytes = b"old\n") -> Path:

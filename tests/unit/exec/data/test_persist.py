@@ -16,7 +16,8 @@ from tests.unit.exec.fake_leader import eventually
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.data import layout, output_files, persist
-from tiflow.exec.data.results import End, ResultWriter
+from tiflow.exec.data.results import ResultWriter
+from tiflow.exec.ends import Cause, End
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.supervisor import helpers
@@ -152,7 +153,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     may_sync = threading.Event()
     monkeypatch.setattr(persist, "sync_directory", lambda path: may_sync.wait(30))
     agent, supervisor, memories = Mock(Agent, slots=Mock(count=0)), Mock(), []
-    agent.succeeded.return_value = agent.worker_died.return_value = []
+    agent.tasks_ended.return_value = agent.worker_died.return_value = []
     supervisor.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
     supervisor.run_helper.side_effect = lambda sandbox, call: asyncio.to_thread(helpers._call, call)
     driver = PythonDriver(context_in(tmp_path, agent=agent, supervisor=supervisor), lambda actions: None)
@@ -169,14 +170,14 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     may_sync.set()
     await eventually(lambda: agent.worker_died.called)
 
-    assert [call[0] for call in agent.method_calls] == ["succeeded", "worker_died"]
-    assert agent.succeeded.call_args.args[2] == [end.result]
+    assert [call[0] for call in agent.method_calls] == ["tasks_ended", "worker_died"]
+    assert agent.tasks_ended.call_args.args[2].results == [end.result]
     assert is_kept(tmp_path, 3)
 
 
 async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_take_the_retry(tmp_path: Path):
     agent, supervisor, memories = Mock(Agent, slots=Mock(count=0)), Mock(), []
-    agent.failed.return_value = agent.batch_ended.return_value = []
+    agent.tasks_ended.return_value = agent.batch_ended.return_value = []
     supervisor.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
     driver = PythonDriver(context_in(tmp_path, agent=agent, supervisor=supervisor), lambda actions: None)
     spec = replace(RUN.assignment.spec, outputs=())
@@ -189,6 +190,7 @@ async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_ta
 
     write(memories[0], ends, is_done=True)
     driver.poll(RUN.slot)
-    assert [call[0] for call in agent.method_calls] == ["failed", "batch_ended"]
+    assert [call[0] for call in agent.method_calls] == ["tasks_ended", "batch_ended"]
+    assert agent.tasks_ended.call_args.args[2].cause is Cause.FAILED
     os.close(memories[0])
     driver.forget_all()

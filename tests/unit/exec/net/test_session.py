@@ -10,6 +10,7 @@ from tests.unit.exec.fake_leader import FakeLeader, eventually, python
 from tests.unit.exec.net.support import idle_runner, session_with
 from tiflow.config.settings import TTL_PER_STRETCH
 from tiflow.exec.agent.core import Agent
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.exec.net.stream import connect
 
 
@@ -91,10 +92,10 @@ async def test_the_reports_of_short_jobs_share_a_message(lead: Any, tmp_path: Pa
     leader.assign(*(python(fence, "m:f", tentative=True) for fence in (1, 2)))
     await leader.until(lambda: backlog)
 
-    agent.report_queue.ended(backlog.pop().fence, 0, 1, "succeeded")
+    agent.report_queue.ended(backlog.pop().fence, 0, 1, TaskEnd(Cause.SUCCEEDED))
     beats = len(leader.beats)
     await leader.until(lambda: len(leader.beats) >= beats + 2)
-    agent.report_queue.ended(backlog.pop().fence, 0, 1, "succeeded")
+    agent.report_queue.ended(backlog.pop().fence, 0, 1, TaskEnd(Cause.SUCCEEDED))
     await leader.until(lambda: len(leader.events) == 2)
     connected.cancel()
     await asyncio.wait([connected])

@@ -4,6 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiflow.exec.agent.report_queue import PendingReport, ReportQueue
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.exec.reports import spool
 from tiflow.exec.reports.spool import ReportSpool
 from tiflow.rpc import tiflow_pb2 as pb
@@ -38,10 +39,15 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
         fence = 1 + number % 2
         match step:
             case "succeed":
-                queue.succeeded(fence, at[fence], [b"x", KeptResult(10, "sha")], 5)
+                queue.ended(
+                    fence,
+                    at[fence],
+                    at[fence] + 2,
+                    TaskEnd(Cause.SUCCEEDED, 5, results=[b"x", KeptResult(10, "sha")]),
+                )
                 at[fence] += 2
             case "fail":
-                queue.ended(fence, at[fence], at[fence] + 1, "failed", error="no")
+                queue.ended(fence, at[fence], at[fence] + 1, TaskEnd(Cause.FAILED, error="no"))
                 at[fence] += 1
             case "start":
                 queue.started(fence, at[fence], at[fence] + 1)
@@ -67,7 +73,7 @@ def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
     kept.begin(HELLO)
     sizes = [path.stat().st_size]
     for index in range(3):
-        queue.succeeded(1, index, [b"x"], 5)
+        queue.ended(1, index, index + 1, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x"]))
         kept.keep(queue)
         sizes.append(path.stat().st_size)
     data = path.read_bytes()
@@ -86,7 +92,7 @@ def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
     path = tmp_path / "spool"
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
-    queue.succeeded(1, 0, [b"x"], 5)
+    queue.ended(1, 0, 1, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x"]))
     kept.keep(queue)
     good = path.read_bytes()
 
@@ -107,7 +113,7 @@ def test_acknowledged_reports_do_not_make_the_spool_grow(tmp_path):
     kept.begin(HELLO)
 
     for index in range(3_000):
-        queue.succeeded(index, 0, [b"x" * 256] * 4, 5)
+        queue.ended(index, 0, 4, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x" * 256] * 4))
         kept.keep(queue)
         if queue.sendable:
             queue.acknowledge(queue.take().seq)
@@ -122,7 +128,7 @@ def test_a_failed_write_raises_nothing_and_is_retried(tmp_path):
     path = tmp_path / "gone" / "spool"
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
-    queue.succeeded(1, 0, [b"x"], 5)
+    queue.ended(1, 0, 1, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x"]))
     kept.keep(queue)
     path.parent.mkdir()
 
@@ -138,7 +144,7 @@ def test_many_reports_are_split_into_records_that_can_be_read(tmp_path, monkeypa
     queue, kept = ReportQueue(), ReportSpool(str(path))
     kept.begin(HELLO)
     for fence in range(100):
-        queue.succeeded(fence, 0, [b"x" * 256] * 60, 5)
+        queue.ended(fence, 0, 60, TaskEnd(Cause.SUCCEEDED, 5, results=[b"x" * 256] * 60))
 
     kept.keep(queue)
     assert ends(spool.read(str(path))[1]) == unacknowledged(queue)

@@ -13,6 +13,7 @@ from tests.unit.exec.fake_leader import assignment as message_of
 from tests.unit.exec.fake_leader import eventually
 from tests.unit.exec.net.support import shorten
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Kill, Run, Skip
+from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.master.sessions.templates import SentTemplates
 from tiflow.security.task_tokens_and_tickets import task_token
 from tiflow.spec.model import Program, Python, TaskSpec
@@ -33,7 +34,7 @@ def fences(run):
 
 
 def succeed(agent, run, *, moves_on):
-    agent.succeeded(run.slot, run.number, [b""], 1, 0.0)
+    agent.tasks_ended(run.slot, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b""]), 0.0)
     if moves_on:
         return agent.moved_on(run.slot, run.number)
     return agent.batch_ended(run.slot, run.number, 0.0)
@@ -186,7 +187,7 @@ class Process:
         for at, run in enumerate(self.runs[: self.ended][self.told :], self.told):
             if at:
                 self.agent.moved_on(0, run.number - 1)
-            self.agent.succeeded(0, run.number, [b""], 1, 0.0)
+            self.agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b""]), 0.0)
         self.told, last = self.ended, self.runs[self.reached]
         if self.reached:
             self.agent.moved_on(0, last.number - 1)
@@ -194,7 +195,7 @@ class Process:
             if self.ended == self.reached and not dies:
                 self.hit.add(last.assignment.fence)
             self.runs = []
-            self.do(self.agent.worker_died(0, last.number, 0, "crash", 0.0))
+            self.do(self.agent.worker_died(0, last.number, 0, TaskEnd(Cause.FAILED, error="crash"), 0.0))
         elif self.ended > self.reached and (self.is_skipped or self.ended == len(self.runs)):
             self.runs = []
             self.do(self.agent.batch_ended(0, last.number, 0.0))

@@ -12,6 +12,7 @@ from tiflow.exec.agent.deadlines import Deadlines
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.slots import Slots
+from tiflow.exec.ends import Cause
 
 #: A backlog should last 0.1 s. After STALE_S, the backlog is released if it holds more than LARGE_BACKLOG tasks per
 #: slot, or if it would take more than another STALE_S.
@@ -35,7 +36,7 @@ class Backlog:
             lease = self._leases.by_fence.get(fence)
             if lease is not None:
                 lease.is_outdated = True
-                self._leases.end_waiting(lease, "released")
+                self._leases.end_waiting(lease, Cause.RELEASED)
                 in_slots += self._prefetch.isolate(lease)
         return in_slots
 
@@ -56,7 +57,7 @@ class Backlog:
         if releases_all or ahead.is_slow:
             for lease in self._leases.lanes.items(allocation):
                 if releases_all or not lease.assignment.is_medium:
-                    self._leases.end_waiting(lease, "released")
+                    self._leases.end_waiting(lease, Cause.RELEASED)
         if allocation in self._leases.lanes.by_key:
             self.deadlines.set(allocation, due_at)
 
@@ -66,11 +67,11 @@ class Backlog:
         if now - oldest.assigned_at > STALE_S and self._is_large(oldest):
             for lease in list(leases.by_fence.values()):
                 if lease.assignment.attempt == 1 and not lease.assignment.spec.gang:  # a gang waits for its peers
-                    leases.end_waiting(lease, "released")
+                    leases.end_waiting(lease, Cause.RELEASED)
         elif not self._slots.may_free_soon():
             for lease in list(leases.lanes.in_order(set())):  # the lanes of the busy allocations are closed
                 if lease.assignment.tentative:
-                    leases.end_waiting(lease, "released")
+                    leases.end_waiting(lease, Cause.RELEASED)
 
     def _is_large(self, oldest: Lease) -> bool:
         per_slot = self._leases.waiting_tasks / self._slots.count

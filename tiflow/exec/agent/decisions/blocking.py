@@ -17,6 +17,7 @@ from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.slots import Slots
+from tiflow.exec.ends import Cause
 
 
 class Blocking:
@@ -68,4 +69,4 @@ class Blocking:
             return
         for lease in list(self._leases.by_fence.values()):
             if lease.assignment.project in projects:
-                self._leases.end_waiting(lease, "released")
+                self._leases.end_waiting(lease, Cause.RELEASED)

@@ -20,7 +20,8 @@ from tiflow.exec.agent.lanes import LaneKey
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.slots import Slots
-from tiflow.spec.model import PROCESS_STOPPING, Command
+from tiflow.exec.ends import Cause
+from tiflow.spec.model import Command
 
 _is_stopping = attrgetter("is_stopping")
 
@@ -158,7 +159,7 @@ class Dispatch:
         assignment = lease.assignment
         processes = self._slots.processes_of(lease)
         if any(map(_is_stopping, processes)):  # that can take long, so the leader must find other room
-            self._leases.end_waiting(lease, "released", PROCESS_STOPPING)
+            self._leases.end_waiting(lease, Cause.PROCESS_STOPPING)
             return []
         process = next((one for one in processes if not one.is_closed), None)
         needs_slot = process is None or not self._slots.takes_slot(process)

@@ -9,6 +9,7 @@ So a draining executor still accepts that work. The leader sends it only if no o
 from tiflow.exec.agent.actions import Action, Assignment, Skip
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.slots import Slots
+from tiflow.exec.ends import Cause
 
 
 class Intake:
@@ -39,5 +40,5 @@ class Intake:
     def release_unstarted(self) -> list[Action]:
         """Release the waiting tasks, and end each batch after its running task."""
         for lease in list(self._leases.by_fence.values()):
-            self._leases.end_waiting(lease, "released")
+            self._leases.end_waiting(lease, Cause.RELEASED)
         return [Skip(batch.slot, batch.number) for batch in filter(None, self._slots.batches)]

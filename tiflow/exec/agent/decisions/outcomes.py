@@ -6,7 +6,7 @@ For example, a canceled task may catch the signal and return half a result, and 
 `Batch.stopped_from` is the first task to which this applies.
 """
 
-from collections.abc import Sequence
+from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Action
 from tiflow.exec.agent.batch_size import Paces, pace_key
@@ -15,21 +15,19 @@ from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.decisions.requeue import Requeue
 from tiflow.exec.agent.decisions.yielding import Yielding
-from tiflow.exec.agent.lease_expiry import LEASE_ENDED
+from tiflow.exec.agent.lease_expiry import outcome_of_stop
 from tiflow.exec.agent.leases import Leases
-from tiflow.exec.agent.report_queue import TaskEnd, Used
 from tiflow.exec.agent.slots import Slots
+from tiflow.exec.ends import STOPS, Cause, TaskEnd
 from tiflow.spec.failures import cut
-from tiflow.spec.model import EXECUTOR_FAULT, NOT_STARTED, Command, Result
 
 #: How many worker processes of a lease may die in a row while no task runs. The next task then fails, because a
 #: process that always crashes at its start would otherwise be replaced forever.
 DEATHS_BETWEEN_TASKS_MAX = 3
-RUN_US_MIN = 1  #: the leader takes a run time of 0 to mean that the task has not begun
 
 
 class Outcomes:
-    """Handles the events of batches. The methods of `Agent` with the same names describe the arguments."""
+    """Handles the events of batches, which `Agent` passes on."""
 
     def __init__(
         self,
@@ -51,63 +49,50 @@ class Outcomes:
 
     # ---- the process goes on
 
-    def succeeded(self, batch: Batch, results: Sequence[Result], run_us: int, used: Used, now: float) -> list[Action]:
-        """Report the tasks that have returned. `run_us` and `used` are the totals of all of them."""
-        if batch.next + len(results) > batch.stopped_from:
-            return self._returned_despite_stop(batch, results, run_us, used, now)
-        if not results:
+    def succeeded(self, batch: Batch, end: TaskEnd, now: float) -> list[Action]:
+        """Report the tasks that have returned, one for each result."""
+        if batch.next + len(end.results) > batch.stopped_from:
+            return self._returned_despite_stop(batch, end, now)
+        if not end.results:
             return []
-        actions = self._reporting.succeeded(batch, results, run_us, used)
-        batch.advance(len(results), run_us, now)
+        actions = self._reporting.succeeded(batch, end)
+        batch.advance(len(end.results), end.run_us, now)
         return actions
 
-    def _returned_despite_stop(
-        self, batch: Batch, results: Sequence[Result], run_us: int, used: Used, now: float
-    ) -> list[Action]:
+    def _returned_despite_stop(self, batch: Batch, end: TaskEnd, now: float) -> list[Action]:
         """Keep the results from before the stop, and report the later tasks as stopped.
 
         For example, if tasks 3 to 6 have returned and `stopped_from` is 5, only tasks 3 and 4 have succeeded.
         """
         kept = max(0, int(batch.stopped_from) - batch.next)
         actions: list[Action] = []
+        results = end.results
         if kept:
-            actions = self.succeeded(batch, results[:kept], run_us, used, now)
-            run_us, used = 0, Used()  # only the first report includes the totals
+            actions = self.succeeded(batch, replace(end, results=results[:kept]), now)
+            end = TaskEnd(Cause.STOPPED)  # only the first report includes the usage of all tasks
         for _ in results[kept:]:
-            self.stopped(batch, run_us, used, now)
-            run_us, used = 0, Used()
+            self._stopped(batch, end, now)
+            end = TaskEnd(Cause.STOPPED)
         return actions
 
     def failed(self, batch: Batch, end: TaskEnd, now: float) -> list[Action]:
-        """Report a task that has raised an exception. After a stop, the exception may only be an effect of it."""
-        if batch.next >= batch.stopped_from:
-            self.stopped(batch, end.run_us, end.used, now)
+        """Report a task that has not returned. After a stop, an exception may only be an effect of that stop."""
+        if end.cause in STOPS or batch.next >= batch.stopped_from:
+            self._stopped(batch, end, now)
             return []
         actions = self._reporting.raised(batch, end)
         batch.advance(1, end.run_us, now)
         return actions
 
-    def stopped(
-        self,
-        batch: Batch,
-        run_us: int,
-        used: Used,
-        now: float,
-        *,
-        leaves: bool = False,
-        cleanup: tuple[str, Result | None] = ("", None),
-    ) -> None:
+    def _stopped(self, batch: Batch, end: TaskEnd, now: float) -> None:
         """Report a task that was stopped, or that has stopped itself to continue in another attempt."""
         if batch.reason:
-            kind, error = _outcome_of_stop(batch)
-        elif leaves:
-            kind, error = "released", ""
+            end = end.overruled(*_outcome_of_stopped(batch))
+        elif end.cause is Cause.LEFT:
+            end = end.overruled(Cause.RELEASED)
         else:  # the signal did not come from the agent
-            kind, error = "failed", "stopped"
-        end = TaskEnd(kind, max(RUN_US_MIN, run_us), used, error)
-        if kind == "canceled":
-            end.error, end.exception = cleanup
-        self._reporting.ended(batch, end)
+            end = end.overruled(Cause.FAILED, "stopped")
+        self._reporting.ended(batch, replace(end, has_begun=True))
         batch.advance(1, end.run_us, now)
 
     def not_loaded(self, batch: Batch) -> bool:
@@ -128,19 +113,14 @@ class Outcomes:
             self._paces.measure(pace_key(assignment), ended_tasks, batch.run_us)
         self._free_slot(batch)
 
-    def worker_died(self, batch: Batch, running: int | None, end: TaskEnd, now: float, *, is_shared: bool) -> None:
+    def worker_died(self, batch: Batch, running: int | None, end: TaskEnd, now: float) -> None:
         """Free the slot of a process that has died, and report the task that has died with it, if there is one."""
-        if batch.reason:  # the agent has killed the process, so the death says nothing about a retry
-            end.final = False
-        elif is_shared:  # a thread of an earlier task may be the cause, so the death must not count as a failure
-            end.exit_code = EXECUTOR_FAULT
-
         blamed = running
         if running is not None or batch.reason:
             self._leases.reset_deaths(batch.lease.fence)
         elif self._leases.count_death(batch.lease.fence) >= DEATHS_BETWEEN_TASKS_MAX:
             blamed = batch.next
-            end.exit_code = NOT_STARTED
+            end = replace(end, cause=Cause.NOT_STARTED)
 
         # The process may have sent the outcome of its task just before it died.
         has_tasks_left = batch.next < batch.stop
@@ -149,33 +129,30 @@ class Outcomes:
         self._free_slot(batch)
 
     def _report_death(self, batch: Batch, end: TaskEnd, now: float) -> None:
-        if batch.reason:
-            end.kind, end.error = _outcome_of_stop(batch)
-        end.run_us = RUN_US_MIN
+        if batch.reason:  # the agent has killed the process, so the death says nothing about a retry
+            cause, error = _outcome_of_stopped(batch, Cause.HUNG)
+            end = replace(end, cause=cause, error=error, final=False)
+        run_us = 0
         is_start_known = batch.seen and batch.current == batch.next
         if is_start_known:
-            end.run_us = max(RUN_US_MIN, int((now - batch.since) * 1e6))
-        self._reporting.ended(batch, end)
+            run_us = max(0, int((now - batch.since) * 1e6))
+        self._reporting.ended(batch, replace(end, run_us=run_us, has_begun=True))
         batch.next += 1
 
-    def command_ended(self, batch: Batch, end: TaskEnd, result: Result | None, last_line: str) -> list[Action]:
+    def command_ended(self, batch: Batch, end: TaskEnd, last_line: str) -> list[Action]:
         """Report a command, which is the only task of its batch, and free the slot."""
         is_stopped = batch.next >= batch.stopped_from
-        if batch.reason and (is_stopped or end.error):
-            end.kind, end.error = _outcome_of_stop(batch)
+        if batch.reason and (is_stopped or end.cause is not Cause.SUCCEEDED):
+            cause, error = _outcome_of_stopped(batch)
+            end = replace(end, cause=cause, own_cause=end.cause, error=error, results=())
         if end.error and last_line:
-            end.error = cut(f"{end.error}: {last_line}")
-
-        command_code = None
-        is_own_code = end.exit_code < NOT_STARTED  # tiflow's codes begin there
-        if is_own_code and isinstance(batch.lease.assignment.spec.work, Command):
-            command_code = end.exit_code
+            end = replace(end, error=cut(f"{end.error}: {last_line}"))
 
         actions: list[Action] = []
-        if end.kind == "succeeded" and result is not None:
-            actions = self._reporting.succeeded(batch, [result], end.run_us, end.used, command_code)
+        if end.results:
+            actions = self._reporting.succeeded(batch, end)
         else:
-            self._reporting.ended(batch, end, command_code)
+            self._reporting.ended(batch, end)
         batch.next += 1
         self._free_slot(batch)
         return actions
@@ -189,15 +166,10 @@ class Outcomes:
         self._requeue.close(batch)
 
 
-def _outcome_of_stop(batch: Batch) -> tuple[str, str]:
-    """Return the kind of report and the error for the next task of a batch that the agent has stopped.
-
-    A "released" task runs again, and does not count as a failure.
-    """
-    if batch.timeout is not None:
-        if batch.next == batch.timeout.index:
-            return "failed", batch.timeout.error
-        return "released", ""  # the overdue task ended just in time, so the signal has hit its successor
-    if batch.reason == "lost":
-        return "released", LEASE_ENDED
-    return batch.reason, ""  # "canceled" or "released"
+def _outcome_of_stopped(batch: Batch, timeout_cause: Cause = Cause.TIMED_OUT) -> tuple[Cause, str]:
+    """Return the cause and the error for the next task of a batch that the agent has stopped."""
+    if batch.timeout is None:
+        return outcome_of_stop(batch.reason)
+    if batch.next == batch.timeout.index:
+        return timeout_cause, batch.timeout.error
+    return Cause.RELEASED, ""  # the overdue task ended just in time, so the signal has hit its successor

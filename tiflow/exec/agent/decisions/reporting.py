@@ -5,17 +5,16 @@ when that result is on two machines. If the leader no longer knows a lease, its 
 recorded.
 """
 
-from collections.abc import Sequence
-
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Action, EndedAttempt, Replicate, is_only_here
 from tiflow.exec.agent.batches import Batch
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.probes import Probes
-from tiflow.exec.agent.report_queue import ReportQueue, TaskEnd, Used
+from tiflow.exec.agent.report_queue import ReportQueue
+from tiflow.exec.ends import KINDS, Cause, TaskEnd
 from tiflow.spec.failures import CLEARING_STOPS
-from tiflow.spec.model import EXECUTOR_FAULT, HUNG, SNOOZED, TIMED_OUT, Result
+from tiflow.spec.model import Result
 
 
 class Reporting:
@@ -27,102 +26,71 @@ class Reporting:
         self._probes = probes
         self.attempts: list[EndedAttempt] = []  #: for `exec.data.attempts`; the runner empties it
 
-    def succeeded(
-        self, batch: Batch, results: Sequence[Result], run_us: int, used: Used, command_code: int | None = None
-    ) -> list[Action]:
+    def succeeded(self, batch: Batch, end: TaskEnd) -> list[Action]:
         """Report one task for each result."""
-        lease = batch.lease
+        lease, result = batch.lease, end.results[0]
         if lease.ending == "forgotten":
             return []
-        end = TaskEnd("succeeded", run_us, used)
-        self._record(batch, len(results), end, command_code)
-        if is_only_here(results[0]) and lease.assignment.spec.has_durable_result:
+        self._record(batch, len(end.results), end)
+        if is_only_here(result) and lease.assignment.spec.has_durable_result:
             lease.replicating = end
-            return [Replicate(lease.assignment, results[0])]
-        self._queue.succeeded(lease.fence, batch.next, results, run_us, **used)
+            return [Replicate(lease.assignment, result)]
+        self._queue.ended(lease.fence, batch.next, batch.next + len(end.results), end)
         return []
 
     def raised(self, batch: Batch, end: TaskEnd) -> list[Action]:
         """Report a task that has raised an exception. The exception is as durable as its result would have been."""
         lease = batch.lease
-        if end.exit_code == SNOOZED and batch.timeout is None:
-            end.kind = "snoozed"
+        if end.cause is Cause.SNOOZED and batch.timeout is not None:
+            end = replace(end, cause=Cause.FAILED, own_cause=end.cause)
         is_wanted = not lease.ending or (lease.ending != "forgotten" and lease.stop_reason in CLEARING_STOPS)
         if is_only_here(end.exception) and lease.assignment.spec.has_durable_result and is_wanted:
             self._record(batch, 1, end)
-            end.log_ends = self._probes.read_log_end(lease.assignment, batch.next)
-            lease.replicating = end
+            lease.replicating = replace(end, log_ends=self._probes.read_log_end(lease.assignment, batch.next))
             return [Replicate(lease.assignment, end.exception)]
         self.ended(batch, end)
         return []
 
-    def ended(self, batch: Batch, end: TaskEnd, command_code: int | None = None) -> None:
+    def ended(self, batch: Batch, end: TaskEnd) -> None:
         """Report a task that has run, and has nothing to replicate."""
-        self._record(batch, 1, end, command_code)
-        if end.kind == "failed" and batch.timeout is not None:
-            end.exit_code = HUNG if end.has_died else TIMED_OUT
-            end.step = batch.timeout.step
+        if batch.timeout is not None and KINDS[end.cause] == "failed":
+            cause = Cause.HUNG if end.cause is Cause.HUNG else Cause.TIMED_OUT
+            end = replace(end, cause=cause, step=batch.timeout.step)
+        self._record(batch, 1, end)
         self._report(batch, batch.next, batch.next + 1, end)
 
-    def not_started(self, batch: Batch, start: int, stop: int, kind: str) -> None:
-        self._report(batch, start, stop, TaskEnd(kind, 0, Used()))
+    def not_started(self, batch: Batch, start: int, stop: int, cause: Cause) -> None:
+        self._report(batch, start, stop, TaskEnd(cause))
 
     def replicated(self, fence: int, result: Result | None, error: str) -> None:
         lease = self._leases.by_fence.get(fence)
         if lease is None or lease.replicating is None:
             return
         end, lease.replicating = lease.replicating, None
-        index = lease.assignment.start
-        if end.error:
-            self._enqueue(fence, index, index + 1, replace(end, exception=result))
+        if end.cause is not Cause.SUCCEEDED:
+            end = replace(end, exception=result)
         elif result is not None:
-            self._queue.succeeded(fence, index, [result], end.run_us, **end.used)
+            end = replace(end, results=[result])
+        elif not error:
+            end = end.overruled(Cause.RELEASED)
+        elif lease.assignment.spec.at_most_once:  # the task has succeeded, so `retries` must not apply
+            end = end.overruled(Cause.EXECUTOR_FAULT, error)
         else:
-            lost = TaskEnd("failed" if error else "released", end.run_us, end.used, error)
-            if error and lease.assignment.spec.at_most_once:  # the task has succeeded, so `retries` must not apply
-                lost.exit_code = EXECUTOR_FAULT
-            self._enqueue(fence, index, index + 1, lost)
+            end = end.overruled(Cause.FAILED, error)
+        index = lease.assignment.start
+        self._queue.ended(fence, index, index + 1, end)
         self._leases.drop_if_done(fence)
 
     def _report(self, batch: Batch, start: int, stop: int, end: TaskEnd) -> None:
         lease = batch.lease
-        if end.kind in ("failed", "canceled"):
-            end.log_ends = self._probes.read_log_end(lease.assignment, start)
+        if KINDS[end.cause] in ("failed", "canceled"):
+            log_ends = self._probes.read_log_end(lease.assignment, start)
+            end = replace(end, cause=lease.refine(end.cause), log_ends=log_ends)
         if lease.ending != "forgotten":
-            end.exit_code = lease.code_of(end.kind) or end.exit_code
-            self._enqueue(lease.fence, start, stop, end)
+            self._queue.ended(lease.fence, start, stop, end)
 
-    def _enqueue(self, fence: int, start: int, stop: int, end: TaskEnd) -> None:
-        self._queue.ended(
-            fence,
-            start,
-            stop,
-            end.kind,
-            error=end.error,
-            exit_code=end.exit_code,
-            final=end.final,
-            retry_after_ms=end.retry_after_ms,
-            exception=end.exception,
-            step=end.step,
-            run_us=end.run_us,
-            log_ends=end.log_ends,
-            **end.used,
-        )
-
-    def _record(self, batch: Batch, tasks: int, end: TaskEnd, command_code: int | None = None) -> None:
+    def _record(self, batch: Batch, tasks: int, end: TaskEnd) -> None:
         lease = batch.lease
-        if lease.ending == "forgotten":
-            return
-        attempt = EndedAttempt(
-            lease.assignment,
-            lease.assigned_at,
-            batch.next,
-            tasks,
-            end.kind,
-            end.run_us,
-            end.error,
-            command_code,
-            devices=batch.devices,
-            **end.used,
-        )
-        self.attempts.append(attempt)
+        if lease.ending != "forgotten":
+            attempt = EndedAttempt(lease.assignment, lease.assigned_at, batch.next, tasks, end, batch.devices)
+            self.attempts.append(attempt)

@@ -9,6 +9,7 @@ from tiflow.exec.agent.decisions.draining import Intake
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.gangs import GangReservations
 from tiflow.exec.agent.leases import Leases
+from tiflow.exec.ends import Cause
 
 
 class Requeue:
@@ -31,10 +32,10 @@ class Requeue:
         """Remove the tasks from `start` on from their batch."""
         lease = batch.lease
         stop, batch.stop = batch.stop, start
-        if lease.ending:
-            self._reporting.not_started(batch, start, stop, lease.ending)
-        elif self._intake.is_closed or lease.is_outdated or batch.is_stalled:
-            self._reporting.not_started(batch, start, stop, "released")
+        if lease.ending == "canceled":
+            self._reporting.not_started(batch, start, stop, Cause.CANCELED)
+        elif lease.ending or self._intake.is_closed or lease.is_outdated or batch.is_stalled:
+            self._reporting.not_started(batch, start, stop, Cause.RELEASED)
         else:
             self._leases.wait_again(lease, start, stop)
             if lease.assignment.spec.gang:

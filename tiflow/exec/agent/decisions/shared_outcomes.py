@@ -2,14 +2,16 @@
 
 from collections.abc import Iterable, Sequence
 
-from tiflow.exec.agent.actions import Action, CallEnd
+from msgspec.structs import replace
+
+from tiflow.exec.agent.actions import Action
 from tiflow.exec.agent.batches import Batch
-from tiflow.exec.agent.calls_per_worker import Death, ForcedOutcome, SentCall, SharedProcess
+from tiflow.exec.agent.calls_per_worker import Death, SentCall, SharedProcess
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.decisions.requeue import Requeue
 from tiflow.exec.agent.leases import Leases
-from tiflow.exec.agent.report_queue import TaskEnd, Used
 from tiflow.exec.agent.slots import Slots
+from tiflow.exec.ends import STOPS, Cause, TaskEnd
 
 
 class SharedOutcomes:
@@ -22,14 +24,14 @@ class SharedOutcomes:
         self._requeue = requeue
 
     def calls_ended(
-        self, process: SharedProcess, ends: Iterable[CallEnd], refused: Sequence[int], *, is_closed: bool
+        self, process: SharedProcess, ends: Iterable[tuple[int, TaskEnd]], refused: Sequence[int], *, is_closed: bool
     ) -> list[Action]:
         self._slots.changed.add(process.slot)
         if is_closed or refused:
             process.is_closed = True
         actions: list[Action] = []
-        for end in ends:
-            call = process.remove(end.call)
+        for id, end in ends:
+            call = process.remove(id)
             if call is not None:
                 actions += self._end(process, call, end, process.verdict_of(call, end))
         for id in reversed(refused):
@@ -48,32 +50,25 @@ class SharedOutcomes:
         actions: list[Action] = []
         for call in process.calls.values():
             run_us = int((now - call.since) * 1e6)
-            end = call.failure or CallEnd(call.id, None, run_us, is_unloaded=not death.has_loaded)
-            actions += self._end(process, call, end, process.verdict_after(death, call))
+            end = call.failure or TaskEnd(Cause.FAILED, run_us, is_unloaded=not death.has_loaded)
+            actions += self._end(process, call, end, process.verdict_after(death, call, end))
         return actions
 
-    def _end(
-        self, process: SharedProcess, call: SentCall, end: CallEnd, verdict: ForcedOutcome | None
-    ) -> list[Action]:
+    def _end(self, process: SharedProcess, call: SentCall, end: TaskEnd, verdict: TaskEnd | None) -> list[Action]:
         batch = self._take(process, call)
         if batch is None:
             return []
         actions: list[Action] = []
-        used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
         if end.is_unloaded and call.reason in ("", "timeout") and self._leases.await_trial(batch.lease):
             self._requeue.put_back(batch, call.index)
         elif verdict is not None:
-            forced = TaskEnd(verdict.kind, end.run_us, used, verdict.error, verdict.exit_code)
-            if verdict.kind == "canceled" and end.stopped:  # its cleanup may have failed
-                forced.error, forced.exception = end.error, end.exception
-            self._reporting.ended(batch, forced)
-        elif end.result is not None:
-            actions = self._reporting.succeeded(batch, [end.result], end.run_us, used)
+            self._reporting.ended(batch, verdict)
+        elif end.cause is Cause.SUCCEEDED:
+            actions = self._reporting.succeeded(batch, end)
+        elif end.cause in STOPS:  # the worker has announced this end as a failure
+            actions = self._reporting.raised(batch, replace(end, cause=Cause.FAILED))
         else:
-            failure = TaskEnd(
-                "failed", end.run_us, used, end.error, end.exit_code, end.final, end.exception, end.retry_after_ms
-            )
-            actions = self._reporting.raised(batch, failure)
+            actions = self._reporting.raised(batch, end)
         self._leases.drop_if_done(batch.lease.fence)
         return actions
 

@@ -18,6 +18,7 @@ from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.local_steps import STEP_GRACE_S
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.slots import Slots
+from tiflow.exec.ends import Cause
 
 
 class Termination:
@@ -68,7 +69,7 @@ class Termination:
         if lease is None:
             return []
         lease.mark_ending("canceled", why)
-        self._leases.end_waiting(lease, "canceled")
+        self._leases.end_waiting(lease, Cause.CANCELED)
         return self._stop_lease(lease, why, now)
 
     def cancel_tasks(self, fence: int, indexes: Iterable[int], why: str, now: float) -> list[Action]:

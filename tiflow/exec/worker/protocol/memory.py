@@ -11,7 +11,7 @@ from msgspec import Struct, msgpack
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Stage
 from tiflow.exec.agent.local_steps import TimedStep
-from tiflow.exec.data.results import DurableEnd, End
+from tiflow.exec.ends import DurableEnd, End
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.spec.failures import STOP_REASONS

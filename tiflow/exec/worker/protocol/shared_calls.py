@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from msgspec import Struct, msgpack
 
-from tiflow.exec.data.results import DurableEnd
+from tiflow.exec.ends import DurableEnd
 from tiflow.exec.worker.protocol.messages import LENGTH, WorkerBatch
 
 OUTPUT_BYTES_MAX = 1 << 16  #: maximum size of one `Output`

@@ -7,7 +7,7 @@ import time
 
 from msgspec.structs import replace
 
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.cgroups import Cgroups, limit_lent
 from tiflow.exec.linux.trees import make_work_dir, make_writable, remove_tree

@@ -19,7 +19,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from tiflow.exec.agent.actions import Stage
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.worker.protocol import memory as memory_module
 from tiflow.exec.worker.protocol.memory import SharedMemory, create_file
 

@@ -1,0 +1,160 @@
+"""`TaskEnd` says how a task has ended. `End` is the untrusted message from which the agent learns that."""
+
+from collections.abc import Sequence
+from enum import IntEnum, auto
+from typing import Annotated, TypeAlias
+
+from msgspec import Meta, Struct
+
+from tiflow.spec.data.logs import LogEnd
+from tiflow.spec.model import TRACEBACK_CHARS_MAX, BatchResult, ErrorText, Result
+
+Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
+
+
+class Cause(IntEnum):
+    """Why a task has ended. The numbers are neither stored nor sent."""
+
+    SUCCEEDED = auto()
+    SNOOZED = auto()  #: it has raised `tiflow.Snooze`
+
+    FAILED = auto()  #: it has raised an exception, exited with an error, or crashed
+    NOT_STARTED = auto()  #: its preparation has failed, or its process could not be started
+    EXECUTOR_FAULT = auto()  #: the executor may be to blame, for example because it could not store the result
+    TIMED_OUT = auto()
+    HUNG = auto()  #: it has timed out, and its worker died before handling the timeout
+
+    CANCELED = auto()
+    STOPPED_WITH_GANG = auto()  #: it was canceled only because another member of its gang has ended
+
+    RELEASED = auto()  #: it goes back to the leader, without counting as a failure
+    NOT_LOADED = auto()  #: it is released because this machine cannot load its version
+    RUN_ALONE = auto()  #: it is released because its shared process has died, and must not share a process again
+    PROCESS_STOPPING = auto()  #: it is released because its shared process accepts no new calls
+
+    # Only the agent knows what these two mean for the task, so it replaces them before it reports the task.
+    STOPPED = auto()  #: its worker has noticed a stop
+    LEFT = auto()  #: it has stopped itself, in order to continue in another attempt
+
+
+STOPS = (Cause.STOPPED, Cause.LEFT)
+#: The word for each cause in reports, in metrics and in the history of a job.
+KINDS = {
+    Cause.SUCCEEDED: "succeeded",
+    Cause.SNOOZED: "snoozed",
+    **dict.fromkeys((Cause.FAILED, Cause.NOT_STARTED, Cause.EXECUTOR_FAULT, Cause.TIMED_OUT, Cause.HUNG), "failed"),
+    **dict.fromkeys((Cause.CANCELED, Cause.STOPPED_WITH_GANG), "canceled"),
+    **dict.fromkeys((Cause.RELEASED, Cause.NOT_LOADED, Cause.RUN_ALONE, Cause.PROCESS_STOPPING), "released"),
+}
+
+
+class TaskEnd(Struct, frozen=True):
+    """How a task has ended, or several consecutive tasks that have ended alike."""
+
+    cause: Cause
+    run_us: int = 0  #: the total of all tasks, like `cpu_us`
+    cpu_us: int = 0
+    memory_bytes: int = 0  #: peak memory of the largest task
+    error: str = ""
+    results: Sequence[Result] = ()  #: one for each task that has succeeded; a command may have none
+    exception: Result | None = None  #: what the task, its `step`, or its cleanup after a stop has raised
+    final: bool = False  #: whether a retry cannot help
+    retry_after_ms: int = 0  #: see `Raised.retry_after_ms`
+    step: int = 0  #: the step of the workflow that has failed
+    exit_code: int | None = None  #: of a command; a negative code is the signal that has killed it
+    own_cause: Cause | None = None  #: a cause that a stop has replaced, but that the leader is still told
+    has_begun: bool = False  #: set if the task counts as begun even if no run time was measured
+    is_unloaded: bool = False  #: see `End.is_unloaded`
+    log_ends: Sequence[LogEnd] = ()  #: the last output of a task that has failed or was canceled
+
+    def overruled(self, cause: Cause, error: str = "") -> "TaskEnd":
+        """Return the end of a task whose own outcome does not count.
+
+        Only its usage is kept and, if the task was canceled, the failure of its cleanup."""
+        exception = None
+        if cause is Cause.CANCELED and self.cause in STOPS:
+            error, exception = self.error, self.exception
+        return TaskEnd(cause, self.run_us, self.cpu_us, self.memory_bytes, error, exception=exception)
+
+
+class End(Struct, array_like=True, frozen=True):
+    """The message with which a worker ends one task. The Ends of a batch are in the order of its tasks.
+
+    A task can forge this message, so its fields have bounds, and it cannot name a `Cause`."""
+
+    result: BatchResult | None  #: None: the task failed or was stopped
+    run_us: Count
+    error: ErrorText = ""
+    final: bool = False
+    stopped: bool = False  #: whether the agent stopped the task
+    cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
+    memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
+    leaves: bool = False  #: whether a workflow has stopped itself, see `WorkflowHost.leave`
+    exception: Result | None = None  #: the exception that the task raised
+    trace: Annotated[str, Meta(max_length=TRACEBACK_CHARS_MAX)] = ""  #: the agent adds it to the task's log
+    is_fault: bool = False  #: whether the executor has caused the failure, for example by a full disk
+    retry_after_ms: Count = 0  #: see `Raised.retry_after_ms`
+    step: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: the step of a workflow that has raised `exception`
+    is_snooze: bool = False
+    #: Whether the task has ended while its process was loading a deployed version. The process begins no more tasks.
+    is_unloaded: bool = False
+
+    def to_task_end(self) -> TaskEnd:
+        """Convert this message. The causes that appear here are the only ones that a worker can claim."""
+        if self.stopped:
+            cause = Cause.LEFT if self.leaves else Cause.STOPPED
+        elif self.result is not None:
+            return TaskEnd(Cause.SUCCEEDED, self.run_us, self.cpu_us, self.memory_bytes, results=[self.result])
+        elif self.is_snooze:
+            cause = Cause.SNOOZED
+        elif self.is_fault:
+            cause = Cause.EXECUTOR_FAULT
+        else:
+            cause = Cause.FAILED
+        return TaskEnd(
+            cause,
+            self.run_us,
+            self.cpu_us,
+            self.memory_bytes,
+            error=self.error,
+            final=self.final,
+            exception=self.exception,
+            retry_after_ms=self.retry_after_ms,
+            step=self.step,
+            is_unloaded=self.is_unloaded,
+        )
+
+
+class DurableEnd(End, frozen=True):
+    """The End of a task with a durable result, which may be larger."""
+
+    result: Result | None
+
+
+def task_ends(messages: list[End]) -> list[TaskEnd]:
+    """Convert the messages of a batch. Consecutive successes share a record, because there may be thousands."""
+    ends = []
+    successes: list[End] = []
+    for message in messages:
+        if message.result is not None:
+            successes.append(message)
+            continue
+        if successes:
+            ends.append(_merge_successes(successes))
+            successes = []
+        ends.append(message.to_task_end())
+    if successes:
+        ends.append(_merge_successes(successes))
+    return ends
+
+
+def _merge_successes(messages: list[End]) -> TaskEnd:
+    results = []
+    run_us = cpu_us = memory_bytes = 0
+    for message in messages:
+        assert message.result is not None
+        results.append(message.result)
+        run_us += message.run_us
+        cpu_us += message.cpu_us
+        memory_bytes = max(memory_bytes, message.memory_bytes)
+    return TaskEnd(Cause.SUCCEEDED, run_us, cpu_us, memory_bytes, results=results)
