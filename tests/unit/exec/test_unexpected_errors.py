@@ -52,7 +52,7 @@ async def test_a_bug_in_storing_the_files_of_a_command_fails_its_task(tmp_path: 
         async with Scope("executor") as tasks:
             runner, context = start(tmp_path, tasks, TaskSpec(Command(("true",)), outputs=("*",)))
 
-            runner.handle_event(Exited(runner.processes()[0].token, 0))
+            runner.handle_event(Exited(runner.drivers.processes()[0].token, 0))
 
             assert "KeyError: 'a bug'" in await failure(context)
             await runner.close()

@@ -9,7 +9,7 @@ has expired. Then one part of the package handles the event. Finally, `_fill` gi
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence
 
-from tiflow.exec.agent.actions import Action, Assignment, Skip, Stage
+from tiflow.exec.agent.actions import Action, Assignment, EndedAttempt, Skip, Stage
 from tiflow.exec.agent.batch_size import Paces
 from tiflow.exec.agent.calls_per_worker import Death
 from tiflow.exec.agent.decisions.backlog import Backlog
@@ -62,6 +62,11 @@ class Agent:
         self._outcomes = Outcomes(leases, slots, reporting, requeue, prefetch, yielding, paces)
         self._shared_outcomes = SharedOutcomes(leases, slots, reporting, requeue)
         self.contact = self._timeouts.contact
+
+    def connect(self, probes: Probes) -> None:
+        """Let the decisions ask about the executor's real processes."""
+        for part in (self, self.reporting, self._prefetch, self._dispatch, self._termination, self._timeouts):
+            part.probes = probes
 
     def _check_lease(self, now: float) -> list[Action]:
         if self.executor_lease.is_over(now) and self.slots.busy:
@@ -357,6 +362,18 @@ class Agent:
         return actions + self._termination.release_all(now, at_once=at_once, only_repeatable=only_repeatable)
 
     # ---- queries
+
+    def take_untried(self) -> list[Assignment]:
+        """Return the assignments that have begun to wait for `version_tried` since the last call, newest first."""
+        untried, self.leases.untried = self.leases.untried, []
+        return untried[::-1]
+
+    def take_ended(self) -> tuple[set[int], list[EndedAttempt]]:
+        """Return the fences of the leases, and the attempts, that have ended since the last call."""
+        fences = set(self.leases.ended).difference(self.leases.by_fence)  # the leader may have sent a lease again
+        self.leases.ended.clear()
+        attempts, self.reporting.attempts = self.reporting.attempts, []
+        return fences, attempts
 
     def grace_left_s(self, now: float) -> float:
         """Return the time until the grace periods of all stopped tasks are over."""

@@ -61,8 +61,8 @@ class Leases:
         #: The leases with unreported tasks. Code that reports a task must call `drop_if_done`. A forgotten lease
         #: leaves at once, although its batches stay until they are killed.
         self.by_fence: dict[int, Lease] = {}
-        self.ended: list[int] = []  #: the fences that have left `by_fence`; the runner empties it
-        self.untried: list[Assignment] = []  #: the leases that have begun to await a trial; the runner empties it
+        self.ended: list[int] = []  #: the fences that have left `by_fence`; see `Agent.take_ended`
+        self.untried: list[Assignment] = []  #: see `Agent.take_untried`
         self.tentative: dict[int, Lease] = {}  #: those of `by_fence` that the leader has sent ahead
         self.waiting_tasks = 0
         self.lanes = Lanes[Lease]()  #: the leases that wait for a slot, and not for their preparation

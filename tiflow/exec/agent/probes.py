@@ -1,6 +1,6 @@
 """The questions that the agent asks in the middle of a decision, because an event would bring the answer too late."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.calls_per_worker import Beats
@@ -10,18 +10,28 @@ from tiflow.spec.data.logs import LogEnd
 
 
 class Probes:
-    """The runner replaces these functions. The defaults describe an executor without processes."""
+    """The answers of an executor without processes. `tiflow.exec.run.driver_set` gives the real answers."""
 
-    def __init__(self) -> None:
-        #: Returns the GPUs of the idle worker processes.
-        self.warm_for: Callable[[Assignment], Warm] = lambda _: Warm()
-        #: Returns how many tasks of a batch (slot, number) have ended, even if their outcomes are still on their way.
-        self.count_ended: Callable[[int, int], int] = lambda _slot, _number: 0
-        #: Lets the process in a slot begin no further prefetched call, and returns the last batch that may begin.
-        self.hold_prefetched: Callable[[int], int] = lambda _slot: 0
-        #: Returns when the tasks in a slot have last shown that they are alive. It is used once a task seems silent.
-        self.read_beats: Callable[[int], Beats] = lambda _slot: {}
-        #: Returns the step with a timeout that the workflow in a slot is running.
-        self.read_step: Callable[[int], TimedStep | None] = lambda _slot: None
-        #: Returns the end of the log of a task that has failed or was canceled. There is none without output.
-        self.read_log_end: Callable[[Assignment, int], Sequence[LogEnd]] = lambda _task, _index: ()
+    def warm_for(self, assignment: Assignment) -> Warm:
+        """Return the GPUs of the idle worker processes."""
+        return Warm()
+
+    def count_ended(self, slot: int, number: int) -> int:
+        """Return how many tasks of a batch have ended, even if their outcomes are still on their way."""
+        return 0
+
+    def hold_prefetched(self, slot: int) -> int:
+        """Let the process in a slot begin no further prefetched call, and return the last batch that may begin."""
+        return 0
+
+    def read_beats(self, slot: int) -> Beats:
+        """Return when the tasks in a slot have last shown that they are alive."""
+        return {}
+
+    def read_step(self, slot: int) -> TimedStep | None:
+        """Return the step with a timeout that the workflow in a slot is running."""
+        return None
+
+    def read_log_end(self, assignment: Assignment, index: int) -> Sequence[LogEnd]:
+        """Return the last output of a task that has failed or was canceled, if it has printed anything."""
+        return ()

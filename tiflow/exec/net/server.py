@@ -21,7 +21,7 @@ from tiflow.exec.data import layout, logs, output_files
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.driver import RunningTasks
 from tiflow.exec.run.runner import AgentRunner
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.supervisor import protocol
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
@@ -68,13 +68,13 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         if not isinstance(process, WorkerProcess):
             raise FailedPrecondition("it is not a Python function")
         try:
-            stack = await process.dump_stack()
+            stack = await process.output.dump_stack()
         finally:
             self._running(request)  # if the task has ended meanwhile, the stack may belong to another task
         return pb.Chunk(data=redact(run.assignment.mask().text(stack)).encode())
 
     def _running(self, request: pb.StackRequest) -> RunningTasks:
-        for batch in self._runner.running_tasks():
+        for batch in self._runner.drivers.running_tasks():
             if batch.run.assignment.fence == request.fence and request.index in batch.indexes:
                 return batch
         raise FailedPrecondition("it is not running at the moment")

@@ -409,9 +409,9 @@ class LeaderSession:
                 self._send_heartbeat(stream)
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
-                self._context.progress.read_all(self._runner.sandboxes())
+                self._context.progress.read_all(self._runner.drivers.sandboxes())
                 for worker in self._runner.workers.busy.values():
-                    worker.pass_on_told()
+                    worker.requests.pass_on_told()
             self._send_progress(stream)
             self._send_reports(stream)
             wake_at = min(last_beat_at + self._timing.interval_s, self._reports_due_at)

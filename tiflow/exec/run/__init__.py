@@ -4,6 +4,7 @@
 routes the supervisor's events to the driver that owns the child. Drivers tell the state machine how tasks have ended.
 
     runner              performs actions, routes events, and keeps the timer
+    driver_set          finds the driver of a batch or a slot, and answers the state machine's questions
     driver              the interface of all kinds of work
     commands            the driver of commands
     input_jobs          provides the results of the jobs in the item of a command
@@ -12,10 +13,10 @@ routes the supervisor's events to the driver that owns the child. Drivers tell t
     worker_pool         forks, reuses and ends worker processes
     idle_workers        finds the idle worker processes of a program
     fork_servers        starts and ends the processes that import a program once for all its workers
-    worker_process      the agent's end of one worker process: its socket, shared memory and output
+    workers/            the agent's end of one worker process: its socket, shared memory and output
     inherited_variables chooses the environment variables that tasks get from the executor
     start_gate          holds a batch back until its GPUs are free, or until a process is warm
-    process_leases      tells the supervisor which processes have long leases
+    process_leases      tells the supervisor when the leases of the executor and of single processes end
     ready_apps          keeps a fork server for the current version of each app that runs here
     version_trials      finds out whether this machine can load a version, after a call has failed to
     start_ups           lets one process run the start-up of a deployed version, while the others wait

@@ -29,7 +29,7 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import batch_variables, identity_variables
 from tiflow.exec.run.pipes import OutputPipes
-from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
+from tiflow.exec.run.workers.process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.sandboxes.pool import Sandbox, SandboxGroup, SandboxPool
 from tiflow.exec.supervisor.protocol import StartForkServer
 from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
@@ -166,7 +166,7 @@ class ServerProcess:
             return
         oldest = next(iter(self.workers), None)
         if self.is_loading and oldest is not None and not oldest.memory.has_started:
-            oldest.write(stream, data)
+            oldest.output.write(stream, data)
         else:
             logs.write_worker_log(self._context.data_dir, data, self._context.settings.log_bytes_max)
 
@@ -272,7 +272,7 @@ class ForkServers:
         elif server.is_loading and not server.workers:  # the import may hang, and then the next call needs a new one
             server.end()
         if worker.run is None:
-            server.keep_warm(worker.idle_until_s - now())
+            server.keep_warm(worker.reuse.idle_until_s - now())
         else:
             server.keep_warm(worker.run.assignment.spec.keep_warm_ms / 1_000)
 

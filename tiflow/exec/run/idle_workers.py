@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from tiflow.exec.agent.actions import Assignment
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.spec.model import Python
 
 
@@ -27,19 +27,19 @@ class IdleWorkers:
     def add(self, process: WorkerProcess) -> None:
         self.all[process] = process.memory.resident_bytes
         self.resident_bytes += self.all[process]
-        if process.parked_job:
-            self.parked[process.parked_job] = process
+        if process.reuse.parked_job:
+            self.parked[process.reuse.parked_job] = process
         else:
-            self._by_program.setdefault(process.program_id, {})[process] = None
+            self._by_program.setdefault(process.reuse.program_id, {})[process] = None
 
     def remove(self, process: WorkerProcess) -> None:
         self.resident_bytes -= self.all.pop(process)
-        if process.parked_job:
-            del self.parked[process.parked_job]
+        if process.reuse.parked_job:
+            del self.parked[process.reuse.parked_job]
             return
-        del self._by_program[process.program_id][process]
-        if not self._by_program[process.program_id]:
-            del self._by_program[process.program_id]
+        del self._by_program[process.reuse.program_id][process]
+        if not self._by_program[process.reuse.program_id]:
+            del self._by_program[process.reuse.program_id]
 
     def candidates(self, assignment: Assignment) -> Iterator[WorkerProcess]:
         """Return the processes of an assignment's program, the most recently used first. The parked process of a

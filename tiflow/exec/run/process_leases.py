@@ -1,4 +1,4 @@
-"""Tells the supervisor which processes may outlive the executor's lease, because their attempts have long leases.
+"""Tells the supervisor when the executor's lease ends, and which processes have long leases that outlast it.
 
 Only the supervisor decides that the lease of a process has ended. The agent learns of the decision through
 `LeaseExpired`, and merely checks that the supervisor is still able to make it.
@@ -25,6 +25,7 @@ class ProcessLeases:
         self._agent = context.agent
         self._drivers = drivers
         self._ends: dict[int, tuple[str, float]] = {}  #: by slot, the token and the end that the supervisor knows
+        self._executor_until = -math.inf  #: as last told to the supervisor
         self._last_end = -math.inf  #: as last told to the supervisor
         self._sent_at = -math.inf  #: the time from which `_ends` count
         self._timer: asyncio.TimerHandle | None = None
@@ -36,8 +37,24 @@ class ProcessLeases:
         agent.executor_lease.long.add(current)
         agent.slots.unreviewed |= agent.slots.slots_of(current)
 
-    def update(self) -> None:
-        """Tell the supervisor about any change.
+    def before_actions(self) -> None:
+        """Tell the supervisor the current leases, before any task starts and before any process is reused."""
+        lease = self._agent.executor_lease
+        if self._executor_until != lease.until:
+            self._executor_until = lease.until
+            self._context.supervisor.renew(lease.until)
+        if lease.long.ttls_s:
+            self._update()
+
+    def after_actions(self, started: set[int]) -> None:
+        """Tell the supervisor the long leases of the processes that have just `started` in these slots."""
+        if self._agent.executor_lease.long.ttls_s:
+            self._agent.slots.unreviewed |= started
+            self._update()
+        self._agent.slots.unreviewed.clear()
+
+    def _update(self) -> None:
+        """Tell the supervisor which long leases have changed.
 
         When an attempt has ended, this method must be called before its process receives another call, and before
         the leader receives the report. Otherwise an agent that froze would leave other calls under that lease.

@@ -6,13 +6,12 @@ import signal
 import structlog
 
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage
-from tiflow.exec.agent.local_steps import TimedStep
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.ends import STOPS, Cause, TaskEnd, task_ends
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.sandboxes.pool import clear
 from tiflow.exec.supervisor.protocol import (
     ChildEnded,
@@ -46,13 +45,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def resume(self, slot: int, *, must_exit: bool) -> None:
         if slot in self.busy:
-            self.busy[slot].resume(must_exit=must_exit)
-
-    def hold_prefetched(self, slot: int) -> int:
-        """See `Probes.hold_prefetched`. A process that has died was read to its end, and begins no prefetched
-        call."""
-        worker = self.busy.get(slot)
-        return 0 if worker is None else worker.hold_prefetched()
+            self.busy[slot].requests.resume(must_exit=must_exit)
 
     def terminate(self, slot: int, reason: str) -> None:
         if slot in self.busy:
@@ -70,22 +63,18 @@ class PythonDriver(Driver[WorkerProcess]):
     # ---- progress of batches
 
     def poll(self, slot: int, *, blocks: bool = False) -> list[Action]:
-        self.busy[slot].announce_step()
+        self.busy[slot].requests.announce_step()
         return self._read_ends(slot, blocks=blocks)
 
     def count_ended(self, slot: int, number: int) -> int:
         worker = self.busy.get(slot)
-        return 0 if worker is None else worker.ends_written(number)
-
-    def timed_step(self, slot: int) -> TimedStep | None:
-        worker = self.busy.get(slot)
-        return None if worker is None else worker.memory.timed_step()
+        return 0 if worker is None else worker.batches.ends_written(number)
 
     def stage(self, slot: int) -> Stage:
         return self.busy[slot].memory.stage
 
     def position(self, slot: int) -> Position | None:
-        position = self.busy[slot].position()
+        position = self.busy[slot].batches.position()
         if position is None:
             return None
         run, index, since = position
@@ -93,8 +82,9 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def _on_ends(self, worker: WorkerProcess) -> None:
         """Handle a notification that tasks of a worker process may have ended."""
-        if worker.run is not None and self.busy.get(worker.run.slot) is worker:
-            self._perform(self._read_ends(worker.run.slot))
+        run = worker.batches.run
+        if run is not None and self.busy.get(run.slot) is worker:
+            self._perform(self._read_ends(run.slot))
         elif worker in self.workers.warming and worker.memory.is_done:
             self.workers.put_back(worker)
             self._perform(self._spare_an_import(worker))
@@ -109,26 +99,28 @@ class PythonDriver(Driver[WorkerProcess]):
     def _read_ends(self, slot: int, *, blocks: bool = False, has_exited: bool = False) -> list[Action]:
         """Pass the outcomes in the shared memory of a worker process to the agent."""
         agent, worker = self._agent, self.busy[slot]
-        done = worker.done  # read before the ends: if `done` is set, the ends are complete
+        done = worker.batches.are_done  # read before the ends: if `done` is set, the ends are complete
         try:
-            worker.read(is_final=done or has_exited or blocks)
+            worker.ends.read(is_final=done or has_exited or blocks)
         except DamagedMemory as error:
             log.warning("worker_memory_damaged", job=worker.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)  # `_worker_died` fails the running task
             return []
         actions: list[Action] = []
         while True:
-            run = worker.run
+            run = worker.batches.run
             assert run is not None
-            ends = worker.ends(blocks=blocks)
-            if not ends and worker.lacks_room:
+            ends = worker.ends.take(blocks=blocks)
+            if not ends and worker.ends.lacks_room:
                 agent.end_time_limit(slot, run.number)
             for end in task_ends(ends):
                 actions += self._report(run, end)
-            if not worker.move_on():
+            if not worker.batches.move_on():
                 break
+            assert worker.batches.run is not None
+            worker.note_job(worker.batches.run.assignment)
             agent.moved_on(slot, run.number)
-        if done and not worker.holds_back_ends:
+        if done and not worker.ends.is_holding_back:
             self.workers.put_back(self.busy.pop(slot))
             if self.workers.importing and not has_exited:  # first, because that batch is older than the next one
                 actions += self._spare_an_import(worker)
@@ -140,7 +132,7 @@ class PythonDriver(Driver[WorkerProcess]):
             self.workers.servers.note_outdated(self.busy[run.slot])
             return []
         if end.cause is Cause.LEFT:  # the last report of a workflow is shown while it waits
-            self.busy[run.slot].ends_job = False
+            self.busy[run.slot].reuse.ends_job = False
             self._context.progress.read(self.busy[run.slot].sandbox, {run.assignment.fence: run.assignment})
         if not end.results and end.cause not in STOPS:
             self._log_failure(run, end.error)
@@ -160,7 +152,7 @@ class PythonDriver(Driver[WorkerProcess]):
         if worker.run is not None:
             worker.note_exit()
             actions = self._read_ends(worker.run.slot, has_exited=True)  # the tasks that it has completed count
-        if worker.is_persisting:
+        if worker.ends.is_persisting:
             self._context.tasks.spawn(self._end_when_persisted(worker, end, kill_reason))
             self._perform(actions)
             return
@@ -170,20 +162,20 @@ class PythonDriver(Driver[WorkerProcess]):
             self._context.tasks.spawn(self._worker_died(worker, worker.run, end, kill_reason))
 
     async def _end_when_persisted(self, worker: WorkerProcess, end: ChildEnded, kill_reason: str) -> None:
-        if worker.is_persisting:
-            await worker.wait_until_persisted()
+        if worker.ends.is_persisting:
+            await worker.ends.wait_until_persisted()
         if self.owns(worker.token):  # otherwise everything was killed meanwhile
             self.child_ended(end, kill_reason)
 
     async def _worker_died(self, worker: WorkerProcess, run: Run, end: ChildEnded, kill_reason: str) -> None:
         """Report the death of a worker process that had not completed its batch."""
-        position, step = worker.position(), worker.memory.marked_step
+        position, step = worker.batches.position(), worker.memory.marked_step
         is_shared = worker.memory.has_left_threads
         running = None
         if position is not None and position[0] is run and isinstance(end, Exited) and not worker.has_failed_to_fork:
             running = position[1]
-        elif worker.is_damaged and run.assignment.spec.at_most_once:  # the agent would start the task again
-            running = worker.next_index
+        elif worker.batches.is_damaged and run.assignment.spec.at_most_once:  # the agent would start the task again
+            running = worker.batches.next_index
         # a task can exit with the same code, but only in a process that has started
         is_unusable = (
             isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.memory.has_started
@@ -195,14 +187,16 @@ class PythonDriver(Driver[WorkerProcess]):
         write_log("worker_died", slot=run.slot, error=error, job=run.assignment.job_id, task=running)
         # after a signal, the last line is the end of the traceback that faulthandler writes
         if isinstance(end, Exited) and end.exit_code >= 0:
-            last_line = worker.last_line(running)
+            last_line = worker.output.last_line(running)
             if last_line:
                 error = f"{error}: {last_line}"
         cause = Cause.FAILED
         if is_shared:  # a thread of an earlier task may be to blame, so the death must not count as a failure
             cause = Cause.EXECUTOR_FAULT
             error = cut(f"{error} (threads of earlier calls were still running)")
-        was_loading = running == worker.next_index and not (worker.memory.has_loaded or worker.is_damaged)
+        was_loading = running == worker.batches.next_index and not (
+            worker.memory.has_loaded or worker.batches.is_damaged
+        )
         is_taken_back = was_loading and self._agent.not_loaded(run.slot, run.number)
         if running is not None and not is_taken_back:
             await self._collect_files(worker, run, running)
@@ -213,12 +207,12 @@ class PythonDriver(Driver[WorkerProcess]):
         self._perform(self._agent.worker_died(run.slot, run.number, running, death, now()))
 
     async def _collect_files(self, worker: WorkerProcess, run: Run, index: int) -> None:
-        if not index == worker.next_index < run.stop:
+        if not index == worker.batches.next_index < run.stop:
             return  # the task has ended, and its stored files must not be replaced
         try:
-            await self._outputs.collect(run, index, worker.sandbox, worker.note)
+            await self._outputs.collect(run, index, worker.sandbox, worker.output.note)
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
-            worker.note(f"tiflow: {self._describe_problem(run, problem)}")
+            worker.output.note(f"tiflow: {self._describe_problem(run, problem)}")
 
     def fail_running(self, error: str) -> None:
         for slot in self.busy:

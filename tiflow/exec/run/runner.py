@@ -3,8 +3,7 @@
 import asyncio
 import signal
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import structlog
 
@@ -21,20 +20,16 @@ from tiflow.exec.agent.actions import (
     Stage,
     Terminate,
 )
-from tiflow.exec.agent.calls_per_worker import Beats
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
-from tiflow.exec.run.commands import CommandDriver
-from tiflow.exec.run.driver import Driver, Position, Process, RunningTasks
+from tiflow.exec.run.driver import Position
+from tiflow.exec.run.driver_set import DriverSet
 from tiflow.exec.run.durable_results import ResultCopies
 from tiflow.exec.run.process_leases import ProcessLeases
-from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.ready_apps import ReadyApps
-from tiflow.exec.run.shared_driver import SharedDriver
 from tiflow.exec.run.start_gate import StartGate
 from tiflow.exec.run.version_trials import VersionTrials
-from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.supervisor.protocol import (
     ChildEnded,
     Event,
@@ -43,7 +38,6 @@ from tiflow.exec.supervisor.protocol import (
     StartFailed,
     Stuck,
 )
-from tiflow.spec.model import Command
 
 STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all
 
@@ -58,35 +52,20 @@ class AgentRunner:
         self._context = context
         self._agent = context.agent
         self._supervisor = context.supervisor
+        self._report_queue = context.agent.report_queue
 
-        self._command_driver = CommandDriver(context, self.perform)
-        self._python_driver = PythonDriver(context, self.perform)
-        self._shared_driver = SharedDriver(context, self.perform, self._python_driver.workers)
-        # the order matters: the Python driver owns every process in the pool that the shared driver has not taken
-        self._drivers: list[Driver[Any]] = [
-            self._command_driver,
-            self._shared_driver,
-            self._python_driver,
-        ]
-        self._slot_drivers: dict[int, Driver[Any]] = {}  #: the driver of the current or last batch, by slot
-        self._process_leases = ProcessLeases(context, self._drivers)
-        self.workers = self._python_driver.workers
-        self._agent.probes.warm_for = self.workers.warm_for
-        self._agent.probes.count_ended = self._count_ended
-        self._agent.probes.read_beats = self._read_beats
-        self._agent.probes.read_step = self._python_driver.timed_step
-        self._agent.probes.read_log_end = context.task_logs.end_of
-        self._agent.probes.hold_prefetched = self._python_driver.hold_prefetched
-        self.start_gate = StartGate(context, self.workers, self._started_slots)
+        self.drivers = DriverSet(context, self.perform)
+        self._agent.connect(self.drivers)
+        self.workers = self.drivers.python.workers
+        self._process_leases = ProcessLeases(context, self.drivers.all)
+        self.start_gate = StartGate(context, self.workers, self.drivers.started_slots)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.start_gate.secure)
         self.ready_apps = ReadyApps(context, self.preparer, self.workers)
         self.trials = VersionTrials(context, self.preparer, self.workers, self.perform)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
-        self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed
         self._kill_reasons: dict[str, str] = {}  #: token → why the attempt was killed for exceeding a limit
         self._stuck: dict[str, str] = {}  #: token → killed processes that hang in the kernel
-        self._lease_until = float("-inf")  #: as last told to the supervisor
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._killed = asyncio.Event()  #: set unless a KillAll is in progress
@@ -110,116 +89,75 @@ class AgentRunner:
 
     def perform(self, actions: Iterable[Action]) -> None:
         """Perform actions of the agent in order, and record what the agent has reported."""
-        agent, context = self._agent, self._context
-        if self._lease_until != agent.executor_lease.until:  # before any task starts
-            self._lease_until = agent.executor_lease.until
-            self._supervisor.renew(agent.executor_lease.until)
-        if agent.executor_lease.long.ttls_s:  # before a process is reused
-            self._process_leases.update()
-        if not self._is_warm and now() < agent.executor_lease.until:
-            self._is_warm = True
-            for driver in self._drivers:
-                driver.warm_up()
-        gate = self.start_gate
+        self._process_leases.before_actions()
+        if not self.drivers.is_warm:
+            self.drivers.warm_up()
         waiting = deque(actions)
-        while agent.leases.untried:
-            waiting += self.trials.begin(agent.leases.untried.pop())
-        if gate.held and not agent.executor_lease.is_killing:
-            waiting.extendleft(reversed(gate.retry()))
+        for assignment in self._agent.take_untried():
+            waiting += self.trials.begin(assignment)
+        if self.start_gate.held:
+            waiting.extendleft(reversed(self.start_gate.retry()))
+        started = self._perform_all(waiting) if waiting else set()
+        self._process_leases.after_actions(started)
+
+        fences, attempts = self._agent.take_ended()
+        if fences:
+            self._cancel_background_work(fences)
+        context = self._context
+        if self._report_queue.unspooled:
+            context.spool.keep(self._report_queue)  # before the reports are sent, with one write for all actions
+        if attempts:
+            context.ended_attempts.add(context.cluster.id, attempts, now())
+            if context.task_logs.unended or context.is_dev:
+                context.task_logs.end(attempts)
+        self._set_timer()
+        self.on_change()
+
+    def _perform_all(self, waiting: deque[Action]) -> set[int]:
+        """Perform actions, and any actions that they cause. Return the slots in which batches have started."""
+        drivers, gate = self.drivers, self.start_gate
+        started = set()
         while waiting:
             match waiting.popleft():
                 case Skip(slot) | Terminate(slot) | Cancel(slot) | Kill(slot) if slot in gate.held:
                     waiting += gate.give_back(slot)
                 case Run() as run:
-                    driver = self._driver_for(run.assignment)
-                    if run.slot >= 0:
-                        self._slot_drivers[run.slot] = driver
+                    driver = drivers.choose(run)
                     if (run.devices or self.workers.warming) and not gate.admit(run):
                         continue
                     waiting += driver.start(run)
-                    agent.slots.unreviewed.add(run.slot)  # it has a process now
+                    started.add(run.slot)
                     if "memory" in run.assignment.spec.resources:
                         self.workers.make_room()
                 case Skip(slot, number):
-                    self._slot_drivers[slot].skip(slot, number)
+                    drivers.in_slot(slot).skip(slot, number)
                 case Resume(slot, must_exit):
-                    self._python_driver.resume(slot, must_exit=must_exit)
+                    drivers.python.resume(slot, must_exit=must_exit)
                 case Terminate(slot, reason):
-                    self._slot_drivers[slot].terminate(slot, reason)
+                    drivers.in_slot(slot).terminate(slot, reason)
                 case Cancel(slot, call, reason):
-                    self._shared_driver.cancel(slot, call, reason)
+                    drivers.shared.cancel(slot, call, reason)
                 case Kill(slot):
-                    self._slot_drivers.get(slot, self._shared_driver).signal(slot, signal.SIGKILL)
+                    drivers.in_slot(slot).signal(slot, signal.SIGKILL)
                 case KillAll():
                     gate.held.clear()
                     self._killed.clear()
-                    context.tasks.spawn(self._kill_all())
+                    self._context.tasks.spawn(self._kill_all())
                 case Replicate(assignment, result):
                     self._result_copies.begin(assignment, result)
-        if agent.executor_lease.long.ttls_s:  # for the processes that have just started
-            self._process_leases.update()
-        agent.slots.unreviewed.clear()
-        if agent.leases.ended:
-            self._end_background_work()
-        if agent.report_queue.unspooled:
-            context.spool.keep(agent.report_queue)  # before the reports are sent, with one write for all actions
-        if agent.reporting.attempts:
-            context.ended_attempts.add(context.cluster.id, agent.reporting.attempts, now())
-            if context.task_logs.unended or context.is_dev:
-                context.task_logs.end(agent.reporting.attempts)
-            agent.reporting.attempts.clear()
-        self._set_timer()
-        self.on_change()
+        return started
 
-    def _end_background_work(self) -> None:
-        """Cancel the preparations and the copies of results for the leases that have ended."""
-        leases = self._agent.leases
-        for fence in leases.ended:
-            if fence not in leases.by_fence:  # the leader may have sent it again
-                self.preparer.cancel(fence)
-                self._result_copies.cancel(fence)
-        leases.ended.clear()
-
-    def _driver_for(self, assignment: Assignment) -> Driver[Any]:
-        match assignment.spec.work:
-            case Command():
-                return self._command_driver
-            case _ if assignment.worker:
-                return self._shared_driver
-            case _:
-                return self._python_driver
+    def _cancel_background_work(self, fences: Iterable[int]) -> None:
+        """Cancel the preparations of these leases, and the copying of their results."""
+        for fence in fences:
+            self.preparer.cancel(fence)
+            self._result_copies.cancel(fence)
 
     def poll(self, fences: Iterable[int] | None = None) -> None:
         """Report the tasks that have ended in the slots of these leases, or in all slots. Call this before stopping
         tasks, so that finished work is kept."""
-        slots = self._started_slots() if fences is None else self._agent.slots.slots_of(fences)
-        self.perform(self._read_ends(sorted(slots)))
-
-    def _read_ends(self, slots: Iterable[int], *, blocks: bool = False) -> list[Action]:
-        actions: list[Action] = []
-        for slot, driver in self._with_drivers(slots):
-            actions += driver.poll(slot, blocks=blocks)
-        return actions
-
-    def _with_drivers(self, slots: Iterable[int]) -> Iterator[tuple[int, Driver[Any]]]:
-        """Yield each slot that has a process by the time of its turn, with its driver."""
-        for slot in slots:
-            driver = self._slot_drivers.get(slot, self._shared_driver)
-            if slot in driver.busy:
-                yield slot, driver
-
-    def _count_ended(self, slot: int, number: int) -> int:
-        return sum(driver.count_ended(slot, number) for driver in self._drivers)
-
-    def _read_beats(self, slot: int) -> Beats:
-        driver = self._slot_drivers.get(slot, self._shared_driver)
-        if slot not in driver.busy:
-            return {}
-        assignments = {run.assignment.fence: run.assignment for run in driver.runs_in(slot)}
-        return self._context.progress.beats(driver.busy[slot].sandbox, assignments, now())
-
-    def _started_slots(self) -> set[int]:
-        return {slot for driver in self._drivers for slot in driver.busy}
+        slots = self.drivers.started_slots() if fences is None else self._agent.slots.slots_of(fences)
+        self.perform(self.drivers.read_ends(sorted(slots)))
 
     def set_health(self, problem: str) -> None:
         """Start no tasks while there is a `problem`, such as a full disk. An empty string means healthy."""
@@ -241,9 +179,7 @@ class AgentRunner:
         """Kill all children."""
         if self._timer is not None:
             self._timer.cancel()
-        for fence in [*self._agent.leases.by_fence, *self._agent.leases.ended]:
-            self.preparer.cancel(fence)
-            self._result_copies.cancel(fence)
+        self._cancel_background_work([*self._agent.leases.by_fence, *self._agent.leases.ended])
         await self._kill_children()
 
     async def _kill_all(self) -> None:
@@ -254,10 +190,8 @@ class AgentRunner:
     async def _kill_children(self) -> None:
         self.ready_apps.cancel_all()
         await self._supervisor.kill_all()
-        self._is_warm = False
         self.trials.note_all_killed()
-        for driver in self._drivers:
-            driver.forget_all()
+        self.drivers.forget_all()
 
     # ---- events from the supervisor
 
@@ -275,7 +209,7 @@ class AgentRunner:
         if token in self._stuck:
             log.info("stuck_process_ended", process=self._stuck.pop(token))
         kill_reason = self._kill_reasons.pop(token, "")
-        for driver in self._drivers:
+        for driver in self.drivers.all:
             if driver.owns(token):
                 driver.child_ended(end, kill_reason)
                 return
@@ -284,7 +218,7 @@ class AgentRunner:
     def _child_is_stuck(self, token: str, processes: str) -> None:
         """Log that a killed child hangs in the kernel. Its slot stays busy."""
         self._stuck[token] = processes
-        slots = {process.token: slot for driver in self._drivers for slot, process in driver.busy.items()}
+        slots = {process.token: slot for driver in self.drivers.all for slot, process in driver.busy.items()}
         remedy = "it waits in the kernel, often for a network file system, and exits when that is available again"
         log.error("process_stuck", process=processes, slot=slots.get(token), remedy=remedy)
         self.on_change()
@@ -294,13 +228,13 @@ class AgentRunner:
 
         Tasks that had not started are released. If a single task was running and `error` is not empty, that task
         fails. If there were several, any of them may be the cause; the leader retries them."""
-        self._read_ends(sorted(self._started_slots()), blocks=True)
+        self.drivers.read_ends(sorted(self.drivers.started_slots()), blocks=True)
         self._agent.drain(now())
-        may_be_retried = not any(assignment.spec.at_most_once for _, assignment in self.sandboxes())
+        may_be_retried = not any(assignment.spec.at_most_once for _, assignment in self.drivers.sandboxes())
         if error and self._agent.slots.busy == 1 and may_be_retried:
-            for driver in self._drivers:
+            for driver in self.drivers.all:
                 driver.fail_running(error)
-        self._context.spool.keep(self._agent.report_queue)
+        self._context.spool.keep(self._report_queue)
 
     # ---- timeouts
 
@@ -322,10 +256,10 @@ class AgentRunner:
             return
         now_s = now()
         slots = self._agent.slots.due(now_s)
-        actions = self._read_ends(slots)
+        actions = self.drivers.read_ends(slots)
         positions: dict[int, Position] = {}
         stages: dict[int, Stage] = {}
-        for slot, driver in self._with_drivers(slots):
+        for slot, driver in self.drivers.of_busy(slots):
             # first, or a task that has just begun would have the time of its loading
             stages[slot] = driver.stage(slot)
             position = driver.position(slot)
@@ -343,21 +277,6 @@ class AgentRunner:
 
     # ---- state
 
-    def processes(self) -> list[Process]:
-        """Return the processes that run tasks."""
-        return [process for driver in self._drivers for process in driver.busy.values()]
-
-    def running_tasks(self) -> list[RunningTasks]:
-        return [batch for driver in self._drivers for batch in driver.running_tasks()]
-
-    def sandboxes(self) -> list[tuple[Sandbox, Assignment]]:
-        """Return the assignments that have running tasks, each with the sandbox of its process."""
-        found = []
-        for driver in self._drivers:
-            for slot, process in driver.busy.items():
-                found += [(process.sandbox, run.assignment) for run in driver.runs_in(slot)]
-        return found
-
     @property
     def stuck(self) -> str:
         """A description of the killed processes that hang in the kernel, or "" if there are none."""
@@ -371,7 +290,7 @@ class AgentRunner:
         """Whether a result is being replicated or a slot is busy. Processes that hang in the kernel do not count."""
         if self._result_copies.are_pending:
             return True
-        return self._agent.slots.busy > sum(process.token in self._stuck for process in self.processes())
+        return self._agent.slots.busy > sum(process.token in self._stuck for process in self.drivers.processes())
 
     def _assignments_in_use(self) -> list[Assignment]:
         """Return the assignments whose files a task or a worker process may use."""

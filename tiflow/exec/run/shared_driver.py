@@ -23,7 +23,7 @@ from tiflow.exec.linux.procs import boot_ns, now
 from tiflow.exec.run.driver import Driver, RunningTasks, batch_variables, identity_variables
 from tiflow.exec.run.start_ups import Reply
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
+from tiflow.exec.run.workers.process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.supervisor.protocol import ChildEnded
 from tiflow.exec.worker.protocol import shared_calls as protocol
 from tiflow.exec.worker.protocol.memory import END_BYTES_MAX
@@ -232,7 +232,7 @@ class _Channel:
             data = self.process.sock.recv(RECEIVE_BYTES)
             if not self._is_damaged:
                 self._received += data
-        self.process.drain_output()  # the logs must be complete before the end of a call is reported
+        self.process.output.pipes.drain()  # the logs must be complete before the end of a call is reported
         try:
             for body in protocol.take_frames(self._received):
                 self._handle(_decode(body))

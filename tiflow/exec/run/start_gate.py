@@ -17,7 +17,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import ACTIVITIES_MAX
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.spec.model import DEVICE, Python
 
 
@@ -46,6 +46,8 @@ class StartGate:
 
     def retry(self) -> list[Run]:
         """Return the batches that were held back, for another call of `admit`."""
+        if self._agent.executor_lease.is_killing:
+            return []
         runs = [run for runs in self.held.values() for run in runs]
         self.held.clear()
         return runs

@@ -54,7 +54,7 @@ class LimitEnforcer:
     def _attempts(self) -> list[Process | ServerProcess]:
         workers = self._runner.workers
         importing = [server for server in workers.servers.running() if server.is_loading]
-        return [*self._runner.processes(), *workers.warming, *importing]
+        return [*self._runner.drivers.processes(), *workers.warming, *importing]
 
     async def _check_threads(self, attempts: list[Process | ServerProcess]) -> None:
         most = self._threads_max

@@ -67,7 +67,7 @@ class Sampler:
     async def _sample(self) -> float:
         """Take a sample, and return the CPU time that sampling used."""
         running: dict[str, list[RunningTasks]] = {}
-        for batch in self._runner.running_tasks():
+        for batch in self._runner.drivers.running_tasks():
             running.setdefault(batch.process.token, []).append(batch)
         pids = await self._supervisor.pids()
         root = self._supervisor.pid

@@ -27,7 +27,7 @@ from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.reports import convert
 from tiflow.exec.run.driver import batch_variables
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.supervisor.protocol import ChildEnded, StartFailed, StartWorker
 from tiflow.exec.worker.protocol.memory import DamagedMemory
 from tiflow.rpc import tiflow_pb2 as pb
@@ -47,13 +47,10 @@ class _TrialProcess(WorkerProcess):
 
     death = ""  #: how the process has ended; "" while it lives
 
-    def position(self) -> None:
-        return None
-
     async def wait(self, for_s: float, *, until_exit: bool = False) -> None:
         """Wait until the process has finished its batch, or has exited."""
         until_s = now() + for_s
-        while not self.death and (until_exit or not self.done) and now() < until_s:
+        while not self.death and (until_exit or not self.batches.are_done) and now() < until_s:
             await next_round(CHECK_S)
 
     def failure(self) -> str:
@@ -66,7 +63,7 @@ class _TrialProcess(WorkerProcess):
             (end,) = self.memory.take_ends(1, is_durable=True)
         except DamagedMemory as error:
             return f"its imports have overwritten the worker's memory: {error}"
-        self.write("stderr", end.trace.encode())
+        self.output.write("stderr", end.trace.encode())
         return end.error if end.is_unloaded else ""
 
 
@@ -202,6 +199,7 @@ class VersionTrials:
         process = self._processes[token] = _TrialProcess(
             context, token, lambda _: None, workers.step_calls, workers.start_ups, self._perform, sandbox
         )
+        process.batches.is_trial = True
         order = StartWorker(token, sandbox.spec, assignment.container, assignment.spec.ulimits)
         context.supervisor.start_worker(order, process.child_fds)
         for fd in process.child_fds:

@@ -44,7 +44,7 @@ from tiflow.exec.run.fork_servers import (
 from tiflow.exec.run.idle_workers import IdleWorkers
 from tiflow.exec.run.start_ups import StartUps
 from tiflow.exec.run.step_calls import StepCalls
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.sandboxes.pool import Sandbox, SandboxGroup
 from tiflow.exec.supervisor.protocol import StartFork, StartWorker
 from tiflow.spec.deployed.apps import DESCRIBE_APP, is_check
@@ -110,11 +110,11 @@ class WorkerPool:
                 break
         else:
             process = self._take_new(run)
-            process.key = key
-            process.program_id = work_of(assignment).program.id
+            process.reuse.key = key
+            process.reuse.program_id = work_of(assignment).program.id
             process.gpus = Share.of(assignment, run.devices)
-            process.assignment = replace(assignment, items=())
-        process.may_park = assignment.attempt > 1 and self._has_room_to_park(assignment)
+            process.reuse.assignment = replace(assignment, items=())
+        process.reuse.may_park = assignment.attempt > 1 and self._has_room_to_park(assignment)
         return process
 
     def withdraw_for(self, idle: WorkerProcess) -> Run | None:
@@ -124,8 +124,8 @@ class WorkerPool:
             if run is None or process.memory.has_loaded:
                 del self.importing[process]
             elif (
-                process.key == idle.key
-                and idle in self._idle_for(run.assignment, idle.key)
+                process.reuse.key == idle.reuse.key
+                and idle in self._idle_for(run.assignment, idle.reuse.key)
                 and self._withdraw(process)
             ):
                 return run
@@ -153,10 +153,10 @@ class WorkerPool:
         key = _key(assignment)
         if assignment.spec.gang or is_check(assignment.spec) or any(self._idle_for(assignment, key)):
             return set()
-        found = {process for process in self.warming if process.key == key and not process.is_retired}
+        found = {process for process in self.warming if process.reuse.key == key and not process.reuse.is_retired}
         if work_of(assignment).program.id:
             return found
-        return {process for process in found if process.job_uid == assignment.job_uid}
+        return {process for process in found if process.reuse.job_uid == assignment.job_uid}
 
     def _has_room_to_park(self, assignment: Assignment) -> bool:
         spec = assignment.spec
@@ -170,13 +170,13 @@ class WorkerPool:
         if last is None or last.template is None or assignment.worker:
             return _key(assignment)
         if assignment.runs_like(last.template):
-            return last.key
+            return last.reuse.key
         return _key(assignment)
 
     def can_run(self, process: WorkerProcess, assignment: Assignment) -> bool:
         """Whether a process that is running calls can also accept the calls of another assignment."""
-        is_current = not (process.is_retired or process.stopping)
-        return is_current and process.key == _key(assignment)
+        is_current = not (process.reuse.is_retired or process.stopping)
+        return is_current and process.reuse.key == _key(assignment)
 
     def _idle_for(self, assignment: Assignment, key: object) -> Iterator[WorkerProcess]:
         """Yield the idle processes that can run the tasks of an assignment, the most recently used one first."""
@@ -188,8 +188,8 @@ class WorkerPool:
         for process in self._idle.candidates(assignment):
             if assignment.losses and process.memory.has_left_threads:
                 continue  # the task must run alone, so that another crash has a known culprit
-            is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
-            if is_available and process.key == key:
+            is_available = now_s < process.reuse.idle_until_s and process.reuse.bound_job in (0, assignment.job_uid)
+            if is_available and process.reuse.key == key:
                 yield process
 
     def warm_for(self, assignment: Assignment) -> Warm:
@@ -297,15 +297,19 @@ class WorkerPool:
         if self.importing or self.warming:
             self.importing.pop(process, None)
             self.warming.pop(process, None)
-        if process.parked_job in self._idle.parked:  # an earlier attempt, whose process this attempt did not get
-            self._end_one_idle(self._idle.parked[process.parked_job])
-        if process.must_recycle or (process.bound_job and (process.has_job_ended or process.ends_job)):
+        if (
+            process.reuse.parked_job in self._idle.parked
+        ):  # an earlier attempt, whose process this attempt did not get
+            self._end_one_idle(self._idle.parked[process.reuse.parked_job])
+        if process.must_recycle or (
+            process.reuse.bound_job and (process.reuse.has_job_ended or process.reuse.ends_job)
+        ):
             if process.server and not process.memory.has_loaded and not process.stopping:
                 self.servers.note_outdated(process)
             self._end(process)
             return
-        if process.is_superseded and not process.parked_job:
-            process.idle_until_s = min(process.idle_until_s, now() + SUPERSEDED_S)
+        if process.reuse.is_superseded and not process.reuse.parked_job:
+            process.reuse.idle_until_s = min(process.reuse.idle_until_s, now() + SUPERSEDED_S)
         self._idle.add(process)
         if len(self._idle.all) > IDLE_PER_SLOT * self._slots + IDLE_EXTRA:
             self._end_one_idle(next(iter(self._idle.all)))
@@ -315,10 +319,10 @@ class WorkerPool:
         if self.servers.by_token:
             self.servers.retire_with_jobs(uids)
         for process in self.processes.values():
-            if process in self._idle.all and (process.bound_job in uids or process.parked_job in uids):
+            if process in self._idle.all and (process.reuse.bound_job in uids or process.reuse.parked_job in uids):
                 self._end_one_idle(process)
-            if process.job_uid in uids:
-                process.has_job_ended = True
+            if process.reuse.job_uid in uids:
+                process.reuse.has_job_ended = True
 
     def supersede(self, app: str, version: str, *, includes_checks: bool) -> None:
         """Let the processes of all versions of an app except this one exit soon after their last call.
@@ -326,12 +330,12 @@ class WorkerPool:
         Without `includes_checks`, spare the processes that have checked a version, which may soon become current."""
         self.servers.supersede(app, version, SUPERSEDED_S)
         for process in self.processes.values():
-            first = process.assignment
+            first = process.reuse.assignment
             if first is None or app_of(first) != app or work_of(first).program.id == version:
                 continue
             if includes_checks or not is_check(first.spec):
-                process.is_superseded = True
-                process.idle_until_s = min(process.idle_until_s, now() + SUPERSEDED_S)
+                process.reuse.is_superseded = True
+                process.reuse.idle_until_s = min(process.reuse.idle_until_s, now() + SUPERSEDED_S)
 
     def end_with_secrets(self, names: Set[str]) -> None:
         """End the worker processes that have one of these secrets. Busy processes complete their batch first."""
@@ -358,9 +362,9 @@ class WorkerPool:
     def _retire(self, condition: Callable[[WorkerProcess, Assignment], bool]) -> None:
         """`condition` receives each process that has had a batch, and the assignment of its first batch."""
         for process in self.processes.values():
-            if process.assignment is not None and condition(process, process.assignment):
-                process.is_retired = True
-        self._end_idle(lambda process: process.is_retired)
+            if process.reuse.assignment is not None and condition(process, process.reuse.assignment):
+                process.reuse.is_retired = True
+        self._end_idle(lambda process: process.reuse.is_retired)
 
     def make_room(self) -> None:
         """End the least recently used idle processes until the rest fit beside the `memory` of the running tasks."""
@@ -393,7 +397,7 @@ class WorkerPool:
 
     def trim(self) -> None:
         """End the idle processes whose `keep_warm` has passed or whose memory is needed. Call this periodically."""
-        self._end_idle(lambda process: process.idle_until_s <= now())
+        self._end_idle(lambda process: process.reuse.idle_until_s <= now())
         self._retire_checks()
         for process, hangs_at_s in self.warming.items():
             if hangs_at_s <= now():
@@ -454,7 +458,9 @@ class WorkerPool:
 
     def assignments(self) -> list[Assignment]:
         """Return an assignment of each fork server, and of each process that has run tasks."""
-        found = [process.assignment for process in self.processes.values() if process.assignment is not None]
+        found = [
+            process.reuse.assignment for process in self.processes.values() if process.reuse.assignment is not None
+        ]
         return found + [server.assignment for server in self.servers.by_token.values()]
 
     def remove(self, process: WorkerProcess) -> None:
@@ -474,7 +480,7 @@ class WorkerPool:
         if process.run is not None:
             del self.busy[process.run.slot]
             return
-        if process.key is None:
+        if process.reuse.key is None:
             self._clean.remove(process)
         elif process in self._idle.all:
             self._idle.remove(process)

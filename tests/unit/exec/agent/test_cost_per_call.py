@@ -23,7 +23,7 @@ from tiflow.exec.agent.actions import Assignment, Run, call_id
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.ends import Cause, End, TaskEnd
 from tiflow.exec.run.runner import AgentRunner
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.worker.protocol import shared_calls
 from tiflow.exec.worker.protocol.memory import SharedMemory
 from tiflow.spec.model import Program, Python, TaskSpec
@@ -86,7 +86,7 @@ class World:
             process = self.runner.workers.busy[slot]
             assert process.run is not None
             return process, process.run
-        channel = self.runner._shared_driver._channels[slot]
+        channel = self.runner.drivers.shared._channels[slot]
         (call,) = self.agent.slots.shared[slot].calls_of(fence)
         return channel.process, channel.calls[call.id].run
 
@@ -104,11 +104,11 @@ class World:
         if run.slot < 0:
             ended = shared_calls.Ended(call_id(run.number, 0), End(b"", 1))
             self._sockets[process.token].send(shared_calls.frame(ended))
-            self.runner._shared_driver._on_message(run.slot)
+            self.runner.drivers.shared._on_message(run.slot)
         else:
             self._memories[process.token].publish_end(End(b"", 1))
             self._memories[process.token].finish_message()
-            self.runner._python_driver._on_ends(process)
+            self.runner.drivers.python._on_ends(process)
 
     def take_reports(self) -> list[str]:
         batch = self.agent.report_queue.take()

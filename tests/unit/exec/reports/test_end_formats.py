@@ -65,7 +65,7 @@ class World:
         spec = TaskSpec(work, timeout_ms=1_000, grace_ms=60_000, outputs=("*",) if kind == "full-disk" else ())
         self.runner.assign([Assignment(fence, "j", 1, spec, 0, 1, 1, worker="w" if kind == "shared" else "")])
         (self.slot,) = self.agent.slots.slots_of([1])
-        (self.process,) = self.runner.processes()
+        (self.process,) = self.runner.drivers.processes()
 
     def stop(self, reason: str) -> None:
         since_s = self.now_s

@@ -54,7 +54,7 @@ class Dispatch:
         self._prefetch = prefetch
         self._backlog = backlog
         self._paces = paces
-        self._probes = probes
+        self.probes = probes
 
     def fill(self, now: float, *, may_start: bool) -> list[Action]:
         """Give out the free slots. Without `may_start`, only the workflows that have yielded get slots."""
@@ -194,5 +194,5 @@ class Dispatch:
         if not need:
             return ()
         holders = [*self._slots.holders().values(), *self._reservations.holders()]
-        warm = self._probes.warm_for(assignment)
+        warm = self.probes.warm_for(assignment)
         return choose(self._devices, need * processes, assignment.devices, holders, warm) or None

@@ -26,7 +26,7 @@ class Prefetch:
         self._leases = leases
         self._slots = slots
         self._requeue = requeue
-        self._probes = probes
+        self.probes = probes
 
     def extend(self, run: Run, now: float) -> Run:
         """Add waiting calls to a call that has just got its slot. The other slots keep their share of those calls."""
@@ -67,7 +67,7 @@ class Prefetch:
 
         All earlier batches have ended, even if their outcomes were not read yet. So a signal can hit no other."""
         if batch.prefetched:
-            self.take_back(batch, after=self._probes.hold_prefetched(batch.slot))
+            self.take_back(batch, after=self.probes.hold_prefetched(batch.slot))
         return batch.prefetched[-1] if batch.prefetched else batch
 
     def isolate(self, lease: Lease) -> list[Batch]:

@@ -23,8 +23,8 @@ class Reporting:
     def __init__(self, queue: ReportQueue, leases: Leases, probes: Probes) -> None:
         self._queue = queue
         self._leases = leases
-        self._probes = probes
-        self.attempts: list[EndedAttempt] = []  #: for `exec.data.attempts`; the runner empties it
+        self.probes = probes
+        self.attempts: list[EndedAttempt] = []  #: for `exec.data.attempts`; see `Agent.take_ended`
 
     def succeeded(self, batch: Batch, end: TaskEnd) -> list[Action]:
         """Report one task for each result."""
@@ -46,7 +46,7 @@ class Reporting:
         is_wanted = not lease.ending or (lease.ending != "forgotten" and lease.stop_reason in CLEARING_STOPS)
         if is_only_here(end.exception) and lease.assignment.spec.has_durable_result and is_wanted:
             self._record(batch, 1, end)
-            lease.replicating = replace(end, log_ends=self._probes.read_log_end(lease.assignment, batch.next))
+            lease.replicating = replace(end, log_ends=self.probes.read_log_end(lease.assignment, batch.next))
             return [Replicate(lease.assignment, end.exception)]
         self.ended(batch, end)
         return []
@@ -84,7 +84,7 @@ class Reporting:
     def _report(self, batch: Batch, start: int, stop: int, end: TaskEnd) -> None:
         lease = batch.lease
         if KINDS[end.cause] in ("failed", "canceled"):
-            log_ends = self._probes.read_log_end(lease.assignment, start)
+            log_ends = self.probes.read_log_end(lease.assignment, start)
             end = replace(end, cause=lease.refine(end.cause), log_ends=log_ends)
         if lease.ending != "forgotten":
             self._queue.ended(lease.fence, start, stop, end)

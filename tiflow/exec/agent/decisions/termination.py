@@ -26,7 +26,7 @@ class Termination:
         self._leases = leases
         self._slots = slots
         self._prefetch = prefetch
-        self._probes = probes
+        self.probes = probes
 
     # ---- signals
 
@@ -43,7 +43,7 @@ class Termination:
         skip = Skip(batch.slot, batch.number)
         if grace_s <= 0:
             return [skip, Kill(batch.slot)]
-        if batch.lease.assignment.spec.is_workflow and self._probes.read_step(batch.slot) is not None:
+        if batch.lease.assignment.spec.is_workflow and self.probes.read_step(batch.slot) is not None:
             grace_s = min(grace_s, STEP_GRACE_S)  # a step that hangs must not use up the time for the cleanup
         batch.kill_at = now + grace_s
         return [skip, Terminate(batch.slot, why)]
@@ -139,4 +139,4 @@ class Termination:
         return actions
 
     def _first_unended(self, batch: Batch) -> int:
-        return max(batch.next, batch.start + self._probes.count_ended(batch.slot, batch.number))
+        return max(batch.next, batch.start + self.probes.count_ended(batch.slot, batch.number))

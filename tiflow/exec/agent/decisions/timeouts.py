@@ -42,7 +42,7 @@ class Timeouts:
         self._prefetch = prefetch
         self._backlog = backlog
         self._termination = termination
-        self._probes = probes
+        self.probes = probes
         self.contact = Contact()
         self._step_round_at = 0.0  #: when to look at the steps of all workflows next, so that they share one tick
 
@@ -61,7 +61,7 @@ class Timeouts:
     def _check_slot(self, slot: int, stage: Stage, now: float) -> list[Action]:
         if slot < 0:
             process, is_loading = self._slots.shared[slot], stage is not Stage.RUNNING
-            return process.tick(self._queue, now, self._probes.read_beats, self.contact, is_loading=is_loading)
+            return process.tick(self._queue, now, self.probes.read_beats, self.contact, is_loading=is_loading)
         batch = self._slots.batches[slot]
         if batch is None:
             return []
@@ -128,7 +128,7 @@ class Timeouts:
 
     def _is_silent(self, batch: Batch, now: float) -> bool:
         if now >= batch.silent_at:
-            beat_at = self._probes.read_beats(batch.slot).get((batch.lease.fence, batch.current), 0.0)
+            beat_at = self.probes.read_beats(batch.slot).get((batch.lease.fence, batch.current), 0.0)
             batch.beat_at = max(beat_at, self.contact.missed_at(now))
         return now >= batch.silent_at
 
@@ -137,7 +137,7 @@ class Timeouts:
         if now >= self._step_round_at:
             self._step_round_at = now + STEP_CHECK_S
         batch.step_check_at = self._step_round_at
-        step = self._probes.read_step(batch.slot)
+        step = self.probes.read_step(batch.slot)
         if step is None:
             return []
         timeout_at = step.timeout_at(batch.resumed_at)
