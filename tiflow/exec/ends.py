@@ -126,7 +126,7 @@ class End(Struct, array_like=True, frozen=True):
 
 
 class DurableEnd(End, frozen=True):
-    """The End of a task with a durable result, which may be larger."""
+    """The message that ends a task with a durable result, which may be larger than other results."""
 
     result: Result | None
 

@@ -9,7 +9,8 @@ how the tasks end. To *release* a task is to give it back to the leader, without
        └──drained, expired, stuck──▶ released, so that the leader can place it elsewhere
 
 Start with `Agent` in `core`. It passes each event to the part that decides, and returns `actions`, which
-`tiflow.exec.run.runner` performs. No part knows the `Agent`, reads a clock or touches a file.
+`tiflow.exec.run.runner` performs. No part knows the `Agent`, reads a clock or touches a file. The end of a
+task arrives as a `tiflow.exec.ends.TaskEnd`, and stays in that form until it enters the report queue.
 
     decisions/              one module for each decision, such as prefetching, draining, timeouts and termination
     leases, batches, slots  the state that those decisions work on

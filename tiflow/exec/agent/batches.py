@@ -23,7 +23,7 @@ class Timeout(Struct, frozen=True):
     step: int = 0  #: the step of the workflow, if the limit was that step's
 
 
-class Batch(Struct):
+class SlotBatch(Struct):
     """Tasks [start, stop) in a slot. `start <= next <= stop` always holds, and `stop` can only shrink.
 
     For example, with start=20, next=23 and stop=40, tasks 20 to 22 have ended, and task 23 is probably running.
@@ -39,7 +39,7 @@ class Batch(Struct):
     since: float  #: start time of `current`
     check_at: float  #: when to check whether `current` must be reported as started
     devices: tuple[str, ...]
-    prefetched: list["Batch"] = []  #: the calls that the process runs next; only the batch in the slot has them
+    prefetched: list["SlotBatch"] = []  #: the calls that the process runs next; only the batch in the slot has them
 
     # Progress
     seen: bool = False  #: whether the worker has reported `current`; else it is inferred from the ended tasks
@@ -70,7 +70,7 @@ class Batch(Struct):
     @classmethod
     def begin(
         cls, slot: int, number: int, lease: Lease, start: int, stop: int, devices: tuple[str, ...], now: float
-    ) -> "Batch":
+    ) -> "SlotBatch":
         return cls(slot, number, lease, start, start, stop, start, now, now + STARTED_AFTER_S, devices)
 
     @property

@@ -143,7 +143,7 @@ class SharedProcess:
         return call
 
     def _schedule(self, call: SentCall) -> None:
-        """Call this after each change to the times of a call."""
+        """Update when a call must be checked next. Call this after each change to its deadlines."""
         due_at = call.due_at
         self._deadlines.set(call.id, due_at)
         self.tick_at = min(self.tick_at, due_at)
@@ -264,7 +264,7 @@ class SharedProcess:
             call.silent_at = max(call.silent_at, beat_at + call.assignment.spec.heartbeat_ms / 1_000)
 
     def _postpone_calls(self, now: float) -> None:
-        """Let the calls begin now, unless they have waited too long for that."""
+        """Restart the time limits of calls whose process is still loading, for at most LOAD_S_MAX."""
         for call in self.calls.values():
             if not call.reason and now < call.sent_at + LOAD_S_MAX:
                 call.since = now

@@ -22,5 +22,5 @@ class Contact:
         return now > self._due_at
 
     def missed_at(self, now: float) -> float:
-        """Return `now` during an outage, and otherwise the end of the last outage."""
+        """Return the last time at which the leader could not be reached, which is `now` during an outage."""
         return now if self.is_missing(now) else self._missed_at

@@ -10,7 +10,7 @@ import math
 from collections.abc import Container, Iterable, Mapping, Sequence
 
 from tiflow.exec.agent.actions import Action, Assignment, EndedAttempt, Skip, Stage
-from tiflow.exec.agent.batch_size import Paces
+from tiflow.exec.agent.batch_size import TaskSpeeds
 from tiflow.exec.agent.calls_per_worker import Death
 from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.blocking import Blocking
@@ -36,8 +36,9 @@ from tiflow.spec.model import Result
 
 
 class Agent:
-    """Connects the parts, and has no state of its own. Other packages may query the public parts, but they change
-    leases and slots only through events."""
+    """The state machine that decides what an executor runs. It passes each event to one of its parts.
+
+    Other packages may query the public parts, but they change leases and slots only through events."""
 
     def __init__(self, slot_count: int, devices: tuple[str, ...] = ()) -> None:
         self.executor_lease = ExecutorLease()
@@ -49,17 +50,17 @@ class Agent:
         self.intake = Intake(leases, slots)
         self.reporting = reporting = Reporting(queue, leases, probes)
 
-        paces = Paces()
+        speeds = TaskSpeeds()
         requeue = Requeue(leases, reservations, self.intake, reporting)
         self._yielding = yielding = Yielding(slots)
         self._prefetch = prefetch = Prefetch(leases, slots, requeue, probes)
-        self._backlog = backlog = Backlog(leases, slots, prefetch, paces)
+        self._backlog = backlog = Backlog(leases, slots, prefetch, speeds)
         self._priorities = Priorities(leases, slots, prefetch)
         self._blocking = Blocking(leases, slots, prefetch, backlog)
-        self._dispatch = Dispatch(devices, leases, slots, reservations, yielding, prefetch, backlog, paces, probes)
+        self._dispatch = Dispatch(devices, leases, slots, reservations, yielding, prefetch, backlog, speeds, probes)
         self._termination = Termination(leases, slots, prefetch, probes)
         self._timeouts = Timeouts(slots, queue, requeue, prefetch, backlog, self._termination, probes)
-        self._outcomes = Outcomes(leases, slots, reporting, requeue, prefetch, yielding, paces)
+        self._outcomes = Outcomes(leases, slots, reporting, requeue, prefetch, yielding, speeds)
         self._shared_outcomes = SharedOutcomes(leases, slots, reporting, requeue)
         self.contact = self._timeouts.contact
 
@@ -85,8 +86,9 @@ class Agent:
     # ---- the executor's lease
 
     def grant(self, until: float, now: float, long_until: float = -math.inf) -> list[Action]:
-        """Extend the lease to `until`: one TTL after the acknowledged heartbeat was sent. The tasks that have begun
-        by then may continue to `long_until`."""
+        """Extend the executor's lease to `until`: one TTL after the acknowledged heartbeat was sent.
+
+        The tasks that have begun by then may continue to `long_until`."""
         actions = self._check_lease(now)
         self.executor_lease.extend(until, long_until)
         return actions + self._fill(now)
@@ -194,7 +196,9 @@ class Agent:
         return actions + self._fill(now)
 
     def replicated(self, fence: int, result: Result | None, error: str = "") -> None:
-        """Report a task after `Replicate`. Without a result, the task fails with `error`, or is released."""
+        """Report a task once its durable result has been copied to other machines.
+
+        Without a `result`, the copying has not succeeded. The task then fails with `error`, or is released."""
         self.reporting.replicated(fence, result, error)
 
     # ---- events of batches

@@ -13,7 +13,7 @@ PREFETCH_MARGIN_S = 1.0
 
 
 class Expiries(Deadlines):
-    """The keys are fences. The agent removes the leases that have ended."""
+    """The times at which waiting calls expire, by fence. The agent removes the leases that have ended."""
 
     def is_near(self, fence: int, now: float) -> bool:
         return self.times.get(fence, now) < now + PREFETCH_MARGIN_S

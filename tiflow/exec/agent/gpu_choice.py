@@ -32,7 +32,7 @@ class DeviceHolder(NamedTuple):
 
 
 class Warm(NamedTuple):
-    """The shares of the idle worker processes, split by whether these processes can run a given assignment."""
+    """The GPUs that idle workers hold, split by whether these workers can run a given assignment."""
 
     own: Sequence[Share] = ()  #: shares of the processes that can run the assignment, best first
     others: Sequence[Share] = ()
@@ -50,7 +50,7 @@ def load_of(shares: Iterable[Share]) -> Counter[str]:
 def choose(
     devices: Sequence[str], need: int, numbers: tuple[int, ...], holders: Sequence[DeviceHolder], warm: Warm
 ) -> tuple[str, ...]:
-    """Return the devices for a process that needs `need` thousandths, or an empty tuple if too few are free.
+    """Return the GPUs for a process that needs `need` thousandths of a GPU; () if too few are free.
 
     A fraction joins the tasks that have the same `numbers`. Otherwise the devices of a warm process of the same
     program are the first choice, followed by devices on which no warm process must end."""

@@ -15,7 +15,7 @@ LaneKey: TypeAlias = int | str
 
 
 class Lanes(Generic[T]):
-    """Each item has a unique rank, and the lowest rank comes first."""
+    """Waiting items, grouped into lanes by what they wait for. Ranks are unique, and the lowest comes first."""
 
     def __init__(self) -> None:
         self.by_key: dict[LaneKey, list[tuple[int, T]]] = {}  #: sorted, and never empty

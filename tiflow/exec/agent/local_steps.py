@@ -26,5 +26,5 @@ class TimedStep(Struct, frozen=True):
     timeout_s: float
 
     def timeout_at(self, resumed_at: float) -> float:
-        """`resumed_at` is the end of a transfer or a wait for storage space, which restarts the time limit."""
+        """Return when the step times out. A transfer or a wait for disk space restarts the limit at `resumed_at`."""
         return max(self.since, resumed_at) + self.timeout_s

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable
 from heapq import heappop, heappush
 
 from tiflow.exec.agent.actions import Assignment, Run
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.calls_per_worker import SharedProcess
 from tiflow.exec.agent.deadlines import Deadlines
 from tiflow.exec.agent.gangs import GangReservations
@@ -22,7 +22,7 @@ from tiflow.exec.agent.leases import Lease, Leases
 
 
 class Slots:
-    """No event visits all slots, because there may be hundreds. Indexes answer the questions about them instead.
+    """Tracks what runs in each slot. There may be hundreds, so indexes spare events from visiting all of them.
 
     Whoever changes a batch or a shared process adds its slot to `changed`. The indexes catch up with those slots when
     they are next used.
@@ -32,10 +32,10 @@ class Slots:
         self._leases = leases
         self._reservations = reservations
         self.count = count
-        self.batches: list[Batch | None] = [None] * count  #: by slot; it grows for the batches that take no slot
+        self.batches: list[SlotBatch | None] = [None] * count  #: by slot; it grows for the batches that take no slot
         self.shared: dict[int, SharedProcess] = {}  #: by slot, which is negative; each process has a call
         self.yielded: dict[int, float] = {}  #: by slot, when its workflow has yielded; only `yielding` writes it
-        self.allocations: dict[int, Batch] = {}  #: the batches that have an allocation, by that allocation
+        self.allocations: dict[int, SlotBatch] = {}  #: the batches that have an allocation, by that allocation
         self.busy = 0  #: the number of processes that run tasks, including the processes that take no slot
         self.changed: set[int] = set()
         self.unreviewed: set[int] = set()  #: the slots that have changed since the runner last emptied this set
@@ -62,17 +62,17 @@ class Slots:
         run = self.new_run(slot, lease.assignment, start, stop, devices)
         lease.batches[run.number] = slot
         self.busy += 1
-        self.put(Batch.begin(slot, run.number, lease, start, stop, devices, now))
+        self.put(SlotBatch.begin(slot, run.number, lease, start, stop, devices, now))
         return run
 
-    def put(self, batch: Batch) -> None:
+    def put(self, batch: SlotBatch) -> None:
         """Give a batch its slot. A prefetched call replaces the batch before it, which has the same allocation."""
         self.batches[batch.slot] = batch
         self.changed.add(batch.slot)
         if batch.lease.assignment.allocation:
             self.allocations[batch.lease.assignment.allocation] = batch
 
-    def vacate(self, batch: Batch) -> None:
+    def vacate(self, batch: SlotBatch) -> None:
         self.batches[batch.slot] = None
         self.changed.add(batch.slot)
         self.busy -= 1
@@ -103,13 +103,13 @@ class Slots:
         if not self._named[process.name]:
             del self._named[process.name]
 
-    def edit(self, slot: int, number: int) -> Batch | None:
-        """Like `find`, for a caller that changes the batch."""
+    def edit(self, slot: int, number: int) -> SlotBatch | None:
+        """Return a batch that the caller will change, and mark its slot as changed; None if the batch has left."""
         self.changed.add(slot)
         return self.find(slot, number)
 
     def set_blocked(self, tasks: Iterable[tuple[int, int]]) -> set[int]:
-        """Replace the blocked tasks. Return the slots that this may concern."""
+        """Set which tasks are waiting for other jobs. Return the slots whose state may have changed."""
         fences = set(self._blocked)
         self._blocked.clear()
         for fence, index in tasks:
@@ -142,7 +142,7 @@ class Slots:
         self.unreviewed |= self.changed
         self.changed.clear()
 
-    def _index_batch(self, batch: Batch) -> None:
+    def _index_batch(self, batch: SlotBatch) -> None:
         assignment = batch.lease.assignment
         self._deadlines.set(batch.slot, batch.due_at)
         if self._blocked and self.is_blocked(batch):
@@ -176,7 +176,7 @@ class Slots:
         return slots
 
     def may_free_soon(self) -> bool:
-        """Whether any batch is not known to be slow, apart from the spare batch."""
+        """Whether a slot may become free soon, because its batch is not known to be slow. Spares do not count."""
         self._catch_up()
         return bool(self._quick_slots)
 
@@ -199,19 +199,19 @@ class Slots:
         reservations = sum(map(len, self._reservations.by_fence.values()))
         return self.count - taken - reservations
 
-    def is_blocked(self, batch: Batch) -> bool:
+    def is_blocked(self, batch: SlotBatch) -> bool:
         """Whether the running task waits for other jobs. Blocked tasks that have ended meanwhile do not count."""
         tasks = self._blocked.get(batch.lease.fence)
         return tasks is not None and any(batch.next <= index < batch.stop for index in tasks)
 
     def takes_slot(self, process: SharedProcess) -> bool:
-        """Whether a process has a call that does not wait for other jobs."""
+        """Whether a shared process occupies a slot, which it does unless all its calls wait for other jobs."""
         calls = process.calls.values()
         return any(call.index not in self._blocked.get(call.assignment.fence, ()) for call in calls)
 
     # ---- queries
 
-    def find(self, slot: int, number: int) -> Batch | None:
+    def find(self, slot: int, number: int) -> SlotBatch | None:
         """Return the batch that an event is about, or None if that batch has left its slot."""
         batch = self.batches[slot]
         if batch is None or batch.number != number:
@@ -262,7 +262,7 @@ class Slots:
         return holders
 
     def runs(self, job_uid: int, index: int, attempt: int) -> bool:
-        """Whether this attempt may still write to its log."""
+        """Whether an attempt still runs on this executor, and so may write to its log."""
         tasks = [batch.lease.assignment for batch in filter(None, self.batches) if batch.next <= index < batch.stop]
         for process in self.shared.values():
             tasks += [call.assignment for call in process.calls.values() if call.index == index]

@@ -119,7 +119,7 @@ def events(batch: ReportBatch) -> pb.Events:
 
 
 def event(report: PendingReport) -> pb.TaskEvent:
-    """Convert a report. Raises ValueError if a number is out of range."""
+    """Convert a report to its message for the leader. Raises ValueError if a number is out of range."""
     return pb.TaskEvent(
         fence=report.fence,
         start=report.start,

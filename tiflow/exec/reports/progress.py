@@ -25,7 +25,7 @@ class ProgressReader:
         self.unsent: dict[tuple[int, int], pb.TaskProgress] = {}
 
     def read_all(self, running: Iterable[tuple[Sandbox, Assignment]]) -> None:
-        """Read the files of all running tasks. Several tasks may share a sandbox."""
+        """Read the progress files of all running tasks. Several tasks may share a sandbox."""
         by_sandbox: dict[Sandbox, dict[int, Assignment]] = {}
         for sandbox, assignment in running:
             by_sandbox.setdefault(sandbox, {})[assignment.fence] = assignment
@@ -33,7 +33,7 @@ class ProgressReader:
         self._read_ns = {task: self._read_ns[task] for task in found}
 
     def read(self, sandbox: Sandbox, assignments: dict[int, Assignment]) -> list[tuple[int, int]]:
-        """Read one file, and return the tasks in it. A process can only report for its own `assignments`."""
+        """Read a sandbox's progress file, and return its tasks. Only reports about `assignments` count."""
         found = []
         for report in progress.parse(_read_file(sandbox)):
             assignment = assignments.get(report.fence)
@@ -70,7 +70,7 @@ class ProgressReader:
 
 
 class UsageReport:
-    """Keeps the newest sample of the usage."""
+    """Keeps the newest sample of the resources that running tasks use, until a heartbeat sends it."""
 
     def __init__(self) -> None:
         self.newest: pb.Usage | None = None
@@ -105,6 +105,6 @@ def _read_file(sandbox: Sandbox) -> bytes:
 
 
 def _masked(message: bytes, assignment: Assignment) -> str:
-    """Mask a message. A truncated message may end with the start of a secret, which the mask then holds back."""
+    """Hide secrets in a progress message, including a secret that the truncation of the message has cut."""
     is_complete = len(message) < progress.MESSAGE_BYTES_MAX
     return assignment.mask().feed(message, is_last=is_complete).decode(errors="ignore")

@@ -11,7 +11,7 @@ from tiflow.spec.secrets import value_of
 
 
 def read_files(sources: Mapping[str, str], project: str, allowed: Sequence[str]) -> dict[str, str]:
-    """Return the values of those `sources` that are files, by variable. Raises InvalidArgument."""
+    """Read the secrets whose `sources` are files, and return their values by variable. Raises InvalidArgument."""
     patterns = [pattern.replace("{project}", glob.escape(project)) for pattern in allowed]
     return {
         variable: _read(source.removeprefix(SECRET_FILE), project, patterns)

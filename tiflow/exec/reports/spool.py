@@ -52,7 +52,7 @@ class ReportSpool:
         self._rewrite(())
 
     def keep(self, queue: ReportQueue) -> None:
-        """Append the reports since the last call, with a single write."""
+        """Append the queue's new reports to the spool file, with a single write."""
         reports = queue.take_unspooled()
         if reports and self._fd >= 0 and not self._broken:
             data = b"".join(_records(reports))

@@ -204,7 +204,7 @@ class CommandProcess:
 
 
 class CommandDriver(Driver[CommandProcess]):
-    """Each batch has one task, which ends when its program exits."""
+    """Runs commands. Each batch has one task, which ends when its program exits."""
 
     def __init__(self, context: ExecutorContext, perform: Perform) -> None:
         super().__init__(context, perform)

@@ -119,7 +119,7 @@ class ServerProcess:
         self.idle_until_s = min(max(self.idle_until_s, now() + for_s), now() + self.keep_warm_s_max)
 
     def end(self) -> None:
-        """Let the process exit like a Python program."""
+        """Ask the fork server to exit normally, so that its exit functions run."""
         self.key = None
         grace_s = min(self.assignment.spec.grace_ms / 1_000, EXIT_S_MAX)
         if self.is_loading:
@@ -161,7 +161,7 @@ class ServerProcess:
         return len(data)
 
     def _write(self, stream: str, data: bytes) -> None:
-        """The output of the imports belongs to the call that has waited longest."""
+        """Log the output of the server's imports for the call that has waited longest for a worker."""
         if not data:
             return
         oldest = next(iter(self.workers), None)
@@ -218,7 +218,7 @@ class ForkServers:
         return server
 
     def keep(self, assignment: Assignment) -> ServerProcess | None:
-        """Start or keep the server of a prepared assignment that has no call. Raises OSError."""
+        """Keep a fork server ready for a prepared assignment, although no call needs it yet. Raises OSError."""
         server = self.server_for(Run(0, 0, assignment, assignment.start, assignment.stop, ()))
         if server is not None:
             server.is_kept = True

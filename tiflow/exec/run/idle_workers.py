@@ -9,7 +9,7 @@ from tiflow.spec.model import Python
 
 
 class IdleWorkers:
-    """A process does not run while it is idle, so its memory and its job stay the same.
+    """The worker processes without a batch. Their memory and their job do not change while they are idle.
 
     Attributes:
         all: The processes with their memory in bytes, the least recently used first.

@@ -15,8 +15,9 @@ COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stoppe
 
 
 class OutputCollector:
-    """Collecting is part of a task and occupies its slot. So it has no time limit until the task is stopped, and must
-    end within COLLECT_S_MAX after that."""
+    """Stores the output files of tasks, which keep their slots meanwhile.
+
+    Collecting has no time limit until the task is stopped, and must end within COLLECT_S_MAX after that."""
 
     def __init__(self, supervisor: SupervisorClient, index: JobIndex) -> None:
         self._index = index

@@ -74,7 +74,9 @@ class ProcessLeases:
         self._watch_supervisor()
 
     def _review(self, slots: set[int]) -> dict[str, float]:
-        """Update `_ends`, and return the ends that have changed by token. A process may have changed its slot."""
+        """Recompute when the long leases in these slots end. Return the changed times by process token.
+
+        A process may have changed its slot."""
         old: dict[str, float] = {}
         new: dict[str, float] = {}
         for slot in slots:

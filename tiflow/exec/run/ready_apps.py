@@ -91,7 +91,7 @@ class ReadyApps:
         self._unreported.update(self._functions)
 
     def take_report(self) -> list[pb.AppInUse]:
-        """Return the value of `Heartbeat.apps`."""
+        """Return the apps to name in the next heartbeat, so that the leader sends their current versions."""
         if not self._unreported:
             return []
         apps = [app for app in reversed(self._functions) if app in self._unreported]
@@ -101,7 +101,7 @@ class ReadyApps:
     # ---- following the leader
 
     def follow(self, app: str, version: str, assignments: Sequence[Assignment]) -> None:
-        """Act on a `pb.WarmUp`."""
+        """Prepare fork servers for the version of an app that the leader has announced as current."""
         if app not in self._functions:
             return
         if self._versions.get(app) != version:  # only once, because workflows may go on using an old version
@@ -135,7 +135,7 @@ class ReadyApps:
             assignments.clear()
 
     async def _warm(self, app: str, assignments: list[Assignment]) -> None:
-        """`assignments` is what `preparing` shows. It is emptied at the end, because it holds secrets."""
+        """Prepare assignments and start their fork servers. The list is then emptied, because it holds secrets."""
         servers, prepared = self._workers.servers, []
         for assignment in filter(servers.can_fork, list(assignments)):
             ready, error = await self._preparer.run_steps(assignment)

@@ -239,7 +239,7 @@ class AgentRunner:
     # ---- timeouts
 
     def _set_timer(self) -> None:
-        """A timer that is too early stays, because one needless tick costs less than a timer for each call."""
+        """Schedule the agent's next tick. An earlier timer stays, because a needless tick is cheaper than a timer."""
         at = self._agent.next_tick()
         if at is None or (self._timer is not None and self._timer_at <= at):
             return

@@ -54,7 +54,7 @@ class _RunningCall:
 
 
 class SharedDriver(Driver[WorkerProcess]):
-    """Takes a process from the pool for the first call of a slot, and returns it after the last one."""
+    """Runs calls that share a worker. It takes the worker from the pool, and returns it after the last call."""
 
     def __init__(self, context: ExecutorContext, perform: Perform, workers: WorkerPool) -> None:
         super().__init__(context, perform)
@@ -245,7 +245,7 @@ class _Channel:
         self._renew_token()
 
     def take_outcomes(self) -> tuple[list[tuple[int, TaskEnd]], list[int], list[tuple[int, TaskEnd]]]:
-        """Return the `ends`, `refused` and `failures` for `Agent.calls_ended`."""
+        """Return the calls that have ended, that were refused, and that have failed but still have threads."""
         outcomes = self._ends, self._refused, self._failures
         self._ends, self._refused, self._failures = [], [], []
         return outcomes

@@ -22,7 +22,7 @@ from tiflow.spec.model import DEVICE, Python
 
 
 class StartGate:
-    """`started` returns the slots that have a process."""
+    """Holds back batches that must wait for other processes. `started` returns the slots that have a process."""
 
     def __init__(self, context: ExecutorContext, workers: WorkerPool, started: Callable[[], set[int]]) -> None:
         self.held: dict[int, list[Run]] = {}  #: by slot, oldest first; only a shared process has several batches
@@ -66,7 +66,7 @@ class StartGate:
         return devices is not None and self._evict_for(Share(devices, DEVICE), [])
 
     def activities(self) -> dict[int, str]:
-        """Return by job uid what `job get` shows after the name of this executor."""
+        """Return a text for each job whose batch waits for a GPU, by job uid. `job get` shows these texts."""
         waiting = islice((runs for runs in self.held.values() if runs[0].devices), ACTIVITIES_MAX)
         return {runs[0].assignment.job_uid: "waits until an idle process has left its GPU" for runs in waiting}
 

@@ -64,7 +64,8 @@ class StepCalls:
         return id
 
     def forget(self, id: int) -> None:
-        """Call this when a process has ended its task. The report of that end lets the session look again."""
+        """Drop the request of a task that has ended. Reporting that end wakes the session, so this method does
+        not."""
         self._pending.pop(id, None)
         self.unsent.pop(id, None)
         self.expected.discard(id)

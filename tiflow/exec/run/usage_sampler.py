@@ -27,7 +27,7 @@ log = structlog.get_logger()
 
 
 class Sampler:
-    """Samples usage periodically.
+    """Periodically measures the CPU, memory and GPU usage of the running attempts.
 
     CPU usage is the difference between two readings, so only attempts that were running at both readings are
     measured. Shorter attempts count only toward the usage of the whole executor."""

@@ -82,7 +82,7 @@ class VersionTrials:
         self._numbers = itertools.count(1)
 
     def begin(self, assignment: Assignment) -> list[Action]:
-        """Decide about a lease whose code has not loaded, now or after a trial."""
+        """Queue a trial for a lease whose code has not loaded, or release it if its version is known to fail."""
         code = assignment.deployed_code
         assert code is not None
         release = code.app, code.version
@@ -95,7 +95,7 @@ class VersionTrials:
         return []
 
     def take_report(self) -> pb.LoadFailures:
-        """Return the value of `Heartbeat.load_failures`."""
+        """Return the versions that this machine cannot load, with their errors, for the next heartbeat."""
         self.is_unreported = False
         report = pb.LoadFailures()
         for (app, version), error in self._errors.items():
@@ -103,7 +103,9 @@ class VersionTrials:
         return report
 
     async def _try_for_leases(self, release: Release) -> None:
-        """A lease that arrives during a trial waits for the next trial, because it may need another function."""
+        """Run trials of a version until no lease waits for one.
+
+        A lease that arrives during a trial waits for the next trial, because it may need another function."""
         while leases := self._waiting[release]:
             self._waiting[release] = {}
             targets = tuple(set(leases.values()))[:TARGETS_MAX]

@@ -165,7 +165,7 @@ class WorkerPool:
         return len(self._idle.parked) < PARKED_MAX
 
     def _key_of(self, assignment: Assignment) -> object:
-        """Most calls have the template of the call before them, whose key need not be built again."""
+        """Return the key of the workers that can run an assignment. A repeated template reuses the last key."""
         last = next(reversed(self._idle.all), None)
         if last is None or last.template is None or assignment.worker:
             return _key(assignment)
@@ -354,13 +354,13 @@ class WorkerPool:
         self._retire(lambda process, first: process.sandbox.group is group)
 
     def _retire_checks(self) -> None:
-        """The process that has checked a deploy serves calls only until a fork server has the same version."""
+        """Retire the workers that have checked a deploy, once a fork server has the same version."""
         forked = {_version_of(server.assignment) for server in self.servers.by_token.values() if server.is_ready}
         if forked:
             self._retire(lambda process, first: is_check(first.spec) and _version_of(first) in forked)
 
     def _retire(self, condition: Callable[[WorkerProcess, Assignment], bool]) -> None:
-        """`condition` receives each process that has had a batch, and the assignment of its first batch."""
+        """Give no more batches to the workers for which `condition(worker, its first assignment)` is true."""
         for process in self.processes.values():
             if process.reuse.assignment is not None and condition(process, process.reuse.assignment):
                 process.reuse.is_retired = True
@@ -373,7 +373,7 @@ class WorkerPool:
             pass
 
     def _idle_bytes(self) -> int:
-        """The memory of a server with a busy worker counts as part of that worker's `memory`."""
+        """Return the memory of the idle workers, and of the fork servers that have no busy worker."""
         size_bytes = self._idle.resident_bytes
         for server in self.servers.running():
             if all(process in self._idle.all or process.token in self._ending for process in server.workers):

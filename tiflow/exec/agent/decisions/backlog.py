@@ -6,8 +6,8 @@ calls of 2 ms to one slot. If the first call then takes a minute, another execut
 
 from collections.abc import Iterable
 
-from tiflow.exec.agent.batch_size import Paces, pace_key
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batch_size import TaskSpeeds, speed_key
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.deadlines import Deadlines
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.leases import Lease, Leases
@@ -22,14 +22,14 @@ ALLOCATION_WAIT_S = 0.3
 
 
 class Backlog:
-    def __init__(self, leases: Leases, slots: Slots, prefetch: Prefetch, paces: Paces) -> None:
+    def __init__(self, leases: Leases, slots: Slots, prefetch: Prefetch, speeds: TaskSpeeds) -> None:
         self._leases = leases
         self._slots = slots
         self._prefetch = prefetch
-        self._paces = paces
+        self._speeds = speeds
         self.deadlines = Deadlines()  #: by allocation, when `release_stuck` may have something to release
 
-    def release_outdated(self, fences: Iterable[int]) -> list[Batch]:
+    def release_outdated(self, fences: Iterable[int]) -> list[SlotBatch]:
         """Release the tasks of these leases that have no slot, now or later. Return their remaining batches."""
         in_slots = []
         for fence in fences:
@@ -75,4 +75,4 @@ class Backlog:
 
     def _is_large(self, oldest: Lease) -> bool:
         per_slot = self._leases.waiting_tasks / self._slots.count
-        return per_slot > LARGE_BACKLOG or per_slot * self._paces.task_s(pace_key(oldest.assignment)) > STALE_S
+        return per_slot > LARGE_BACKLOG or per_slot * self._speeds.task_s(speed_key(oldest.assignment)) > STALE_S

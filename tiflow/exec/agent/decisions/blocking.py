@@ -12,7 +12,7 @@ import math
 from collections.abc import Container, Sequence
 
 from tiflow.exec.agent.actions import Action
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.leases import Leases
@@ -38,7 +38,7 @@ class Blocking:
         self._release_stalled_projects(batches)
         return actions
 
-    def _end_blocked_batches(self, batches: list[Batch], now: float) -> list[Action]:
+    def _end_blocked_batches(self, batches: list[SlotBatch], now: float) -> list[Action]:
         actions: list[Action] = []
         for batch in batches:
             if not self._slots.is_blocked(batch):
@@ -49,7 +49,7 @@ class Blocking:
                 self._prefetch.settle(batch)
         return actions
 
-    def _pause_batches(self, batches: list[Batch], stalled: Container[int], now: float) -> None:
+    def _pause_batches(self, batches: list[SlotBatch], stalled: Container[int], now: float) -> None:
         for batch in batches:
             if batch.lease.fence in stalled and self._slots.is_blocked(batch):
                 batch.resumed_at = math.inf
@@ -63,7 +63,7 @@ class Blocking:
         for process in filter(None, map(self._slots.shared.get, slots)):
             process.pause_time_limits(stalled_tasks, now)
 
-    def _release_stalled_projects(self, batches: list[Batch]) -> None:
+    def _release_stalled_projects(self, batches: list[SlotBatch]) -> None:
         projects = {batch.lease.assignment.project for batch in batches if batch.is_stalled}
         if not projects:
             return

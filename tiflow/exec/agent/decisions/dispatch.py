@@ -10,7 +10,7 @@ from operator import attrgetter
 from msgspec import Struct
 
 from tiflow.exec.agent.actions import Action, Assignment, Run
-from tiflow.exec.agent.batch_size import Paces, pace_key
+from tiflow.exec.agent.batch_size import TaskSpeeds, speed_key
 from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.decisions.yielding import Yielding
@@ -27,7 +27,7 @@ _is_stopping = attrgetter("is_stopping")
 
 
 class _Room(Struct):
-    """What is left to give out during one pass over the leases."""
+    """The free capacity that is left during one pass over the waiting leases."""
 
     free: int
     skipped: set[LaneKey]  #: the lanes in which no further lease can start
@@ -43,7 +43,7 @@ class Dispatch:
         yielding: Yielding,
         prefetch: Prefetch,
         backlog: Backlog,
-        paces: Paces,
+        speeds: TaskSpeeds,
         probes: Probes,
     ) -> None:
         self._devices = devices
@@ -53,7 +53,7 @@ class Dispatch:
         self._yielding = yielding
         self._prefetch = prefetch
         self._backlog = backlog
-        self._paces = paces
+        self._speeds = speeds
         self.probes = probes
 
     def fill(self, now: float, *, may_start: bool) -> list[Action]:
@@ -97,7 +97,7 @@ class Dispatch:
     # ---- batches
 
     def _start_batches(self, lease: Lease, room: _Room, now: float) -> list[Run]:
-        """The tasks of one allocation, which is one of the leader's slots, run in turn."""
+        """Start waiting tasks of a lease in free slots. Tasks that share an allocation run one after another."""
         runs = []
         allocation, busy_allocations = lease.assignment.allocation, self._slots.allocations
         while lease.waiting and room.free > 0 and allocation not in busy_allocations:
@@ -130,12 +130,12 @@ class Dispatch:
     def _batch_tasks(self, assignment: Assignment) -> int:
         if isinstance(assignment.spec.work, Command) or assignment.spec.gang:
             return 1
-        return self._paces.batch_tasks(pace_key(assignment))
+        return self._speeds.batch_tasks(speed_key(assignment))
 
     # ---- gangs
 
     def _reserve(self, lease: Lease, room: _Room, now: float) -> list[Run]:
-        """Reserve slots and devices for all waiting members of a lease, or for none of them."""
+        """Reserve slots and GPUs for all waiting gang members of a lease, or for none of them."""
         if lease.fence in self._reservations.by_fence:
             return []
         members = len(lease.waiting_indexes)

@@ -31,7 +31,7 @@ class Intake:
         return not self.problem and self._leases.has_origin_of(assignment)
 
     def set_problem(self, problem: str) -> bool:
-        """Return whether the executor has just become unhealthy."""
+        """Record why the executor is unhealthy, or "" if it is healthy. Return whether it has become unhealthy."""
         is_new = bool(problem and not self.problem)
         self.problem = problem
         self.is_closed = self.is_draining or bool(problem)

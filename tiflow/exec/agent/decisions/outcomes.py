@@ -3,14 +3,14 @@
 A process runs the tasks of a batch in order, so each event is about the task `batch.next`. Usually, the agent reports
 what the process says. But once the agent has decided to stop a task, the reason for that stop becomes the outcome.
 For example, a canceled task may catch the signal and return half a result, and is still reported as canceled.
-`Batch.stopped_from` is the first task to which this applies.
+`SlotBatch.stopped_from` is the first task to which this applies.
 """
 
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Action
-from tiflow.exec.agent.batch_size import Paces, pace_key
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batch_size import TaskSpeeds, speed_key
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.decisions.requeue import Requeue
@@ -37,7 +37,7 @@ class Outcomes:
         requeue: Requeue,
         prefetch: Prefetch,
         yielding: Yielding,
-        paces: Paces,
+        speeds: TaskSpeeds,
     ) -> None:
         self._leases = leases
         self._slots = slots
@@ -45,11 +45,11 @@ class Outcomes:
         self._requeue = requeue
         self._prefetch = prefetch
         self._yielding = yielding
-        self._paces = paces
+        self._speeds = speeds
 
     # ---- the process goes on
 
-    def succeeded(self, batch: Batch, end: TaskEnd, now: float) -> list[Action]:
+    def succeeded(self, batch: SlotBatch, end: TaskEnd, now: float) -> list[Action]:
         """Report the tasks that have returned, one for each result."""
         if batch.next + len(end.results) > batch.stopped_from:
             return self._returned_despite_stop(batch, end, now)
@@ -59,7 +59,7 @@ class Outcomes:
         batch.advance(len(end.results), end.run_us, now)
         return actions
 
-    def _returned_despite_stop(self, batch: Batch, end: TaskEnd, now: float) -> list[Action]:
+    def _returned_despite_stop(self, batch: SlotBatch, end: TaskEnd, now: float) -> list[Action]:
         """Keep the results from before the stop, and report the later tasks as stopped.
 
         For example, if tasks 3 to 6 have returned and `stopped_from` is 5, only tasks 3 and 4 have succeeded.
@@ -75,7 +75,7 @@ class Outcomes:
             end = TaskEnd(Cause.STOPPED)
         return actions
 
-    def failed(self, batch: Batch, end: TaskEnd, now: float) -> list[Action]:
+    def failed(self, batch: SlotBatch, end: TaskEnd, now: float) -> list[Action]:
         """Report a task that has not returned. After a stop, an exception may only be an effect of that stop."""
         if end.cause in STOPS or batch.next >= batch.stopped_from:
             self._stopped(batch, end, now)
@@ -84,7 +84,7 @@ class Outcomes:
         batch.advance(1, end.run_us, now)
         return actions
 
-    def _stopped(self, batch: Batch, end: TaskEnd, now: float) -> None:
+    def _stopped(self, batch: SlotBatch, end: TaskEnd, now: float) -> None:
         """Report a task that was stopped, or that has stopped itself to continue in another attempt."""
         if batch.reason:
             end = end.overruled(*_outcome_of_stopped(batch))
@@ -95,8 +95,8 @@ class Outcomes:
         self._reporting.ended(batch, replace(end, has_begun=True))
         batch.advance(1, end.run_us, now)
 
-    def not_loaded(self, batch: Batch) -> bool:
-        """Take the rest of the batch back, if the machine may be to blame. That includes an import that hangs."""
+    def not_loaded(self, batch: SlotBatch) -> bool:
+        """Take back the rest of a batch whose import has failed or hung, if the machine may be to blame."""
         is_stopped = bool(batch.reason) and batch.timeout is None
         if is_stopped or batch.next >= batch.stop or not self._leases.await_trial(batch.lease):
             return False
@@ -105,15 +105,15 @@ class Outcomes:
 
     # ---- the slot becomes free
 
-    def batch_ended(self, batch: Batch) -> None:
+    def batch_ended(self, batch: SlotBatch) -> None:
         """Free the slot, and remember how fast the tasks were, which decides the size of the next batch."""
         assignment = batch.lease.assignment
         if not assignment.is_whole_job:  # jobs with one batch would only push the measurements of maps out
             ended_tasks = batch.next - batch.start
-            self._paces.measure(pace_key(assignment), ended_tasks, batch.run_us)
+            self._speeds.measure(speed_key(assignment), ended_tasks, batch.run_us)
         self._free_slot(batch)
 
-    def worker_died(self, batch: Batch, running: int | None, end: TaskEnd, now: float) -> None:
+    def worker_died(self, batch: SlotBatch, running: int | None, end: TaskEnd, now: float) -> None:
         """Free the slot of a process that has died, and report the task that has died with it, if there is one."""
         blamed = running
         if running is not None or batch.reason:
@@ -128,7 +128,7 @@ class Outcomes:
             self._report_death(batch, end, now)
         self._free_slot(batch)
 
-    def _report_death(self, batch: Batch, end: TaskEnd, now: float) -> None:
+    def _report_death(self, batch: SlotBatch, end: TaskEnd, now: float) -> None:
         if batch.reason:  # the agent has killed the process, so the death says nothing about a retry
             cause, error = _outcome_of_stopped(batch, Cause.HUNG)
             end = replace(end, cause=cause, error=error, final=False)
@@ -139,7 +139,7 @@ class Outcomes:
         self._reporting.ended(batch, replace(end, run_us=run_us, has_begun=True))
         batch.next += 1
 
-    def command_ended(self, batch: Batch, end: TaskEnd, last_line: str) -> list[Action]:
+    def command_ended(self, batch: SlotBatch, end: TaskEnd, last_line: str) -> list[Action]:
         """Report a command, which is the only task of its batch, and free the slot."""
         is_stopped = batch.next >= batch.stopped_from
         if batch.reason and (is_stopped or end.cause is not Cause.SUCCEEDED):
@@ -157,7 +157,7 @@ class Outcomes:
         self._free_slot(batch)
         return actions
 
-    def _free_slot(self, batch: Batch) -> None:
+    def _free_slot(self, batch: SlotBatch) -> None:
         """Empty the slot. The tasks that have not begun there, including prefetched calls, wait for another slot."""
         self._slots.vacate(batch)
         self._yielding.forget(batch.slot)
@@ -166,7 +166,7 @@ class Outcomes:
         self._requeue.close(batch)
 
 
-def _outcome_of_stopped(batch: Batch, timeout_cause: Cause = Cause.TIMED_OUT) -> tuple[Cause, str]:
+def _outcome_of_stopped(batch: SlotBatch, timeout_cause: Cause = Cause.TIMED_OUT) -> tuple[Cause, str]:
     """Return the cause and the error for the next task of a batch that the agent has stopped."""
     if batch.timeout is None:
         return outcome_of_stop(batch.reason)

@@ -8,7 +8,7 @@ Before any signal, `settle` therefore fixes the last call that may begin.
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Assignment, Run
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.decisions.requeue import Requeue
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.probes import Probes
@@ -20,7 +20,7 @@ CANDIDATES_PER_CALL = 16  #: the waiting calls to examine for each call that may
 
 
 class Prefetch:
-    """Owns `Batch.prefetched`. Those batches have one task each, and consecutive numbers."""
+    """Decides which calls wait in a worker behind its batch. They are one-task batches with consecutive numbers."""
 
     def __init__(self, leases: Leases, slots: Slots, requeue: Requeue, probes: Probes) -> None:
         self._leases = leases
@@ -29,7 +29,7 @@ class Prefetch:
         self.probes = probes
 
     def extend(self, run: Run, now: float) -> Run:
-        """Add waiting calls to a call that has just got its slot. The other slots keep their share of those calls."""
+        """Prefetch waiting calls behind a call that has just got its slot, but leave a share for other slots."""
         leases = self._leases.by_fence
         first, template = run.assignment, run.assignment.template
         if len(leases) <= 1 or template is None or not _may_lead(run):
@@ -49,20 +49,20 @@ class Prefetch:
             if call.template is template and _may_follow(call, first):
                 start, stop = self._leases.take_waiting(lease, 1)
                 runs.append(self._slots.new_run(run.slot, call, start, stop, ()))
-                batch.prefetched.append(Batch.begin(run.slot, runs[-1].number, lease, start, stop, (), now))
+                batch.prefetched.append(SlotBatch.begin(run.slot, runs[-1].number, lease, start, stop, (), now))
                 lease.batches[runs[-1].number] = run.slot
         if len(runs) == template.prefetch_max:
             template.prefetch_max = min(2 * len(runs), PREFETCHED_MAX)
         return replace(run, prefetched=tuple(runs))
 
-    def move_on(self, batch: Batch) -> None:
+    def move_on(self, batch: SlotBatch) -> None:
         """Give the slot of a completed batch to its first prefetched call."""
         successor = batch.prefetched.pop(0)
         successor.prefetched = batch.prefetched
         self._slots.put(successor)
         self._requeue.close(batch)
 
-    def settle(self, batch: Batch) -> Batch:
+    def settle(self, batch: SlotBatch) -> SlotBatch:
         """Take back the prefetched calls that have not begun. Return the last batch that the process runs.
 
         All earlier batches have ended, even if their outcomes were not read yet. So a signal can hit no other."""
@@ -70,7 +70,7 @@ class Prefetch:
             self.take_back(batch, after=self.probes.hold_prefetched(batch.slot))
         return batch.prefetched[-1] if batch.prefetched else batch
 
-    def isolate(self, lease: Lease) -> list[Batch]:
+    def isolate(self, lease: Lease) -> list[SlotBatch]:
         """Return the batches of a lease that may still run, and make sure that no other call runs after them."""
         found = []
         for slot in sorted(set(lease.batches.values())):
@@ -81,7 +81,7 @@ class Prefetch:
                 found.append(last)
         return found
 
-    def take_back(self, batch: Batch, after: int) -> None:
+    def take_back(self, batch: SlotBatch, after: int) -> None:
         """Let the prefetched calls with a number greater than `after` wait again, or release them."""
         self._slots.changed.add(batch.slot)
         while batch.prefetched and batch.prefetched[-1].number > after:
@@ -92,7 +92,7 @@ class Prefetch:
 
 
 def _may_lead(run: Run) -> bool:
-    """Whether other calls may follow a batch. What is excluded here needs the agent between two calls."""
+    """Whether calls may be prefetched behind a batch. They may not if the agent must act between two calls."""
     call = run.assignment
     spec, work = call.spec, call.spec.work
     if call.stop - call.start > 1 or run.devices:

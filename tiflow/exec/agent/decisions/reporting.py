@@ -8,7 +8,7 @@ recorded.
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Action, EndedAttempt, Replicate, is_only_here
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.report_queue import ReportQueue
@@ -18,7 +18,7 @@ from tiflow.spec.model import Result
 
 
 class Reporting:
-    """Unless a method takes a range, it is about the task `batch.next`. The caller then advances the batch."""
+    """Reports ended tasks. A method without a range begins at `batch.next`, and its caller advances the batch."""
 
     def __init__(self, queue: ReportQueue, leases: Leases, probes: Probes) -> None:
         self._queue = queue
@@ -26,8 +26,8 @@ class Reporting:
         self.probes = probes
         self.attempts: list[EndedAttempt] = []  #: for `exec.data.attempts`; see `Agent.take_ended`
 
-    def succeeded(self, batch: Batch, end: TaskEnd) -> list[Action]:
-        """Report one task for each result."""
+    def succeeded(self, batch: SlotBatch, end: TaskEnd) -> list[Action]:
+        """Report the next tasks of a batch as succeeded, or first ask for copies of a large durable result."""
         lease, result = batch.lease, end.results[0]
         if lease.ending == "forgotten":
             return []
@@ -38,7 +38,7 @@ class Reporting:
         self._queue.ended(lease.fence, batch.next, batch.next + len(end.results), end)
         return []
 
-    def raised(self, batch: Batch, end: TaskEnd) -> list[Action]:
+    def raised(self, batch: SlotBatch, end: TaskEnd) -> list[Action]:
         """Report a task that has raised an exception. The exception is as durable as its result would have been."""
         lease = batch.lease
         if end.cause is Cause.SNOOZED and batch.timeout is not None:
@@ -51,7 +51,7 @@ class Reporting:
         self.ended(batch, end)
         return []
 
-    def ended(self, batch: Batch, end: TaskEnd) -> None:
+    def ended(self, batch: SlotBatch, end: TaskEnd) -> None:
         """Report a task that has run, and has nothing to replicate."""
         if batch.timeout is not None and KINDS[end.cause] == "failed":
             cause = Cause.HUNG if end.cause is Cause.HUNG else Cause.TIMED_OUT
@@ -59,7 +59,7 @@ class Reporting:
         self._record(batch, 1, end)
         self._report(batch, batch.next, batch.next + 1, end)
 
-    def not_started(self, batch: Batch, start: int, stop: int, cause: Cause) -> None:
+    def not_started(self, batch: SlotBatch, start: int, stop: int, cause: Cause) -> None:
         self._report(batch, start, stop, TaskEnd(cause))
 
     def replicated(self, fence: int, result: Result | None, error: str) -> None:
@@ -81,7 +81,7 @@ class Reporting:
         self._queue.ended(fence, index, index + 1, end)
         self._leases.drop_if_done(fence)
 
-    def _report(self, batch: Batch, start: int, stop: int, end: TaskEnd) -> None:
+    def _report(self, batch: SlotBatch, start: int, stop: int, end: TaskEnd) -> None:
         lease = batch.lease
         if KINDS[end.cause] in ("failed", "canceled"):
             log_ends = self.probes.read_log_end(lease.assignment, start)
@@ -89,7 +89,7 @@ class Reporting:
         if lease.ending != "forgotten":
             self._queue.ended(lease.fence, start, stop, end)
 
-    def _record(self, batch: Batch, tasks: int, end: TaskEnd) -> None:
+    def _record(self, batch: SlotBatch, tasks: int, end: TaskEnd) -> None:
         lease = batch.lease
         if lease.ending != "forgotten":
             attempt = EndedAttempt(lease.assignment, lease.assigned_at, batch.next, tasks, end, batch.devices)

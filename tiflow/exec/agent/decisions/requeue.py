@@ -4,7 +4,7 @@ For example, a process dies in the third of ten tasks. The last seven wait for a
 draining.
 """
 
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.decisions.draining import Intake
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.gangs import GangReservations
@@ -13,7 +13,7 @@ from tiflow.exec.ends import Cause
 
 
 class Requeue:
-    """The caller must know that the process can no longer begin the tasks. Otherwise they would run twice."""
+    """Takes unstarted tasks out of batches. Their process must be unable to begin them, or they would run twice."""
 
     def __init__(self, leases: Leases, reservations: GangReservations, intake: Intake, reporting: Reporting) -> None:
         self._leases = leases
@@ -21,14 +21,14 @@ class Requeue:
         self._intake = intake
         self._reporting = reporting
 
-    def close(self, batch: Batch) -> None:
+    def close(self, batch: SlotBatch) -> None:
         """End a batch that has left its slot. Each batch is closed once."""
         del batch.lease.batches[batch.number]
         if batch.next < batch.stop:
             self.put_back(batch, batch.next)
         self._leases.drop_if_done(batch.lease.fence)
 
-    def put_back(self, batch: Batch, start: int) -> None:
+    def put_back(self, batch: SlotBatch, start: int) -> None:
         """Remove the tasks from `start` on from their batch."""
         lease = batch.lease
         stop, batch.stop = batch.stop, start

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Action
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.calls_per_worker import Death, SentCall, SharedProcess
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.decisions.requeue import Requeue
@@ -15,7 +15,7 @@ from tiflow.exec.ends import STOPS, Cause, TaskEnd
 
 
 class SharedOutcomes:
-    """A call leaves its process and `Lease.calls` together, and a process leaves its slot with its last call."""
+    """Reports the calls of shared processes, and frees the slot of a process when its last call has ended."""
 
     def __init__(self, leases: Leases, slots: Slots, reporting: Reporting, requeue: Requeue) -> None:
         self._leases = leases
@@ -78,10 +78,10 @@ class SharedOutcomes:
             self._requeue.put_back(batch, call.index)
             self._leases.drop_if_done(batch.lease.fence)
 
-    def _take(self, process: SharedProcess, call: SentCall) -> Batch | None:
+    def _take(self, process: SharedProcess, call: SentCall) -> SlotBatch | None:
         """Remove a call from its lease. Return it as a batch of one task, or None if the lease was forgotten."""
         lease = self._leases.by_fence.get(call.assignment.fence)
         if lease is None or lease.assignment is not call.assignment:
             return None
         lease.calls -= 1
-        return Batch.begin(process.slot, 0, lease, call.index, call.index + 1, process.devices, call.since)
+        return SlotBatch.begin(process.slot, 0, lease, call.index, call.index + 1, process.devices, call.since)

@@ -4,7 +4,7 @@ A task that is canceled, has timed out, or outlasts a shutdown receives SIGTERM,
 receives SIGKILL at once if it has no `grace`, or if the leader may already run it elsewhere.
 
 A stopped task has the outcome of its first stop, whatever it returns or raises afterwards. Only the tasks that had
-ended before the decision keep their own outcomes; see `Batch.stopped_from`.
+ended before the decision keep their own outcomes; see `SlotBatch.stopped_from`.
 
 A call in a shared process is canceled instead, because a signal would hit the other calls; see `SharedProcess.stop`.
 """
@@ -12,7 +12,7 @@ A call in a shared process is canceled instead, because a signal would hit the o
 from collections.abc import Iterable
 
 from tiflow.exec.agent.actions import Action, Kill, Skip, Terminate
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.local_steps import STEP_GRACE_S
@@ -30,7 +30,7 @@ class Termination:
 
     # ---- signals
 
-    def stop_batch(self, batch: Batch, reason: str, why: str, grace_s: float, now: float) -> list[Action]:
+    def stop_batch(self, batch: SlotBatch, reason: str, why: str, grace_s: float, now: float) -> list[Action]:
         """Stop a batch. Every stop passes through here. `reason` decides the outcome, and the task is told `why`.
 
         No prefetched call may be able to begin after the batch; see `Prefetch.settle`."""
@@ -48,7 +48,7 @@ class Termination:
         batch.kill_at = now + grace_s
         return [skip, Terminate(batch.slot, why)]
 
-    def kill_after_grace(self, batch: Batch, now: float) -> list[Action]:
+    def kill_after_grace(self, batch: SlotBatch, now: float) -> list[Action]:
         if batch.kill_at is None or now < batch.kill_at:
             return []
         batch.kill_at = None
@@ -138,5 +138,5 @@ class Termination:
             actions += self.stop_batch(batch, lease.ending, lease.stop_reason, grace_s, now)
         return actions
 
-    def _first_unended(self, batch: Batch) -> int:
+    def _first_unended(self, batch: SlotBatch) -> int:
         return max(batch.next, batch.start + self.probes.count_ended(batch.slot, batch.number))

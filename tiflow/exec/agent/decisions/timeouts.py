@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TypeAlias
 
 from tiflow.exec.agent.actions import Action, Stage
-from tiflow.exec.agent.batches import Batch, Timeout
+from tiflow.exec.agent.batches import SlotBatch, Timeout
 from tiflow.exec.agent.calls_per_worker import silence_error
 from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.decisions.backlog import Backlog
@@ -24,7 +24,7 @@ Positions: TypeAlias = Mapping[int, tuple[int, int, float]]
 
 
 class Timeouts:
-    """`Batch.due_at` must include every deadline that `check` enforces. Otherwise, no tick is scheduled for it."""
+    """Enforces time limits. A deadline gets a tick only if `SlotBatch.due_at` includes it."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Timeouts:
         self._step_round_at = 0.0  #: when to look at the steps of all workflows next, so that they share one tick
 
     def check(self, positions: Positions, stages: Mapping[int, Stage], now: float) -> list[Action]:
-        """Check the slots that are due, and those with a position."""
+        """Report starts and enforce time limits in the slots that are due or that appear in `positions`."""
         slots = sorted({*self._slots.due(now), *positions})
         self._observe(positions, stages, now)
         actions: list[Action] = []
@@ -97,7 +97,7 @@ class Timeouts:
             if batch.truncate_at is not None and now >= batch.truncate_at and current + 1 < batch.stop:
                 self._requeue.put_back(batch, current + 1)
 
-    def _check_batch(self, batch: Batch, now: float) -> list[Action]:
+    def _check_batch(self, batch: SlotBatch, now: float) -> list[Action]:
         spec = batch.lease.assignment.spec
         if batch.check_start(now, self._slots.yielded.get(batch.slot)):
             self._queue.started(batch.lease.fence, batch.current, batch.current + 1)
@@ -112,7 +112,7 @@ class Timeouts:
             return self._check_step(batch, now)
         return []
 
-    def _exceeded_limit(self, batch: Batch, now: float) -> str:
+    def _exceeded_limit(self, batch: SlotBatch, now: float) -> str:
         """Return the error of a task that has exceeded its `timeout` or its `heartbeat`, or an empty string."""
         spec = batch.lease.assignment.spec
         is_silent = spec.heartbeat_ms and self._is_silent(batch, now)
@@ -126,13 +126,13 @@ class Timeouts:
             return silence_error(spec)
         return ""
 
-    def _is_silent(self, batch: Batch, now: float) -> bool:
+    def _is_silent(self, batch: SlotBatch, now: float) -> bool:
         if now >= batch.silent_at:
             beat_at = self.probes.read_beats(batch.slot).get((batch.lease.fence, batch.current), 0.0)
             batch.beat_at = max(beat_at, self.contact.missed_at(now))
         return now >= batch.silent_at
 
-    def _check_step(self, batch: Batch, now: float) -> list[Action]:
+    def _check_step(self, batch: SlotBatch, now: float) -> list[Action]:
         """Stop a workflow whose step has exceeded its time limit; see `local_steps`."""
         if now >= self._step_round_at:
             self._step_round_at = now + STEP_CHECK_S
@@ -147,6 +147,6 @@ class Timeouts:
         timeout = Timeout(batch.current, f"timed out after {step.timeout_s:g} s", step.number)
         return self._stop(batch, timeout, STEP_GRACE_S, now)
 
-    def _stop(self, batch: Batch, timeout: Timeout, grace_s: float, now: float) -> list[Action]:
+    def _stop(self, batch: SlotBatch, timeout: Timeout, grace_s: float, now: float) -> list[Action]:
         batch.timeout = timeout
         return self._termination.stop_batch(batch, "timeout", "timeout", grace_s, now)

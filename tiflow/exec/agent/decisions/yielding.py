@@ -5,7 +5,7 @@ workflow receives the leader's reply only when it has a slot again.
 """
 
 from tiflow.exec.agent.actions import Action, Resume
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.slots import Slots
 
 #: No task starts while more workflows than this have yielded, for each slot and in all, because each has a process.
@@ -20,8 +20,8 @@ class Yielding:
         #: and they get free slots before any waiting task does.
         self.answered: dict[int, float] = {}
 
-    def begin(self, batch: Batch, now: float) -> bool:
-        """Return whether a workflow has yielded its slot.
+    def begin(self, batch: SlotBatch, now: float) -> bool:
+        """Offer a workflow's slot to other tasks while it waits for the leader. Return whether that is possible.
 
         A workflow keeps its slot if it holds resources. So does a workflow that has run for a while, because it would
         have to replay much if it did not get a slot back."""
@@ -32,7 +32,7 @@ class Yielding:
         return True
 
     def note_answer(self, slot: int, now: float) -> bool:
-        """Return whether a workflow has its slot. Otherwise it waits for `resume`."""
+        """Record the leader's reply to a workflow. Return False if the workflow must wait for a slot first."""
         if slot not in self._slots.yielded:
             return True
         if self.answered or self._slots.free() <= 0:
@@ -56,7 +56,7 @@ class Yielding:
 
     @property
     def resume_at(self) -> float:
-        """When the first of the `answered` workflows will have waited too long."""
+        """The earliest time at which a workflow with a reply will have waited too long for a slot."""
         return min(self.answered.values()) + RESUME_S_MAX
 
     @property
