@@ -43,6 +43,6 @@ async def test_an_executor_goes_on_if_it_cannot_measure_its_usage(monkeypatch: p
     context = Mock()
     context.agent.report_queue.totals = {}
     context.usage.newest = None
-    runner = Mock(running_tasks=Mock(side_effect=TWO_BUGS_AND_THE_END))
+    runner = Mock(drivers=Mock(running_tasks=Mock(side_effect=TWO_BUGS_AND_THE_END)))
 
     await check_goes_on(usage_sampler.Sampler(context, runner).run())

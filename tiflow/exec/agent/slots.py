@@ -38,7 +38,7 @@ class Slots:
         self.allocations: dict[int, SlotBatch] = {}  #: the batches that have an allocation, by that allocation
         self.busy = 0  #: the number of processes that run tasks, including the processes that take no slot
         self.changed: set[int] = set()
-        self.unreviewed: set[int] = set()  #: the slots that have changed since the runner last emptied this set
+        self.unreviewed: set[int] = set()  #: the slots that have changed since `ProcessLeases` emptied this set
         self._empty = list(range(count))  #: a heap of the slots that have no batch
         self._named: dict[str, list[SharedProcess]] = {}  #: the shared processes by name
         self._blocked: dict[int, set[int]] = {}  #: by fence, the tasks that wait for other jobs

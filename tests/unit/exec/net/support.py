@@ -38,7 +38,7 @@ def idle_runner() -> Any:
         ready_apps=Mock(take_report=list),
         trials=VersionTrials(Mock(), Mock(), Mock(), Mock()),
         perform=lambda _: None,
-        sandboxes=list,
+        drivers=Mock(sandboxes=list),
         on_change=None,
         stuck="",
     )

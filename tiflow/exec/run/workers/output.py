@@ -48,12 +48,12 @@ class WorkerOutput:
             logs.write_worker_log(self._context.data_dir, data, self._context.settings.log_bytes_max)
             return
         run, index, _ = position
-        if not self._is_logged(run, index):
-            self._close_logs()
-            self.logged = run, index
+        if self.logged is not None and not self._is_logged(run, index):
+            self._close_logs(*self.logged)
+        self.logged = run, index
         if self.masks:
             data = self.masks[stream].feed(data)
-        self._log(stream, data)
+        self._output_of(run, index).write(stream, data)
 
     def note(self, text: str) -> None:
         """Add a line to the stderr log of the current task."""
@@ -82,7 +82,7 @@ class WorkerOutput:
 
     def end_batch(self) -> None:
         if self.logged is not None:
-            self._close_logs()
+            self._close_logs(*self.logged)
         self._logs.clear()
 
     async def dump_stack(self) -> str:
@@ -118,15 +118,12 @@ class WorkerOutput:
         return len(data)
 
     def _flush_masks(self) -> None:
-        for stream, mask in self.masks.items():
-            self._log(stream, mask.flush())
+        if self.logged is not None:
+            for stream, mask in self.masks.items():
+                self._output_of(*self.logged).write(stream, mask.flush())
 
     def _is_logged(self, run: Run | None, index: int | None) -> bool:
         return self.logged is not None and self.logged[0] is run and self.logged[1] == index
-
-    def _log(self, stream: str, data: bytes) -> None:
-        if self.logged is not None:
-            self._output_of(*self.logged).write(stream, data)
 
     def _output_of(self, run: Run, index: int) -> AttemptOutput:
         key = run.number, index
@@ -134,9 +131,8 @@ class WorkerOutput:
             self._logs[key] = self._context.task_logs.output_of(run.assignment, index)
         return self._logs[key]
 
-    def _close_logs(self) -> None:
-        if self.logged is None:  # no task has written anything
-            return
-        self._flush_masks()
-        self._output_of(*self.logged).close()
+    def _close_logs(self, run: Run, index: int) -> None:
+        if self.masks:
+            self._flush_masks()
+        self._output_of(run, index).close()
         self.logged = None
