@@ -139,7 +139,7 @@ class MirrorReader:
         return [ArchivedJob(*row) for row in rows]
 
     def changes(self, uids: Sequence[int]) -> dict[int, int]:
-        """Return `JobRow.change` by uid, for those of the jobs that have ended."""
+        """Return `JobRow.change` by uid, for the given jobs that have ended."""
         found: dict[int, int] = {}
         with self._reading() as connection:
             for part in chunks(uids):
@@ -248,8 +248,9 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
         yield "+ended_at_ms > ?", [wanted.ended_after_ms]
     if wanted.ended_before_ms:
         yield "+ended_at_ms < ?", [wanted.ended_before_ms]
-    if wanted.arguments:
-        yield "instr(info, ?) > 0", [wanted.arguments.encode()]
+    for part in wanted.arguments, wanted.version:
+        if part:
+            yield "instr(info, ?) > 0", [part.encode()]
 
 
 def _error_contains(part: str) -> Condition:

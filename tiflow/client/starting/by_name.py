@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tiflow.base.startup import Deferred
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.jobs.job import Job
-from tiflow.client.starting.batches import Batch, NewJob, check_imported, start_many, start_one
+from tiflow.client.starting.batches import NewJob, StartBatch, check_imported, start_many, start_one
 from tiflow.errors import InvalidArgument
 from tiflow.python import middleware
 from tiflow.python.encoding import JSON, call_item, is_pickled, json_item, plain_arguments
@@ -48,7 +48,7 @@ from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, Pyt
 from tiflow.spec.options import START, Options
 
 if TYPE_CHECKING:
-    from tiflow.client.shipping import data, refs, ship
+    from tiflow.client.shipping import data, packed_calls, ship
     from tiflow.client.shipping.uploads import Upload
     from tiflow.client.starting import encoding, new_jobs
     from tiflow.python import calls
@@ -58,7 +58,7 @@ else:  # a call with small, plain arguments needs none of them, and they would d
     new_jobs = Deferred("tiflow.client.starting.new_jobs")
     encoding = Deferred("tiflow.client.starting.encoding")
     data = Deferred("tiflow.client.shipping.data")
-    refs = Deferred("tiflow.client.shipping.refs")
+    packed_calls = Deferred("tiflow.client.shipping.packed_calls")
     ship = Deferred("tiflow.client.shipping.ship")
     calls = Deferred("tiflow.python.calls")
     app_classes = Deferred("tiflow.python.pickling.app_classes")
@@ -116,7 +116,7 @@ class NamedFunction:
         """
         return start_one(self._client, self._add, args, kwargs)
 
-    def _add(self, batch: Batch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _add(self, batch: StartBatch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if middleware.installed and not self._is_prepared:
             self._prepared("start", (args, kwargs))._add(batch, args, kwargs)
             return
@@ -131,7 +131,7 @@ class NamedFunction:
             return
         upload = self._upload()
         batch.uploads.append(upload)
-        attachments, packer = refs.Attachments(), refs.CallPacker(upload, takes_jobs=True)
+        attachments, packer = packed_calls.Attachments(), packed_calls.CallPacker(upload, takes_jobs=True)
         with pickler.only_importable() as classes:
             item = encoding.ArgumentsItem(args, kwargs)
             pickled = encoding.pickle_item(item, None, self._local, None, packer)
@@ -144,7 +144,7 @@ class NamedFunction:
         refuse_in_workflow()
         return self._data_only or finish(self._client.services.sends_only_data())
 
-    def _add_data(self, batch: Batch, args: tuple[Any, ...], kwargs: dict[str, Any], digest: int) -> None:
+    def _add_data(self, batch: StartBatch, args: tuple[Any, ...], kwargs: dict[str, Any], digest: int) -> None:
         item = data.arguments_item(args, kwargs)
         if item.code == JSON:
             self._add_encoded(batch, JsonArguments(data.text_of(item)))
@@ -195,8 +195,8 @@ class NamedFunction:
             for items, column in zip(iterables, columns, strict=True)
         ]
         with self._upload() as upload:
-            attachments = refs.Attachments()
-            packer = refs.CallPacker(upload, encoding.ITEM_BYTES_MAX, takes_jobs=True)
+            attachments = packed_calls.Attachments()
+            packer = packed_calls.CallPacker(upload, encoding.ITEM_BYTES_MAX, takes_jobs=True)
             with pickler.only_importable() as classes:
                 items = new_jobs.map_items(sources, kwargs)
                 blocks, _ = encoding.encode_items(items, self._local, None, packer, attachments)
@@ -257,7 +257,7 @@ class NamedFunction:
         return dataclasses.replace(self, _options=options, _is_prepared=True)
 
     def _add_encoded(
-        self, batch: Batch, arguments: EncodedArguments | JsonArguments, upload: "Upload | None" = None
+        self, batch: StartBatch, arguments: EncodedArguments | JsonArguments, upload: "Upload | None" = None
     ) -> None:
         if upload is not None:
             upload.flush()

@@ -5,7 +5,7 @@ from typing import Any
 
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.starting import by_name, new_jobs, workflows
-from tiflow.client.starting.batches import Batch, start_many, start_one
+from tiflow.client.starting.batches import StartBatch, start_many, start_one
 from tiflow.python import middleware
 from tiflow.python.identity import with_filled_key
 from tiflow.python.runner import Function, options_for
@@ -33,7 +33,7 @@ class ClusterStarter:
                 return self.start_many(complete, rows, kwargs)
         return start_many(self._client, lambda batch, args: self._add(batch, function, args, dict(kwargs)), rows)
 
-    def _add(self, batch: Batch, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _add(self, batch: StartBatch, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if "unique" in function._explicit_options and self._must_fill_key(function):
             function = with_filled_key(function, args, kwargs)
         if function.is_command:
@@ -80,7 +80,7 @@ class ClusterStarter:
         return named is None or "unique" in named._options
 
     def _must_send_follow_ups(self, function: Function) -> bool:
-        """Whether functions of this program follow a job. Those of a deployed function are deployed with it."""
+        """Whether a job's follow-ups must be sent with it. A deployed function's follow-ups are deployed too."""
         if not follow_ups_of(function):
             return False
         return function.is_command or self._deployed.find(function) is None

@@ -1,4 +1,4 @@
-"""How long tasks may begin and run while the masters are silent. Decision 108 has the safety argument.
+"""How long tasks may begin and run while the masters are silent. See decisions/leases.md for the proof.
 
 Each answered heartbeat lets the tasks run for a further time, such as 5 s. If no answer arrives in that time, the
 agent kills its tasks, so that the leader can start them on other executors shortly afterwards. Only tasks with a
@@ -14,8 +14,16 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from tiflow.exec.agent.actions import Action, KillAll
+from tiflow.exec.ends import Cause
 
 LEASE_ENDED = "its lease ended while the executor had no contact with the masters"
+
+
+def outcome_of_stop(reason: str) -> tuple[Cause, str]:
+    """Return the cause and the error of a task that was stopped as "lost", or because of its lease's `ending`."""
+    if reason == "canceled":
+        return Cause.CANCELED, ""
+    return Cause.RELEASED, LEASE_ENDED if reason == "lost" else ""
 
 
 class ExecutorLease:

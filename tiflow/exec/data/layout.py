@@ -130,7 +130,7 @@ def tmp_dir(sandbox: str) -> str:
 
 
 def container_dir(sandbox: str) -> str:
-    """A privileged process fills this directory, so no running task may be able to change it."""
+    """Return the directory of a sandbox's container. A privileged process fills it, so no task may change it."""
     if is_member(sandbox):
         return _beside(sandbox, "container")
     return f"{sandbox}/container"
@@ -223,7 +223,7 @@ def store_dir(data_dir: str) -> str:
 
 
 def set_store_dir(data_dir: str, directory: str) -> None:
-    """Publish the directory to tasks as a symlink, which every user can read and which needs no space if short."""
+    """Tell tasks which directory of the shared store takes new results, by a symlink, which needs no disk space."""
     if directory != store_dir(data_dir):
         with suppress(FileNotFoundError):
             os.unlink(f"{public_dir(data_dir)}/store-dir")

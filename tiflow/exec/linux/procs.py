@@ -197,7 +197,7 @@ def is_running(pid: int, since_ns: int = 0) -> bool:
 
 
 def name(pid: int) -> str:
-    """Return the name and pid for messages. (Reading the command line could block if the process hangs.)"""
+    """Return a process's name and pid for messages. (Reading its command line could block if it hangs.)"""
     try:
         return f"{read(f'/proc/{pid}/comm').decode(errors='replace').strip()} (pid {pid})"
     except OSError:
@@ -295,7 +295,7 @@ class BootTimer:
         return int(self._fd)
 
     def arm(self, at_ns: int) -> None:
-        """Fire at `at_ns` (0: never). Replaces the previous time."""
+        """Set the timer to fire at `at_ns` (0: never), instead of its previous time."""
         spec = struct.pack("qqqq", 0, 0, *divmod(at_ns, 1_000_000_000))
         if _libc.timerfd_settime(self._fd, TFD_TIMER_ABSTIME, spec, None) != 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime failed")

@@ -21,7 +21,7 @@ from tiflow.exec.data import layout, logs, output_files
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.driver import RunningTasks
 from tiflow.exec.run.runner import AgentRunner
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.supervisor import protocol
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
@@ -39,7 +39,7 @@ _Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
 
 
 class Server(ExecutorServicer):  # type: ignore[misc]
-    """The gRPC service. `GuardedServer` sends the TiflowErrors of its methods to the caller.
+    """Serves an executor's results, files and logs over gRPC. `GuardedServer` sends its TiflowErrors to callers.
 
     `tls` is reported to the rotation of certificates."""
 
@@ -68,13 +68,13 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         if not isinstance(process, WorkerProcess):
             raise FailedPrecondition("it is not a Python function")
         try:
-            stack = await process.dump_stack()
+            stack = await process.output.dump_stack()
         finally:
             self._running(request)  # if the task has ended meanwhile, the stack may belong to another task
         return pb.Chunk(data=redact(run.assignment.mask().text(stack)).encode())
 
     def _running(self, request: pb.StackRequest) -> RunningTasks:
-        for batch in self._runner.running_tasks():
+        for batch in self._runner.drivers.running_tasks():
             if batch.run.assignment.fence == request.fence and request.index in batch.indexes:
                 return batch
         raise FailedPrecondition("it is not running at the moment")
@@ -210,7 +210,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
 
 async def _reader(request: pb.LogsRequest, stream: str, content: logs.Content) -> logs.LogReader:
-    """Return a reader that begins where the request says."""
+    """Return a reader of a log that begins at the position that the request asks for."""
     reader = logs.LogReader(content)
     if stream in request.offsets:
         reader.offset = request.offsets[stream]

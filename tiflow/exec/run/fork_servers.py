@@ -29,7 +29,7 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import batch_variables, identity_variables
 from tiflow.exec.run.pipes import OutputPipes
-from tiflow.exec.run.worker_process import WorkerProcess, tasks_of, template_of
+from tiflow.exec.run.workers.process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.sandboxes.pool import Sandbox, SandboxGroup, SandboxPool
 from tiflow.exec.supervisor.protocol import StartForkServer
 from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
@@ -119,7 +119,7 @@ class ServerProcess:
         self.idle_until_s = min(max(self.idle_until_s, now() + for_s), now() + self.keep_warm_s_max)
 
     def end(self) -> None:
-        """Let the process exit like a Python program."""
+        """Ask the fork server to exit normally, so that its exit functions run."""
         self.key = None
         grace_s = min(self.assignment.spec.grace_ms / 1_000, EXIT_S_MAX)
         if self.is_loading:
@@ -161,12 +161,12 @@ class ServerProcess:
         return len(data)
 
     def _write(self, stream: str, data: bytes) -> None:
-        """The output of the imports belongs to the call that has waited longest."""
+        """Log the output of the server's imports for the call that has waited longest for a worker."""
         if not data:
             return
         oldest = next(iter(self.workers), None)
         if self.is_loading and oldest is not None and not oldest.memory.has_started:
-            oldest.write(stream, data)
+            oldest.output.write(stream, data)
         else:
             logs.write_worker_log(self._context.data_dir, data, self._context.settings.log_bytes_max)
 
@@ -218,7 +218,7 @@ class ForkServers:
         return server
 
     def keep(self, assignment: Assignment) -> ServerProcess | None:
-        """Start or keep the server of a prepared assignment that has no call. Raises OSError."""
+        """Keep a fork server ready for a prepared assignment, although no call needs it yet. Raises OSError."""
         server = self.server_for(Run(0, 0, assignment, assignment.start, assignment.stop, ()))
         if server is not None:
             server.is_kept = True
@@ -272,7 +272,7 @@ class ForkServers:
         elif server.is_loading and not server.workers:  # the import may hang, and then the next call needs a new one
             server.end()
         if worker.run is None:
-            server.keep_warm(worker.idle_until_s - now())
+            server.keep_warm(worker.reuse.idle_until_s - now())
         else:
             server.keep_warm(worker.run.assignment.spec.keep_warm_ms / 1_000)
 

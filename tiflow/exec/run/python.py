@@ -6,14 +6,12 @@ import signal
 import structlog
 
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage
-from tiflow.exec.agent.local_steps import TimedStep
-from tiflow.exec.agent.report_queue import Used
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import STOPS, Cause, TaskEnd, task_ends
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.sandboxes.pool import clear
 from tiflow.exec.supervisor.protocol import (
     ChildEnded,
@@ -47,13 +45,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def resume(self, slot: int, *, must_exit: bool) -> None:
         if slot in self.busy:
-            self.busy[slot].resume(must_exit=must_exit)
-
-    def hold_prefetched(self, slot: int) -> int:
-        """See `Probes.hold_prefetched`. A process that has died was read to its end, and begins no prefetched
-        call."""
-        worker = self.busy.get(slot)
-        return 0 if worker is None else worker.hold_prefetched()
+            self.busy[slot].requests.resume(must_exit=must_exit)
 
     def terminate(self, slot: int, reason: str) -> None:
         if slot in self.busy:
@@ -71,22 +63,18 @@ class PythonDriver(Driver[WorkerProcess]):
     # ---- progress of batches
 
     def poll(self, slot: int, *, blocks: bool = False) -> list[Action]:
-        self.busy[slot].announce_step()
+        self.busy[slot].requests.announce_step()
         return self._read_ends(slot, blocks=blocks)
 
     def count_ended(self, slot: int, number: int) -> int:
         worker = self.busy.get(slot)
-        return 0 if worker is None else worker.ends_written(number)
-
-    def timed_step(self, slot: int) -> TimedStep | None:
-        worker = self.busy.get(slot)
-        return None if worker is None else worker.memory.timed_step()
+        return 0 if worker is None else worker.batches.ends_written(number)
 
     def stage(self, slot: int) -> Stage:
         return self.busy[slot].memory.stage
 
     def position(self, slot: int) -> Position | None:
-        position = self.busy[slot].position()
+        position = self.busy[slot].batches.position()
         if position is None:
             return None
         run, index, since = position
@@ -94,8 +82,9 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def _on_ends(self, worker: WorkerProcess) -> None:
         """Handle a notification that tasks of a worker process may have ended."""
-        if worker.run is not None and self.busy.get(worker.run.slot) is worker:
-            self._perform(self._read_ends(worker.run.slot))
+        run = worker.batches.run
+        if run is not None and self.busy.get(run.slot) is worker:
+            self._perform(self._read_ends(run.slot))
         elif worker in self.workers.warming and worker.memory.is_done:
             self.workers.put_back(worker)
             self._perform(self._spare_an_import(worker))
@@ -110,85 +99,44 @@ class PythonDriver(Driver[WorkerProcess]):
     def _read_ends(self, slot: int, *, blocks: bool = False, has_exited: bool = False) -> list[Action]:
         """Pass the outcomes in the shared memory of a worker process to the agent."""
         agent, worker = self._agent, self.busy[slot]
-        done = worker.done  # read before the ends: if `done` is set, the ends are complete
+        done = worker.batches.are_done  # read before the ends: if `done` is set, the ends are complete
         try:
-            worker.read(is_final=done or has_exited or blocks)
+            worker.ends.read(is_final=done or has_exited or blocks)
         except DamagedMemory as error:
             log.warning("worker_memory_damaged", job=worker.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)  # `_worker_died` fails the running task
             return []
         actions: list[Action] = []
         while True:
-            run = worker.run
+            run = worker.batches.run
             assert run is not None
-            ends = worker.ends(blocks=blocks)
-            if not ends and worker.lacks_room:
+            ends = worker.ends.take(blocks=blocks)
+            if not ends and worker.ends.lacks_room:
                 agent.end_time_limit(slot, run.number)
-            actions += self._report(run, ends)
-            if not worker.move_on():
+            for end in task_ends(ends):
+                actions += self._report(run, end)
+            if not worker.batches.move_on():
                 break
+            assert worker.batches.run is not None
+            worker.note_job(worker.batches.run.assignment)
             agent.moved_on(slot, run.number)
-        if done and not worker.holds_back_ends:
+        if done and not worker.ends.is_holding_back:
             self.workers.put_back(self.busy.pop(slot))
             if self.workers.importing and not has_exited:  # first, because that batch is older than the next one
                 actions += self._spare_an_import(worker)
             actions += agent.batch_ended(slot, run.number, now())
         return actions
 
-    def _report(self, run: Run, ends: list[End]) -> list[Action]:
-        """Consecutive successes are passed together, because there may be thousands."""
-        actions: list[Action] = []
-        successes: list[End] = []
-        for end in ends:
-            if end.result is not None:
-                successes.append(end)
-                continue
-            if successes:
-                actions += self._report_successes(run, successes)
-                successes = []
-            actions += self._report_failure(run, end)
-        if successes:
-            actions += self._report_successes(run, successes)
-        return actions
-
-    def _report_successes(self, run: Run, ends: list[End]) -> list[Action]:
-        results = []
-        run_us = cpu_us = memory_bytes = 0
-        for end in ends:
-            assert end.result is not None
-            results.append(end.result)
-            run_us += end.run_us
-            cpu_us += end.cpu_us
-            memory_bytes = max(memory_bytes, end.memory_bytes)
-        used = Used(cpu_us=cpu_us, memory_bytes=memory_bytes)
-        return self._agent.succeeded(run.slot, run.number, results, run_us, now(), **used)
-
-    def _report_failure(self, run: Run, end: End) -> list[Action]:
+    def _report(self, run: Run, end: TaskEnd) -> list[Action]:
         if end.is_unloaded and self._agent.not_loaded(run.slot, run.number):
             self.workers.servers.note_outdated(self.busy[run.slot])
             return []
-        used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
-        if end.leaves:  # the last report of a workflow is shown while it waits
-            self.busy[run.slot].ends_job = False
+        if end.cause is Cause.LEFT:  # the last report of a workflow is shown while it waits
+            self.busy[run.slot].reuse.ends_job = False
             self._context.progress.read(self.busy[run.slot].sandbox, {run.assignment.fence: run.assignment})
-        if end.stopped:
-            return self._agent.stopped(
-                run.slot, run.number, end.run_us, now(), leaves=end.leaves, cleanup=(end.error, end.exception), **used
-            )
-        self._log_failure(run, end.error)
-        return self._agent.failed(
-            run.slot,
-            run.number,
-            end.error,
-            end.final,
-            end.run_us,
-            now(),
-            exception=end.exception,
-            exit_code=end.exit_code,
-            retry_after_ms=end.retry_after_ms,
-            step=end.step,
-            **used,
-        )
+        if not end.results and end.cause not in STOPS:
+            self._log_failure(run, end.error)
+        return self._agent.tasks_ended(run.slot, run.number, end, now())
 
     # ---- ends of processes
 
@@ -204,7 +152,7 @@ class PythonDriver(Driver[WorkerProcess]):
         if worker.run is not None:
             worker.note_exit()
             actions = self._read_ends(worker.run.slot, has_exited=True)  # the tasks that it has completed count
-        if worker.is_persisting:
+        if worker.ends.is_persisting:
             self._context.tasks.spawn(self._end_when_persisted(worker, end, kill_reason))
             self._perform(actions)
             return
@@ -214,20 +162,20 @@ class PythonDriver(Driver[WorkerProcess]):
             self._context.tasks.spawn(self._worker_died(worker, worker.run, end, kill_reason))
 
     async def _end_when_persisted(self, worker: WorkerProcess, end: ChildEnded, kill_reason: str) -> None:
-        if worker.is_persisting:
-            await worker.wait_until_persisted()
+        if worker.ends.is_persisting:
+            await worker.ends.wait_until_persisted()
         if self.owns(worker.token):  # otherwise everything was killed meanwhile
             self.child_ended(end, kill_reason)
 
     async def _worker_died(self, worker: WorkerProcess, run: Run, end: ChildEnded, kill_reason: str) -> None:
         """Report the death of a worker process that had not completed its batch."""
-        position, step = worker.position(), worker.memory.marked_step
+        position, step = worker.batches.position(), worker.memory.marked_step
         is_shared = worker.memory.has_left_threads
         running = None
         if position is not None and position[0] is run and isinstance(end, Exited) and not worker.has_failed_to_fork:
             running = position[1]
-        elif worker.is_damaged and run.assignment.spec.at_most_once:  # the agent would start the task again
-            running = worker.next_index
+        elif worker.batches.is_damaged and run.assignment.spec.at_most_once:  # the agent would start the task again
+            running = worker.batches.next_index
         # a task can exit with the same code, but only in a process that has started
         is_unusable = (
             isinstance(end, Exited) and end.exit_code == UNUSABLE_EXIT_CODE and not worker.memory.has_started
@@ -239,45 +187,39 @@ class PythonDriver(Driver[WorkerProcess]):
         write_log("worker_died", slot=run.slot, error=error, job=run.assignment.job_id, task=running)
         # after a signal, the last line is the end of the traceback that faulthandler writes
         if isinstance(end, Exited) and end.exit_code >= 0:
-            last_line = worker.last_line(running)
+            last_line = worker.output.last_line(running)
             if last_line:
                 error = f"{error}: {last_line}"
-        if is_shared:
+        cause = Cause.FAILED
+        if is_shared:  # a thread of an earlier task may be to blame, so the death must not count as a failure
+            cause = Cause.EXECUTOR_FAULT
             error = cut(f"{error} (threads of earlier calls were still running)")
-        was_loading = running == worker.next_index and not (worker.memory.has_loaded or worker.is_damaged)
+        was_loading = running == worker.batches.next_index and not (
+            worker.memory.has_loaded or worker.batches.is_damaged
+        )
         is_taken_back = was_loading and self._agent.not_loaded(run.slot, run.number)
         if running is not None and not is_taken_back:
             await self._collect_files(worker, run, running)
             self._mark_shared(run)
         worker.close()
         memory_bytes = end.memory_bytes if isinstance(end, Exited) else 0
-        actions = self._agent.worker_died(
-            run.slot,
-            run.number,
-            running,
-            error,
-            now(),
-            step,
-            is_shared=is_shared,
-            final=is_unusable,
-            memory_bytes=memory_bytes,
-        )
-        self._perform(actions)
+        death = TaskEnd(cause, memory_bytes=memory_bytes, error=error, final=is_unusable, step=step)
+        self._perform(self._agent.worker_died(run.slot, run.number, running, death, now()))
 
     async def _collect_files(self, worker: WorkerProcess, run: Run, index: int) -> None:
-        if not index == worker.next_index < run.stop:
+        if not index == worker.batches.next_index < run.stop:
             return  # the task has ended, and its stored files must not be replaced
         try:
-            await self._outputs.collect(run, index, worker.sandbox, worker.note)
+            await self._outputs.collect(run, index, worker.sandbox, worker.output.note)
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
-            worker.note(f"tiflow: {self._describe_problem(run, problem)}")
+            worker.output.note(f"tiflow: {self._describe_problem(run, problem)}")
 
     def fail_running(self, error: str) -> None:
         for slot in self.busy:
             position = self.position(slot)
             if position is not None:
                 number, index, _ = position
-                self._agent.worker_died(slot, number, index, error, now())
+                self._agent.worker_died(slot, number, index, TaskEnd(Cause.FAILED, error=error), now())
 
     def forget_all(self) -> None:
         for worker in self.busy.values():

@@ -27,7 +27,7 @@ log = structlog.get_logger()
 
 
 class Sampler:
-    """Samples usage periodically.
+    """Periodically measures the CPU, memory and GPU usage of the running attempts.
 
     CPU usage is the difference between two readings, so only attempts that were running at both readings are
     measured. Shorter attempts count only toward the usage of the whole executor."""
@@ -67,7 +67,7 @@ class Sampler:
     async def _sample(self) -> float:
         """Take a sample, and return the CPU time that sampling used."""
         running: dict[str, list[RunningTasks]] = {}
-        for batch in self._runner.running_tasks():
+        for batch in self._runner.drivers.running_tasks():
             running.setdefault(batch.process.token, []).append(batch)
         pids = await self._supervisor.pids()
         root = self._supervisor.pid

@@ -5,7 +5,7 @@ begun, the agent lets the call wait, and a *trial* loads the version in a proces
 options and arguments. If the trial succeeds, the call starts again, and soon fails by its own fault. If the trial
 fails too, the call is given back, and the leader sends no calls of that version until a later trial succeeds.
 
-A trial takes no slot and has no lease. Its output goes to the executor's log of workers. See decision 144.
+A trial takes no slot and has no lease. Its output goes to the executor's log of workers. See decisions/apps.md.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.reports import convert
 from tiflow.exec.run.driver import batch_variables
 from tiflow.exec.run.worker_pool import WorkerPool
-from tiflow.exec.run.worker_process import WorkerProcess
+from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.supervisor.protocol import ChildEnded, StartFailed, StartWorker
 from tiflow.exec.worker.protocol.memory import DamagedMemory
 from tiflow.rpc import tiflow_pb2 as pb
@@ -47,13 +47,10 @@ class _TrialProcess(WorkerProcess):
 
     death = ""  #: how the process has ended; "" while it lives
 
-    def position(self) -> None:
-        return None
-
     async def wait(self, for_s: float, *, until_exit: bool = False) -> None:
         """Wait until the process has finished its batch, or has exited."""
         until_s = now() + for_s
-        while not self.death and (until_exit or not self.done) and now() < until_s:
+        while not self.death and (until_exit or not self.batches.are_done) and now() < until_s:
             await next_round(CHECK_S)
 
     def failure(self) -> str:
@@ -66,7 +63,7 @@ class _TrialProcess(WorkerProcess):
             (end,) = self.memory.take_ends(1, is_durable=True)
         except DamagedMemory as error:
             return f"its imports have overwritten the worker's memory: {error}"
-        self.write("stderr", end.trace.encode())
+        self.output.write("stderr", end.trace.encode())
         return end.error if end.is_unloaded else ""
 
 
@@ -85,7 +82,7 @@ class VersionTrials:
         self._numbers = itertools.count(1)
 
     def begin(self, assignment: Assignment) -> list[Action]:
-        """Decide about a lease whose code has not loaded, now or after a trial."""
+        """Queue a trial for a lease whose code has not loaded, or release it if its version is known to fail."""
         code = assignment.deployed_code
         assert code is not None
         release = code.app, code.version
@@ -98,7 +95,7 @@ class VersionTrials:
         return []
 
     def take_report(self) -> pb.LoadFailures:
-        """Return the value of `Heartbeat.load_failures`."""
+        """Return the versions that this machine cannot load, with their errors, for the next heartbeat."""
         self.is_unreported = False
         report = pb.LoadFailures()
         for (app, version), error in self._errors.items():
@@ -106,7 +103,9 @@ class VersionTrials:
         return report
 
     async def _try_for_leases(self, release: Release) -> None:
-        """A lease that arrives during a trial waits for the next trial, because it may need another function."""
+        """Run trials of a version until no lease waits for one.
+
+        A lease that arrives during a trial waits for the next trial, because it may need another function."""
         while leases := self._waiting[release]:
             self._waiting[release] = {}
             targets = tuple(set(leases.values()))[:TARGETS_MAX]
@@ -202,6 +201,7 @@ class VersionTrials:
         process = self._processes[token] = _TrialProcess(
             context, token, lambda _: None, workers.step_calls, workers.start_ups, self._perform, sandbox
         )
+        process.batches.is_trial = True
         order = StartWorker(token, sandbox.spec, assignment.container, assignment.spec.ulimits)
         context.supervisor.start_worker(order, process.child_fds)
         for fd in process.child_fds:

@@ -6,11 +6,11 @@ The worker may stop before any task. The agent then takes back the tasks that ha
 import os
 
 from tiflow.exec.agent.batch_size import BATCH_S
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker.current import CurrentTask
 from tiflow.exec.worker.process import Worker
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.stops import exit_within
 from tiflow.exec.worker.surroundings import environment
 from tiflow.exec.worker.tasks import WITHDRAWN, TaskRunner
@@ -50,15 +50,15 @@ class BatchRunner:
         worker.connection.notify()
 
     def _may_run_prefetched(self, end: End, began_ns: int) -> bool:
-        """Whether the call of another job may follow a call that has ended."""
+        """Whether this worker may run a prefetched call of another job right after a call with this outcome."""
         if type(end.result or end.exception) is KeptResult:
             return False  # the next call would store its result under the same name
         if self._worker.leftovers.must_end_with_job():
             return False
         return boot_ns() - began_ns < BATCH_S * 1e9  # slower calls are worth spreading over the slots
 
-    def _run_batch(self, batch: Batch, *, ends_message: bool) -> End | None:
-        """Run the tasks of a batch in order. Return the End of the last one, or None if some must run later."""
+    def _run_batch(self, batch: WorkerBatch, *, ends_message: bool) -> End | None:
+        """Run the tasks of a batch in order. Return the last outcome, or None if some tasks must run later."""
         worker = self._worker
         for index in range(batch.start, batch.stop):
             if not self._begin_task(batch, index):
@@ -78,7 +78,7 @@ class BatchRunner:
                 worker.connection.notify()
         return end
 
-    def _begin_task(self, batch: Batch, index: int) -> bool:
+    def _begin_task(self, batch: WorkerBatch, index: int) -> bool:
         """Give the process the identity of a task. Return False if the task must not run in this message."""
         worker = self._worker
         if worker.workspace.sent is not None:
@@ -119,8 +119,8 @@ class BatchRunner:
         worker.streams.prepare_next()
         return end
 
-    def _finish_files(self, batch: Batch, index: int, end: End, *, is_intact: bool, search: bool) -> End:
-        """Flush the open files of a task, store its outputs, and remove the rest. A failure changes the End."""
+    def _finish_files(self, batch: WorkerBatch, index: int, end: End, *, is_intact: bool, search: bool) -> End:
+        """Flush a task's open files, store its outputs, and remove the rest. A failure changes its outcome."""
         worker, workspace = self._worker, self._worker.workspace
         directory = workspace.directory
         has_files = directory is not None and (not is_intact or directory.go_back() or bool(batch.spec.outputs))
@@ -141,7 +141,7 @@ class BatchRunner:
         return end
 
 
-def _switch_token(batch: Batch) -> bool:
+def _switch_token(batch: WorkerBatch) -> bool:
     """Put the token of a prefetched call into the token file. Return False if only the agent can still write it."""
     try:
         fd = os.open(batch.variables["TIFLOW_TOKEN_FILE"], os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -153,7 +153,7 @@ def _switch_token(batch: Batch) -> bool:
         return False
 
 
-def _is_stopped_or_retried(batch: Batch, end: End) -> bool:
+def _is_stopped_or_retried(batch: WorkerBatch, end: End) -> bool:
     """Whether a task without a result was stopped, or will be retried automatically."""
     if end.stopped or end.is_fault:
         return True

@@ -1,19 +1,19 @@
-"""Where a worker that runs one task at a time is in its work."""
+"""Tracks the current batch and task of a worker that runs one task at a time."""
 
 import time
 
 from tiflow.exec.worker.protocol.memory import SharedMemory
-from tiflow.exec.worker.protocol.messages import Batch, BatchTasks, Template, decode_batches
+from tiflow.exec.worker.protocol.messages import BatchTasks, Template, WorkerBatch, decode_batches
 
 
 class CurrentTask:
-    """A parked workflow receives its next attempt in the middle of its function. So all of these fields can change
-    while a function runs, and a task may end in a later batch than it has begun in."""
+    """The template, the batch and the start time of the task that a worker runs. All of them can change while a
+    function runs, because a parked workflow receives its next attempt in the middle of its function."""
 
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory
         self.template: Template  #: the last template that the agent has sent; the first message always has one
-        self.batch: Batch
+        self.batch: WorkerBatch
         self.began_ns = 0  #: when the task began (monotonic), plus the time for which it has yielded its slot
 
     def begin_message(self, body: bytes) -> tuple[list[BatchTasks], bool]:

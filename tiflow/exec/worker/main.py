@@ -13,7 +13,7 @@ from typing import Never
 
 from msgspec import msgpack
 
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.worker import breakpoints
 from tiflow.exec.worker.batches import BatchRunner
 from tiflow.exec.worker.loading import functions
@@ -71,7 +71,7 @@ def _enable_stack_dumps() -> None:
 
 
 def warm_up() -> None:
-    """Run the code that the first task needs."""
+    """Exercise the code that runs tasks in advance, so that the first task of a worker starts faster."""
     template, (tasks,) = decode_batches(_EXAMPLE_MESSAGE)
     assert template is not None
     with suppress(CannotRun):  # the user of tasks may not read the files of tiflow

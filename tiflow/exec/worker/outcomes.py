@@ -5,10 +5,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, ResultTooLarge, is_out_of_room
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, is_out_of_room
+from tiflow.exec.ends import End
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.protocol.memory import SharedMemory
-from tiflow.exec.worker.protocol.messages import Batch
+from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings.streams import Streams
 from tiflow.exec.worker.surroundings.workspace import CannotCopyFiles
@@ -36,7 +37,7 @@ class Outcomes:
         self._streams = streams
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
 
-    def result_of(self, batch: Batch, index: int, value: bytes) -> Result:
+    def result_of(self, batch: WorkerBatch, index: int, value: bytes) -> Result:
         """Store a result if it is large.
 
         A durable result waits for disk space, because its task must not run again. Stopping the task ends the
@@ -69,7 +70,7 @@ class Outcomes:
 
     def failure(
         self,
-        batch: Batch,
+        batch: WorkerBatch,
         index: int,
         loaded: tuple[Any, ...],
         error: BaseException,
@@ -78,7 +79,7 @@ class Outcomes:
         is_calling: bool,
         stop_reason: str | None,
     ) -> End:
-        """Log the exception of a task, and return its End.
+        """Log the exception of a task, and return the task's outcome.
 
         Args:
             loaded: The arguments that `Functions.find` has returned; () if the task could not be loaded.
@@ -109,7 +110,7 @@ class Outcomes:
         return self._failure_of_function(batch, index, loaded, error, run_us)
 
     def _failure_of_function(
-        self, batch: Batch, index: int, loaded: tuple[Any, ...], error: BaseException, run_us: int
+        self, batch: WorkerBatch, index: int, loaded: tuple[Any, ...], error: BaseException, run_us: int
     ) -> End:
         """Decide whether an exception of the user's code may be retried, and keep it for the caller."""
         name, retry = functions.name_in(batch), batch.spec.retry
@@ -130,7 +131,7 @@ class Outcomes:
         end = End(None, run_us, raised.description, final, exception=exception, trace=raised.trace)
         return replace(end, retry_after_ms=raised.retry_after_ms)
 
-    def _write_exception(self, batch: Batch, index: int, raised: Raised) -> Result:
+    def _write_exception(self, batch: WorkerBatch, index: int, raised: Raised) -> Result:
         data = raised.encode()
         logged_bytes = self._logged[1] if self._logged[0] == batch.job_uid else 0
         may_log = logged_bytes < LOGGED_EXCEPTIONS_BYTES or batch.spec.has_durable_result  # a replay needs it
@@ -151,7 +152,7 @@ class Outcomes:
 
 
 def end_of_leaving(run_us: int, error: str = "") -> End:
-    """Return the End of a workflow or step that continues in another attempt, or fails for good with `error`."""
+    """Return the outcome of a workflow or step that continues in another attempt, or fails for good with `error`."""
     if error:
         return End(None, run_us, error, final=True)
     return End(None, run_us, stopped=True, leaves=True)

@@ -13,7 +13,7 @@ from tiflow.exec.worker.forking.safety import ForkCheck
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.outcomes import NotLoaded, Outcomes
 from tiflow.exec.worker.protocol.memory import SharedMemory
-from tiflow.exec.worker.protocol.messages import IS_FIRST, Batch
+from tiflow.exec.worker.protocol.messages import IS_FIRST, WorkerBatch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.recycling import Lifetime
 from tiflow.exec.worker.stops import StopHandler
@@ -70,7 +70,7 @@ class Worker:
             self.functions = loaded.functions
             self.workspace.inherit(loaded.directory, loaded.written_files)
 
-    def start_batch(self, batch: Batch, *, is_new_template: bool) -> None:
+    def start_batch(self, batch: WorkerBatch, *, is_new_template: bool) -> None:
         """Give the process the global state that the tasks of a batch expect."""
         running.task_spec = batch.spec
         previews.mask_secrets = batch.mask if batch.spec.secrets else None
@@ -79,8 +79,8 @@ class Worker:
             self._adopt_program(batch)
         self.variables.apply(batch, is_new_template=is_new_template)
 
-    def _adopt_program(self, batch: Batch) -> None:
-        """Make the changes that cannot be undone. The agent sends only batches that agree in them."""
+    def _adopt_program(self, batch: WorkerBatch) -> None:
+        """Bind this process for good to the directory, limits and packages of a batch. Later batches match them."""
         spec, settings = batch.spec, self._settings
         assert type(spec.work) is Python
         self.has_program = True
@@ -103,7 +103,7 @@ class Worker:
             running.fork_warning = ForkCheck(spec, self.functions).warning
 
     def load(
-        self, batch: Batch, index: int, host: running.WorkflowHost
+        self, batch: WorkerBatch, index: int, host: running.WorkflowHost
     ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Provide the files of a task, and return its function and arguments as `Functions.find` does.
 
@@ -138,7 +138,7 @@ class Worker:
         return found
 
     def _once_per_version(self, start_up: Callable[[], object]) -> None:
-        """See `running.once_per_version`."""
+        """Call `start_up` if the agent chooses this worker for its version. No time limit runs meanwhile."""
         self.memory.enter_stage(Stage.TRANSFERRING)
         try:
             self.start_up_if_first(start_up, self.connection.ask_about_start_up)
@@ -146,7 +146,7 @@ class Worker:
             self.memory.begin_function()
 
     def start_up_if_first(self, start_up: Callable[[], object], ask: Callable[[], bytes]) -> None:
-        """`ask` sends the question START_UP to the agent, and returns the reply."""
+        """Call `start_up` if the agent chooses this worker for its version. `ask` sends START_UP to the agent."""
         if ask() != IS_FIRST:
             return
         try:
@@ -178,7 +178,7 @@ class Worker:
         reserved_bytes = spec.resources.get("memory", 0)
         return self.lifetime.measure(spec.work.function, resident_bytes, reserved_bytes, room_bytes, is_idle=is_idle)
 
-    def become_idle(self, last: Batch) -> None:
+    def become_idle(self, last: WorkerBatch) -> None:
         """Tell the agent what this process can do after the batch that it has run last."""
         if self.functions.modules is not None:
             self.functions.modules.note_imports()

@@ -16,7 +16,7 @@ from typing import Never
 from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Stage
-from tiflow.exec.data.results import End
+from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker.current import CurrentTask
 from tiflow.exec.worker.outcomes import end_of_leaving
@@ -34,7 +34,7 @@ LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another ste
 
 
 class ProcessHost:
-    """The `running.WorkflowHost` of a task that has the process to itself. That protocol documents the methods."""
+    """What a worker does for a workflow that has the process to itself. `running.WorkflowHost` has the details."""
 
     def __init__(self, worker: Worker, current: CurrentTask) -> None:
         self._worker = worker
@@ -118,13 +118,13 @@ class ProcessHost:
         return self._resume(body)
 
     def _holds_something(self) -> bool:
-        """Whether leaving would release what the workflow holds: a `with` block, threads, processes or files."""
+        """Whether unwinding the workflow would release a `with` block, threads, processes or files."""
         if handlers.stack_has_handlers() or self._worker.leftovers.are_working(is_strict=True):
             return True
         return self._worker.workspace.was_changed()
 
     def _end_parked_attempt(self) -> None:
-        """End the attempt as if the workflow had left."""
+        """Report to the agent that a waiting workflow's attempt has ended, while its stack stays in this process."""
         worker = self._worker
         worker.stops.target = None
         running.at_end_of_task().close()
@@ -136,7 +136,7 @@ class ProcessHost:
         worker.connection.notify()
 
     def _resume(self, body: bytes) -> running.Resumed:
-        """Continue with the attempt in a message, or leave if that attempt cannot use the parked stack."""
+        """Continue a parked workflow with the attempt that the agent has sent, or unwind it if that fails."""
         worker, current = self._worker, self._current
         (tasks,), is_new_template = current.begin_message(body)
         batch = current.batch = tasks.batch(current.template)
@@ -172,7 +172,7 @@ class ProcessHost:
         raise running.Leaving
 
     def finish_leaving(self) -> End:
-        """Note that the function has unwound, and return the outcome of its task."""
+        """Note that a workflow has unwound after `leave`, and return the outcome of its attempt."""
         if self._unwind_timer is not None:
             self._unwind_timer.cancel()
             self._unwind_timer.join()  # if the timer has fired, the process exits here, with only the timer's End

@@ -41,7 +41,7 @@ SLICE_S = 0.005  #: how long the checks of a batch may occupy the event loop at 
 
 
 class _Start(Struct):
-    """One start on its way through the handler."""
+    """A request to start one job, with its proposal and its outcome once they exist."""
 
     given: Start
     request: Start  #: with keys in place of names
@@ -58,7 +58,7 @@ async def start_jobs(context: Context, requests: Sequence[Start], caller: Caller
     """
     _ = context.leader
     request_bytes.set(request_bytes.get() // len(requests))  # each action counts its share of the message
-    batch = _Batch(context, caller)
+    batch = _BatchStarter(context, caller)
     try:
         await batch.run(requests)
         return batch.outcomes()
@@ -66,7 +66,7 @@ async def start_jobs(context: Context, requests: Sequence[Start], caller: Caller
         batch.audit()
 
 
-class _Batch:
+class _BatchStarter:
     def __init__(self, context: Context, caller: Caller) -> None:
         self._context = context
         self._caller = caller
@@ -166,7 +166,7 @@ class _Batch:
 
 
 def _explain_colon(error: Rejected, given: Start) -> None:
-    """An id such as "export:42" names a project, which its author may not have intended."""
+    """Add a hint to an error if the job id, such as "export:42", may have named a project by accident."""
     if isinstance(error, NotFound | PermissionDenied) and isinstance(given, StartCall) and ":" in given.new_id:
         error.args = (
             f"{error} (id = {given.new_id[:200]}: the part before the colon selects the project; if you did not "
@@ -238,7 +238,7 @@ def _with_priority_of(context: Context, waiter: CallingTask, admitted: Admitted)
 
 
 async def archived_holder(context: Context, job_id: str) -> Call | None:
-    """Return the job that has an id, because the scheduler forgets archived jobs. Raises Unavailable.
+    """Return the archived job that has this id, which the scheduler cannot know, or None. Raises Unavailable.
 
     A job in the state counts too, because it may be archived before the start is applied.
     """

@@ -25,7 +25,7 @@ from tiflow.master.blobs.catalog import RESTARTS_MAX, BlobGroup, BlobId, Catalog
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import CopyTarget, Places, UnsafeGroups
 from tiflow.master.blobs.needs import BlobNeeds
-from tiflow.master.blobs.pace import PAGE_S, QUESTIONS_PER_SWEEP, RECOVERY_S, Pace
+from tiflow.master.blobs.pace import PAGE_S, QUESTIONS_PER_SWEEP, RECOVERY_S, ListingPace
 from tiflow.master.blobs.transfers import Transfers
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
@@ -61,7 +61,7 @@ BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 NO_SPACE_S = 1.0  #: the backoff after a holder has run out of space
 FAILING_S = 10.0  #: copies count as failing for this long after the end of a backoff
 REPAIRS_MAX = 4  #: concurrent copy requests; more would take bandwidth away from tasks
-#: The planner asks where the data of a call is. These bound the blobs of a map that are searched for those of an
+#: The planner asks where the data of a call is. These bound the blobs of a map that are searched for one
 #: item, the blobs of a call that count, and the holders of each blob.
 LOCAL_SEARCHED_MAX, LOCAL_BLOBS_MAX, LOCAL_HOLDERS_MAX = 200, 8, 32
 
@@ -69,15 +69,15 @@ log = structlog.get_logger()
 
 
 class BlobReplicator:
-    """`sessions` holds the leader's sessions, by executor uid, and `silent` is `Leases.postponed`. Each log entry
-    must be passed to `needs.rows.follow`."""
+    """Copies needed blobs to two machines, and discards the others. `sessions` holds the leader's sessions, by
+    executor uid, and `silent` is `Leases.postponed`. Each log entry must be passed to `needs.rows.follow`."""
 
     def __init__(
         self, replica: Replica, sessions: Mapping[str, Session], archive: Archive, silent: Collection[str] = ()
     ) -> None:
         self.catalog = Catalog()
         self.census = Census(self.catalog)
-        self._pace = Pace(self.catalog, monotonic() + min(RECOVERY_S, replica.config.data.lease.seconds))
+        self._pace = ListingPace(self.catalog, monotonic() + min(RECOVERY_S, replica.config.data.lease.seconds))
         self.needs = BlobNeeds(replica, archive, self.catalog, self._pace)
         self.masters = replica.addresses  #: the leader's address comes first
         self._replica = replica
@@ -102,7 +102,7 @@ class BlobReplicator:
         self._extra_sweep_s = 0.0  #: see `sweep_for_room`
 
     async def run(self) -> NoReturn:
-        """Runs until it is canceled."""
+        """Sweep the blobs periodically, until canceled."""
         async with self._calls, self._pushes:
             with closing(self.needs.archived):
                 while True:
@@ -213,7 +213,7 @@ class BlobReplicator:
         return f"executor {executor.name}" if executor else f"master {holder}"
 
     def take_report(self, report: ReportBlobs) -> Orders:
-        """Raises Unavailable if the blobs belong to another history."""
+        """Record a holder's blobs, and return its orders. Raises Unavailable if it has missed a restore."""
         catalog, holder, now_s = self.catalog, report.holder, monotonic()
         if report.history != self._replica.state.lineage(self._replica.raft.cluster_id)[-1].id:
             raise Unavailable("this holder has not joined the history of the leader yet")
@@ -308,7 +308,7 @@ class BlobReplicator:
         return key in self.transfers.keys
 
     async def push(self, project: str, parts: Sequence[BlobPart], own: Holder, preferred: str = "") -> None:
-        """Wait for a turn, and begin to send whole blobs to all their holders at once, unless they have a copy.
+        """Wait for a permit, and start sending the blobs that have no copy yet to all their holders at once.
 
         Whatever this leaves undone is left to `replicate`. `own` is the store of this master.
         """
@@ -349,7 +349,7 @@ class BlobReplicator:
         except Unavailable as error:
             self.note_failure(holder, sum(key.blob.size_bytes for key in parts), error)
             return
-        except TiflowError:  # a holder of 0.2.0 does not know the request, but accepts copies
+        except TiflowError:  # a later copy repairs the refused push
             return
         finally:
             stored = self.transfers.take_receipt(holder, parts)

@@ -44,7 +44,7 @@ def may_preempt(state: State, conditions: Conditions, sched_class: SchedulingCla
 
 
 def is_new_and_large(state: State, conditions: Conditions, sched_class: SchedulingClass) -> bool:
-    """Whether the next call needs resources or several slots, and has not asked for a reservation yet."""
+    """Whether a scheduling class's next call needs resources or several slots, and has not asked to reserve them."""
     if sched_class in conditions.reservations.waiting_since_ms:
         return False
     demand = demand_of(state, sched_class)
@@ -174,7 +174,7 @@ class _VacancySearch:
         )
 
     def _has_equal_running(self) -> bool:
-        """Whether the function has running calls, and the end of a single call would make room for this call."""
+        """Whether the blocked call's function is running, and one call's end would make room for the blocked call."""
         state, demand = self._state, self._demand
         if demand.slots > 1 or (demand.sched_class.function, Phase.RUNNING) not in state.index.counts:
             return False
@@ -199,7 +199,7 @@ class _VacancySearch:
         return vacancies if len(vacancies) >= demand.slots else []
 
     def _old_vacancies(self) -> list[Vacancy]:
-        """Return the vacancies of the old reservation, unless they no longer exist or the reservation may move."""
+        """Return the room that the call has already reserved; empty if it is gone or the reservation may move."""
         demand, old = self._demand, self._old
         if old is None or old.options != demand.options or self._state.clock.now_ms >= old.stays_until_ms:
             return []
@@ -209,7 +209,7 @@ class _VacancySearch:
         return vacancies if len(vacancies) == demand.slots == old.allocation_count else []
 
     def _new_vacancies(self) -> list[Vacancy]:
-        """Return the vacancies with the shortest wait, unless the call needs no reservation to be served."""
+        """Return the room that the blocked call can get soonest; empty if there is none or it needs none reserved."""
         demand, loads = self._demand, self._state.index.loads
         if demand.slots == 1 and not demand.options.resources:
             return []

@@ -24,7 +24,7 @@ class Kind(IntEnum):
 
 
 class Phase(IntEnum):
-    """Where a call is. The comments say what moves a call out of each phase."""
+    """The stage of a call in its life cycle. The comments say what moves a call out of each phase."""
 
     DELAYED = 0  #: the wall clock reaches `Call.start_at_ms`
     AWAITING_INPUTS = 1  #: its last input ends
@@ -208,7 +208,7 @@ class CallRequest(Record, frozen=True):
     origins: Annotated[tuple[int, ...], Since(4)] = ()
 
     def digest_of_bytes(self) -> int:
-        """Return a substitute for an unknown `digest`, which is the same only for equal encodings."""
+        """Return a digest of the encoded arguments, as a substitute if the request's `digest` is unknown."""
         return int.from_bytes(blake2b(self.arguments, digest_size=7).digest()) + 1
 
     @classmethod
@@ -296,7 +296,7 @@ class Lease(Record, frozen=True):
 
     @property
     def is_being_withdrawn(self) -> bool:
-        """Whether a `withdrawal` can still take effect, because nothing is known to have begun."""
+        """Whether the call is to be canceled unless it has begun, and nothing is known to have begun."""
         return self.withdrawal is not None and not self.begun
 
 

@@ -10,7 +10,7 @@ from operator import attrgetter
 from msgspec import Struct
 
 from tiflow.exec.agent.actions import Action, Assignment, Run
-from tiflow.exec.agent.batch_size import Paces, pace_key
+from tiflow.exec.agent.batch_size import TaskSpeeds, speed_key
 from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.decisions.yielding import Yielding
@@ -20,13 +20,14 @@ from tiflow.exec.agent.lanes import LaneKey
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.slots import Slots
-from tiflow.spec.model import PROCESS_STOPPING, Command
+from tiflow.exec.ends import Cause
+from tiflow.spec.model import Command
 
 _is_stopping = attrgetter("is_stopping")
 
 
 class _Room(Struct):
-    """What is left to give out during one pass over the leases."""
+    """The free capacity that is left during one pass over the waiting leases."""
 
     free: int
     skipped: set[LaneKey]  #: the lanes in which no further lease can start
@@ -42,7 +43,7 @@ class Dispatch:
         yielding: Yielding,
         prefetch: Prefetch,
         backlog: Backlog,
-        paces: Paces,
+        speeds: TaskSpeeds,
         probes: Probes,
     ) -> None:
         self._devices = devices
@@ -52,8 +53,8 @@ class Dispatch:
         self._yielding = yielding
         self._prefetch = prefetch
         self._backlog = backlog
-        self._paces = paces
-        self._probes = probes
+        self._speeds = speeds
+        self.probes = probes
 
     def fill(self, now: float, *, may_start: bool) -> list[Action]:
         """Give out the free slots. Without `may_start`, only the workflows that have yielded get slots."""
@@ -96,7 +97,7 @@ class Dispatch:
     # ---- batches
 
     def _start_batches(self, lease: Lease, room: _Room, now: float) -> list[Run]:
-        """The tasks of one allocation, which is one of the leader's slots, run in turn."""
+        """Start waiting tasks of a lease in free slots. Tasks that share an allocation run one after another."""
         runs = []
         allocation, busy_allocations = lease.assignment.allocation, self._slots.allocations
         while lease.waiting and room.free > 0 and allocation not in busy_allocations:
@@ -129,12 +130,12 @@ class Dispatch:
     def _batch_tasks(self, assignment: Assignment) -> int:
         if isinstance(assignment.spec.work, Command) or assignment.spec.gang:
             return 1
-        return self._paces.batch_tasks(pace_key(assignment))
+        return self._speeds.batch_tasks(speed_key(assignment))
 
     # ---- gangs
 
     def _reserve(self, lease: Lease, room: _Room, now: float) -> list[Run]:
-        """Reserve slots and devices for all waiting members of a lease, or for none of them."""
+        """Reserve slots and GPUs for all waiting gang members of a lease, or for none of them."""
         if lease.fence in self._reservations.by_fence:
             return []
         members = len(lease.waiting_indexes)
@@ -158,7 +159,7 @@ class Dispatch:
         assignment = lease.assignment
         processes = self._slots.processes_of(lease)
         if any(map(_is_stopping, processes)):  # that can take long, so the leader must find other room
-            self._leases.end_waiting(lease, "released", PROCESS_STOPPING)
+            self._leases.end_waiting(lease, Cause.PROCESS_STOPPING)
             return []
         process = next((one for one in processes if not one.is_closed), None)
         needs_slot = process is None or not self._slots.takes_slot(process)
@@ -193,5 +194,5 @@ class Dispatch:
         if not need:
             return ()
         holders = [*self._slots.holders().values(), *self._reservations.holders()]
-        warm = self._probes.warm_for(assignment)
+        warm = self.probes.warm_for(assignment)
         return choose(self._devices, need * processes, assignment.devices, holders, warm) or None

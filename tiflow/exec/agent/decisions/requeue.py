@@ -4,15 +4,16 @@ For example, a process dies in the third of ten tasks. The last seven wait for a
 draining.
 """
 
-from tiflow.exec.agent.batches import Batch
+from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.decisions.draining import Intake
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.gangs import GangReservations
 from tiflow.exec.agent.leases import Leases
+from tiflow.exec.ends import Cause
 
 
 class Requeue:
-    """The caller must know that the process can no longer begin the tasks. Otherwise they would run twice."""
+    """Takes unstarted tasks out of batches. Their process must be unable to begin them, or they would run twice."""
 
     def __init__(self, leases: Leases, reservations: GangReservations, intake: Intake, reporting: Reporting) -> None:
         self._leases = leases
@@ -20,21 +21,21 @@ class Requeue:
         self._intake = intake
         self._reporting = reporting
 
-    def close(self, batch: Batch) -> None:
+    def close(self, batch: SlotBatch) -> None:
         """End a batch that has left its slot. Each batch is closed once."""
         del batch.lease.batches[batch.number]
         if batch.next < batch.stop:
             self.put_back(batch, batch.next)
         self._leases.drop_if_done(batch.lease.fence)
 
-    def put_back(self, batch: Batch, start: int) -> None:
+    def put_back(self, batch: SlotBatch, start: int) -> None:
         """Remove the tasks from `start` on from their batch."""
         lease = batch.lease
         stop, batch.stop = batch.stop, start
-        if lease.ending:
-            self._reporting.not_started(batch, start, stop, lease.ending)
-        elif self._intake.is_closed or lease.is_outdated or batch.is_stalled:
-            self._reporting.not_started(batch, start, stop, "released")
+        if lease.ending == "canceled":
+            self._reporting.not_started(batch, start, stop, Cause.CANCELED)
+        elif lease.ending or self._intake.is_closed or lease.is_outdated or batch.is_stalled:
+            self._reporting.not_started(batch, start, stop, Cause.RELEASED)
         else:
             self._leases.wait_again(lease, start, stop)
             if lease.assignment.spec.gang:

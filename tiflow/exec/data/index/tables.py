@@ -9,7 +9,7 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from tiflow.exec.data.database import for_rows
-from tiflow.exec.data.index.changes import Batch, Dropped, LogKey, Stored, Written
+from tiflow.exec.data.index.changes import ChangeBatch, Dropped, LogKey, Stored, Written
 
 ROW_BYTES = 50  #: what a row of `logs` takes besides the short log; its index entries take as much again
 BLOCK_BYTES = 4 << 10  #: of the disk, and of the file
@@ -108,8 +108,8 @@ def usage(db: Connection) -> Usage:
     return Usage(log_bytes, dict(db.execute("SELECT name, size_bytes FROM projects WHERE size_bytes > 0")))
 
 
-def apply(db: Connection, batch: Batch, *, knows_all_directories: bool) -> None:
-    """Apply a batch, unless an agent has done so just before it was killed."""
+def apply(db: Connection, batch: ChangeBatch, *, knows_all_directories: bool) -> None:
+    """Write a batch of changes to the index, unless an agent has done so just before it was killed."""
     if not db.execute("UPDATE summary SET last_batch = ?1 WHERE last_batch != ?1", [batch.number]).rowcount:
         return
     written, dropped, stored = [], [], []
@@ -209,7 +209,7 @@ def remove_jobs(db: Connection, jobs: Sequence[tuple[int, int]], logs_max: int) 
 
 
 def listed_version(db: Connection) -> str:
-    """Return the version of the data directory of which the index knows all directories; see `scan.version_of`."""
+    """Return the `scan.version_of` the data directory at which the index last knew the directories of all jobs."""
     return str(db.execute("SELECT listed_version FROM summary").fetchone()[0])
 
 

@@ -9,8 +9,8 @@ from typing import TypeAlias
 
 from msgspec import Struct, msgpack
 
-from tiflow.exec.data.results import DurableEnd
-from tiflow.exec.worker.protocol.messages import LENGTH, Batch
+from tiflow.exec.ends import DurableEnd
+from tiflow.exec.worker.protocol.messages import LENGTH, WorkerBatch
 
 OUTPUT_BYTES_MAX = 1 << 16  #: maximum size of one `Output`
 
@@ -24,7 +24,7 @@ class WorkerMessage(Struct, array_like=True, tag=True):
 class Begin(WorkerMessage):
     """Begin all calls of a batch."""
 
-    batch: Batch
+    batch: WorkerBatch
     variables: dict[str, str]  #: the variables that differ between batches; see `tiflow.base.task_variables`
     sent_ns: int  #: CLOCK_BOOTTIME; the time limits count from here
 
@@ -54,7 +54,7 @@ class Failed(WorkerMessage):
 
 
 class Refused(WorkerMessage):
-    """The call has not begun, and needs a new process."""
+    """Tells the agent that a call has not begun, and needs a new worker process."""
 
     call: int
 
@@ -73,20 +73,20 @@ class Ask(WorkerMessage):
 
 
 class Transfer(WorkerMessage):
-    """See `WorkflowHost.mark_transfer`."""
+    """Tells the agent whether a step is storing or reading a large value, during which no time limit expires."""
 
     call: int
     is_active: bool
 
 
 class InThread(WorkerMessage):
-    """The call has a plain function, so `StopCall` cannot interrupt it."""
+    """Tells the agent that a call runs a plain function in a thread, which `StopCall` cannot interrupt."""
 
     call: int
 
 
 class StartUp(WorkerMessage):
-    """Like `messages.START_UP`."""
+    """Asks the agent whether this worker must run its version's start-up, or reports that it has done so."""
 
     call: int
 

@@ -24,7 +24,7 @@ class Token(Struct, frozen=True):
     number: int
     at_ms: Millis  #: log time at which the client first sent the request
     is_idempotency_key: bool = False
-    is_of_outbox: bool = False  #: whether that key stands for a row of an outbox; see `Receipt.is_of_outbox`
+    is_of_outbox: bool = False  #: whether that key identifies a row of an outbox; see `Receipt.is_of_outbox`
 
 
 def check_not_forgotten(state: State, request: CallRequest, token: Token, receipt: Receipt | None) -> None:
@@ -57,7 +57,7 @@ def _check_row_not_forgotten(state: State, token: Token) -> None:
 
 
 def take_id(state: State, request: CallRequest, joined: Call, level: Level) -> None:
-    """Remember the id of a call that has joined a job, so that a user can safely start it again after a timeout."""
+    """Reserve the id of a request that has joined another job, so that it can safely be repeated after a timeout."""
     if request.id not in state.index.jobs and request.id not in state.taken_ids:
         check_quota(state, request.project, min(level, Level.RUNNING), sizes.ROW_BYTES)
         check_at_ms = state.clock.now_ms + state.bounds.repeat_window_ms
@@ -65,7 +65,7 @@ def take_id(state: State, request: CallRequest, joined: Call, level: Level) -> N
 
 
 def make_room(state: State, token: Token) -> None:
-    """Drop the oldest receipt of the token's kind, if there is no room for another receipt of that kind."""
+    """Drop the oldest receipt of a start if there is no room for another. Receipts of outboxes count separately."""
     receipts = state.index.outbox_receipts if token.is_of_outbox else state.index.receipts
     if receipts.size < state.bounds.receipts_max:
         return

@@ -1,4 +1,4 @@
-"""Gives the waiting calls of a workflow new code, after the workflow has moved to another version (decision 147).
+"""Gives new code to the waiting calls of a workflow that has moved to another version (decisions/versions.md).
 
 The request of a step holds its function, its options and its pickled arguments, and only the workflow's function can
 produce these. So a move leaves the calls where they are, and merely keeps them from starting. The next replay sends
@@ -30,7 +30,7 @@ LEVEL = Level.DONE
 def replace_code(
     state: State, call: Call, spec: StepSpec, request: CallRequest, sources: Sequence[InputSource]
 ) -> None:
-    """Let a call continue with the request that the new version has sent. See `jobs.start` for the errors."""
+    """Give a step's waiting call the request from its workflow's new version. See `jobs.start` for the errors."""
     workflow, old = state.calls[call.owner], call.request
     request = replace(request, key=old.key)
     request_bytes = len(msgpack.encode(request))
