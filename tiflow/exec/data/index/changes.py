@@ -60,7 +60,7 @@ _encode = msgpack.Encoder().encode
 _decode = msgpack.Decoder(Change).decode
 
 
-class ChangeBatch:
+class IndexUpdate:
     def __init__(self, number: int) -> None:
         self.number = number
         self.changes: list[Change] = []
@@ -77,8 +77,8 @@ class ChangeQueue:
         self.has_dropped = False  #: set when a change is dropped
         self._directory = directory
         self._lock = threading.Lock()  #: keeps `_open` from being replaced during `add`
-        self._open = ChangeBatch(0)
-        self._closed: deque[ChangeBatch] = deque()
+        self._open = IndexUpdate(0)
+        self._closed: deque[IndexUpdate] = deque()
 
     def __bool__(self) -> bool:
         return bool(self._open.changes or self._closed)
@@ -118,42 +118,42 @@ class ChangeQueue:
             self._closed.append(self._read(number))
         self._open = self._new_batch()
 
-    def take(self) -> Iterator[ChangeBatch]:
+    def take(self) -> Iterator[IndexUpdate]:
         """Yield the queued changes of the index in batches, oldest first. A batch stays until the next is taken."""
         yield from self._take_closed()
         if self._open.changes:
             self._closed.append(self._replace_open(self._new_batch()))
             yield from self._take_closed()
 
-    def _take_closed(self) -> Iterator[ChangeBatch]:
+    def _take_closed(self) -> Iterator[IndexUpdate]:
         while self._closed:
             yield self._closed[0]
             self._remove_file(self._closed.popleft())
 
     def close(self) -> None:
-        batch = self._replace_open(ChangeBatch(0))
+        batch = self._replace_open(IndexUpdate(0))
         if batch.changes:
             self._closed.append(batch)
         else:
             self._remove_file(batch)
 
-    def _replace_open(self, new: ChangeBatch) -> ChangeBatch:
+    def _replace_open(self, new: IndexUpdate) -> IndexUpdate:
         with self._lock:
             old, self._open = self._open, new
         if old.fd >= 0:
             os.close(old.fd)
         return old
 
-    def _new_batch(self) -> ChangeBatch:
+    def _new_batch(self) -> IndexUpdate:
         numbers = [batch.number for batch in (self._open, *self._closed)]
-        batch = ChangeBatch(max(time.time_ns(), max(numbers) + 1))  # the clock may have been set back
+        batch = IndexUpdate(max(time.time_ns(), max(numbers) + 1))  # the clock may have been set back
         with suppress(OSError):
             batch.fd = os.open(self._path(batch.number), os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         return batch
 
-    def _read(self, number: int) -> ChangeBatch:
+    def _read(self, number: int) -> IndexUpdate:
         """Read the file of a batch up to its first incomplete change, which a power failure can leave."""
-        batch, end = ChangeBatch(number), 0
+        batch, end = IndexUpdate(number), 0
         with suppress(OSError, struct.error, msgspec.DecodeError, UnicodeDecodeError):
             data = Path(self._path(number)).read_bytes()
             while end < len(data):
@@ -162,7 +162,7 @@ class ChangeQueue:
                 batch.changes.append(_decode(data[start:end]))
         return batch
 
-    def _remove_file(self, batch: ChangeBatch) -> None:
+    def _remove_file(self, batch: IndexUpdate) -> None:
         with suppress(OSError):
             os.unlink(self._path(batch.number))
 

@@ -9,7 +9,7 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from tiflow.exec.data.database import for_rows
-from tiflow.exec.data.index.changes import ChangeBatch, Dropped, LogKey, Stored, Written
+from tiflow.exec.data.index.changes import Dropped, IndexUpdate, LogKey, Stored, Written
 
 ROW_BYTES = 50  #: what a row of `logs` takes besides the short log; its index entries take as much again
 BLOCK_BYTES = 4 << 10  #: of the disk, and of the file
@@ -108,7 +108,7 @@ def usage(db: Connection) -> Usage:
     return Usage(log_bytes, dict(db.execute("SELECT name, size_bytes FROM projects WHERE size_bytes > 0")))
 
 
-def apply(db: Connection, batch: ChangeBatch, *, knows_all_directories: bool) -> None:
+def apply(db: Connection, batch: IndexUpdate, *, knows_all_directories: bool) -> None:
     """Write a batch of changes to the index, unless an agent has done so just before it was killed."""
     if not db.execute("UPDATE summary SET last_batch = ?1 WHERE last_batch != ?1", [batch.number]).rowcount:
         return
