@@ -54,7 +54,6 @@ def attack(paths: list[str], pids: list[int]) -> list[str]:
     return [*_on_files(paths), *_on_processes(pids)]
 
 
-@tiflow.task
 def search_memory(pattern: str) -> list[bytes]:
     """Return the matches of a pattern in the memory of this worker, which begins as a copy of the supervisor's."""
     found = []

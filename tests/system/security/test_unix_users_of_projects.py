@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import subprocess
+import sys
 import tempfile
 import venv
 from collections.abc import Iterator
@@ -27,6 +29,11 @@ APP = """
 app = "app"
 modules = ["hostile_project"]
 secrets = {{ DB = "{project}/db" }}
+"""
+SCRIPT = """
+import site, sys, sibling, tiflow
+sys.path.append(site.getusersitepackages())
+print(*tiflow.task(sibling.search_path).submit().result(), sep="\\n")
 """
 ACCOUNTS = """
 case-task:x:4711:4711::{top}/home:/usr/sbin/nologin
@@ -202,12 +209,15 @@ def test_a_job_from_a_temporary_directory_runs_no_code_of_another_project(top: P
     with Server(top) as server, tempfile.TemporaryDirectory(dir="/tmp") as build:
         os.chown(build, server.client.projects.set("blog").uid or 0, -1)  # as on the executor's machine
         monkeypatch.chdir(build)
-        monkeypatch.syspath_prepend(build)
         assert server.shell("blog", "chmod 755 .; pwd") == build
 
-        (path,) = start_map(server.client, "builtins:eval", ["__import__('sys').path"]).results()
+        Path("sibling.py").write_text("import sys\ndef search_path(): return sys.path")
+        Path("script.py").write_text(SCRIPT)
+        env = server.cluster.client_environment() | {"PYTHONUSERBASE": build}
 
-        assert build not in path
+        printed = subprocess.check_output([sys.executable, "script.py"], env=env, text=True, timeout=WAIT_S)
+
+        assert not [path for path in printed.splitlines() if path.startswith(build)]
         assert server.shell("default", "pwd") != build
         monkeypatch.chdir("/tmp")
         assert server.shell("default", "pwd") != "/tmp"
@@ -215,11 +225,12 @@ def test_a_job_from_a_temporary_directory_runs_no_code_of_another_project(top: P
 
 def test_a_worker_does_not_inherit_the_variables_of_earlier_commands(top: Path):
     with Server(top) as server:
-        for size in (1, 100, 5_000):
+        for size in (1, 10, 100):
+            project = server.client.projects.set(f"blog{size}").name  # it has no workers yet
             server.shell("default", "test $KEY", env={"KEY": f"{SECRET}-7" * size})
-        server.deploy("blog", "harmless")
 
-        assert server.call("blog", "search_memory", rf"{SECRET}-\d") == []
+            search = "tests.system.security.hostile_project:search_memory"
+            assert list(start_map(server.client, search, [rf"{SECRET}-\d"], project=project).results()) == [[]]
 
 
 def test_an_environment_whose_packages_a_project_cannot_read_is_refused(top: Path):

@@ -49,13 +49,16 @@ def template(message: pb.Assignment) -> DecodedTemplate:
 
 
 def _without_plantable_paths(spec: TaskSpec, user: TaskUser) -> TaskSpec:
-    """Drop the client's directories in /tmp, from which a task could import the code of another project."""
-    if task_user.is_plantable(spec.directory, user):
-        spec = replace(spec, directory="")
-    if isinstance(spec.work, Python):
-        path = tuple(one for one in spec.work.path if not task_user.is_plantable(one, user))
-        spec = replace(spec, work=replace(spec.work, path=path))
-    return spec
+    """Make the client's directories in /tmp look missing, because another project could have put its code there."""
+
+    def harmless(path: str) -> str:
+        return f"/nonexistent{path}" if task_user.is_plantable(path, user) else path
+
+    work = spec.work
+    if isinstance(work, Python):
+        program = replace(work.program, installed=tuple(map(harmless, work.program.installed)))
+        work = replace(work, path=tuple(map(harmless, work.path)), program=program)
+    return replace(spec, work=work, directory=harmless(spec.directory))
 
 
 def assignment(
