@@ -8,7 +8,7 @@ from pathlib import Path
 from tiflow.base.parts import in_parts
 from tiflow.exec.data import layout
 from tiflow.exec.data.index import scan, tables
-from tiflow.exec.data.index.changes import Change, ChangeBatch
+from tiflow.exec.data.index.changes import Change, IndexUpdate
 
 CHANGES_AT_ONCE = 50_000
 
@@ -28,7 +28,7 @@ def apply_changes(data_dir: Path, changes: Iterable[Change]) -> None:
     with closing(sqlite3.connect(_index_path(data_dir))) as database:
         database.executescript(tables.SCHEMA)
         for number, part in enumerate(in_parts(changes, lambda _: 1, CHANGES_AT_ONCE)):
-            batch = ChangeBatch(number)
+            batch = IndexUpdate(number)
             batch.changes = part
             with database:
                 tables.apply(database, batch, knows_all_directories=True)

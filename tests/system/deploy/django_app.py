@@ -1,6 +1,6 @@
 """Checks that the workers of a Django app behave in a real deployment as they do on a laptop.
 
-with_systemd.py runs this check under the systemd units, and live.py runs it in docker-compose.
+install_sh_with_systemd.py runs this check under the systemd units, and live.py runs it in docker-compose.
 """
 
 import json

@@ -13,7 +13,7 @@ from tests.system.docs.reader import Reader, blocks, missing_lines
 from tiflow.cli.main import cli
 
 DOCS = REPOSITORY / "docs"
-#: one-server.md needs root and systemd, so tests/system/deploy/with_systemd.py runs its blocks.
+#: one-server.md needs root and systemd, so ../deploy/install_sh_with_systemd.py runs its blocks.
 TUTORIALS = sorted(page for page in DOCS.glob("start/*.md") if page.stem != "one-server")
 PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
 WITH_CODE = [page for page in PAGES if blocks(page) and page.stem != "search-index"]  # see with_search_model.py

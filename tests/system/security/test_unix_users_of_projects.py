@@ -213,7 +213,7 @@ def test_a_job_from_a_temporary_directory_runs_no_code_of_another_project(top: P
 
         Path("sibling.py").write_text("import sys\ndef search_path(): return sys.path")
         Path("script.py").write_text(SCRIPT)
-        env = server.cluster.client_environment() | {"PYTHONUSERBASE": build}
+        env = os.environ | server.cluster.client_environment() | {"PYTHONUSERBASE": build}
 
         printed = subprocess.check_output([sys.executable, "script.py"], env=env, text=True, timeout=WAIT_S)
 

@@ -1,4 +1,4 @@
-"""Root has only a service's permissions in that service's directories. with_systemd.py tries the real commands."""
+"""Root has only a service's permissions in that service's directories."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""The plan of install.sh, on a machine that is only a directory. with_systemd.py runs the steps."""
+"""The plan of install.sh, on a machine that is only a directory. install_sh_with_systemd.py runs the steps."""
 
 import io
 import re
