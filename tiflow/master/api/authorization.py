@@ -33,7 +33,8 @@ INLINE_SIGNAL_BYTES_MAX = 1 << 10  #: a larger value is checked in the offload t
 
 
 async def authorized(context: Context, principal: Principal, request: Any) -> Any:
-    """Check the objects of a request, after `naming.with_keys`, and return the request for its handler."""
+    """Check that a caller may access the jobs and other objects that a request names, and return the request as its
+    handler may use it. Call `naming.with_keys` first."""
     if principal.role == CALLER:
         request = await _as_caller(principal, request)
     if type(request) is ReadExecutor:

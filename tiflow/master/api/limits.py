@@ -59,5 +59,5 @@ class LimitService:
 
 
 def _has_outlived_its_job(info: LimitInfo) -> bool:
-    """Whether a limit is the unused `concurrency` of a command, which stays as long as the command's template."""
+    """Whether a limit came from a command job's `concurrency` option and is now unused, so that lists hide it."""
     return info.name.startswith(JOB_PREFIX) and not (info.running or info.waiting)

@@ -233,7 +233,8 @@ class OverviewService:
             return replace(page, warning="archived jobs are missing: reading the archive took too long")
 
     def _may_lack_failures(self, state: State, now_ms: int, principal: Principal) -> bool:
-        """Whether a failure that is missing from `FailedJobs` may still need attention."""
+        """Whether the overview must search the job list, because `FailedJobs` may lack a failure of the last day that
+        nobody has acknowledged."""
         if now_ms - self._failed.missing_ms >= DAY_MS:
             return False
 
@@ -355,7 +356,8 @@ async def _schedules(state: State, principal: Principal, now_ms: int) -> list[Pr
 
 
 def _blocked_revision(state: State, schedule: Schedule) -> int:
-    """Return the revision at which a schedule was blocked, or 0 if its problem cannot be acknowledged."""
+    """Return the state revision at which a schedule last could not run, which an acknowledgement of that problem must
+    cover. Return 0 if there is no problem that can be acknowledged."""
     backfill = state.backfills.get(schedule.name)
     if not is_blocked(schedule.last_firing) or (backfill and backfill.pending and backfill.refusal):
         return 0

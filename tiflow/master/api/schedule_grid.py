@@ -66,7 +66,8 @@ class Grids:
         self._reading: asyncio.Task[None] | None = None  #: one run at a time, however many people are looking
 
     async def page(self, schedule: Schedule, archive: Archive | None, before_ms: Millis, count: int) -> ScheduleGrid:
-        """Return the last `count` columns before a time; 0 means the latest columns. Raises Unavailable."""
+        """Return a page of the grid that shows a schedule's runs, with a column for each scheduled time. It has the
+        last `count` columns before `before_ms`, or the newest columns if that is 0. Raises Unavailable."""
         before_ms = before_ms or END_OF_TIME_MS
         state = self._machine.state
         backfill = state.backfills.get(schedule.name)
@@ -172,7 +173,8 @@ def _times(plan: _Plan, run_times: list[Millis], before_ms: Millis) -> Iterator[
 
 
 def _without_run(plan: _Plan, at_ms: Millis, since_ms: Millis) -> GridColumn:
-    """Return the column for a time without a job. No job exists for any time between `since_ms` and `at_ms`."""
+    """Return the grid column that explains why a scheduled time has no job. No time since `since_ms` has a job
+    either, so a long series of missed times becomes a single column."""
     schedule, pending = plan.schedule, plan.pending
     if any(start_ms <= at_ms < stop_ms for start_ms, stop_ms in pending):
         return GridColumn(at_ms, "", "planned", error=PLANNED)

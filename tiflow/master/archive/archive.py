@@ -86,7 +86,8 @@ class _Removal:
     def run(
         self, state: State, jobs: Sequence[ArchivedJob], action: Literal["expire", "delete"], *, are_counted: bool
     ) -> int:
-        """An action that removes the unchanged jobs, and returns how many. Only archived jobs `are_counted`."""
+        """An action that expires or deletes the jobs that have not changed since they were read, and returns how
+        many. `are_counted` says whether the state's counts of archived jobs include them."""
         if state is not self._state:
             return 0
         changed = self._changed.union(change.uid for change in state.archive_changes.values())  # of this entry

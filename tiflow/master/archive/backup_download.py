@@ -11,7 +11,7 @@ from tiflow.raft import backup
 
 
 class _Pipe(io.RawIOBase):
-    """A file that cannot seek, so that zipfile never goes back."""
+    """Collects the output of zipfile for streaming. It cannot seek, so zipfile never rewrites what was sent."""
 
     def __init__(self) -> None:
         self._written: list[bytes] = []
@@ -41,7 +41,7 @@ async def as_file(parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, N
 
 
 async def _pieces(parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[list[bytes], None]:
-    """Yield the name of a member of the file, and its next bytes."""
+    """Convert a streamed backup to pairs of a file name in the backup's zip file and the next bytes of that file."""
     head, slices = await anext(parts), []
     while (part := await anext(parts, None)) is not None and not part.startswith(PART):
         slices.append(part)

@@ -217,7 +217,8 @@ class ArchiveCopy(ExternalState):
             self._hurry.set()
 
     def _gap_end(self) -> int:
-        """Return the last change that must come from another master; at most `position` if there is none."""
+        """Return the number of the last archive change to fetch from another master, or at most `position` if no
+        change is missing. This also drops the queued changes that are no longer needed."""
         # Up to its horizon, the source of a copy lists no removals. A job from the own log would never be removed.
         last_unwanted = max(self.position, self._extent.horizon)
         while self._is_open and self._queue and self._queue[0].change.number <= last_unwanted:
@@ -271,7 +272,7 @@ class ArchiveCopy(ExternalState):
 
 
 def _for_a_slice(updates: Iterable[ArchiveUpdate]) -> Iterator[ArchiveUpdate]:
-    """Yield the updates, but stop after a moment if this process is short of CPU time."""
+    """Yield archive updates, but stop early if this process is short of CPU time, so that other work can run."""
     until_s = perf_counter() + starvation.LATE_S
     for update in updates:
         yield update

@@ -155,7 +155,8 @@ def _bare_info(state: State, job: Call) -> JobInfo:
 
 
 def checksum_of(job: Call) -> int:
-    """Return a checksum of a job's row. It ignores the progress of a map, which the map's next change corrects."""
+    """Return a checksum of a job's row, which shows whether the metadata database has an outdated copy. The progress
+    of a map is not included."""
     return zlib.crc32(_encode(job)) + 1
 
 

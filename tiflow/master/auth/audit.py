@@ -152,7 +152,8 @@ class AuditLog:
         return entry
 
     def _bounded_failure(self, entry: QueuedLine) -> QueuedLine:
-        """Return a failure's audit record or, in a flood that could rotate the log away, a summary."""
+        """Return the audit record to write for a failed request. After too many failures, the record loses its
+        details, so that it merges with others and a flood cannot push older records out of the log."""
         who, is_stranger = entry.principal, entry.principal is STRANGER
         source = who.name, entry.peer if is_stranger else ""
         if who.kind == TASK:

@@ -109,7 +109,7 @@ class Authenticator:
         return principal
 
     def remember(self, header: str, principal: Principal) -> None:
-        """Keep a principal that was just checked, until the tokens change."""
+        """Cache the principal of a verified token under its `authorization` header, until the tokens change."""
         if principal.proof == "token" and principal.proof_id in self.tokens and len(self._known) < KNOWN_MAX:
             self._known[header] = self.check(principal)
 
@@ -150,8 +150,8 @@ class Authenticator:
         return principal
 
     def is_unchanged(self, principal: Principal, access: Access | None) -> bool:
-        """Whether a caller is still this principal, given `State.access` at the time of its authentication. A task's
-        rights depend on its call, so a task must be authenticated again for each request."""
+        """Whether an earlier authentication is still valid, so that it need not be repeated. `access` is
+        `State.access` at that time. The answer for a task is always False, because its rights depend on its call."""
         if principal.kind == TASK or access is not self._machine.state.access:
             return False
         return not 0 < principal.expires_at_ms <= self._wall_ms()

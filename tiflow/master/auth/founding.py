@@ -35,7 +35,8 @@ log = structlog.get_logger()
 
 
 class Founding(Struct, frozen=True):
-    """What a master remembers from its first start, so that a restart does not begin the hour again."""
+    """What a master saves at its first start about the hour in which machines may join without a token, so that a
+    restart does not begin that hour again."""
 
     secret: bytes  #: lets the founder recognize a repeated request from this master
     until_ms: int = 0  #: when joining closes, by the founder's wall clock; 0 while this master waits for the CA

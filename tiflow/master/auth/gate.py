@@ -121,7 +121,8 @@ class GrpcGate:
 
 
 def _renewing_executor(tls: Tls, proof: bytes) -> Principal:
-    """Return the owner of a certificate that may have expired. The leader decides whether it is still renewed."""
+    """Identify the executor that asks to renew its certificate, even if the certificate has expired. The leader
+    decides later whether to renew it."""
     from tiflow.security.certificates import check_renewal
 
     principal = tls.identify(check_renewal(proof))

@@ -27,10 +27,10 @@ log = structlog.get_logger()
 
 
 class MasterIdentity:
-    """Loads or creates the files. Raises TiflowError and OSError.
+    """This master's credentials: its certificate, the CA and its tokens. The constructor loads or creates their
+    files, and raises TiflowError or OSError.
 
-    Each master has its own admin token, which it accepts even before the cluster has formed.
-    """
+    Each master has its own admin token, which it accepts even before the cluster has formed."""
 
     def __init__(self, config: MasterConfig) -> None:
         self._config, security = config, config.security
@@ -62,7 +62,8 @@ class MasterIdentity:
 
     @property
     def signing_digest(self) -> bytes:
-        """The SHA-256 of the CAs that an executor gets with its certificate; b"" if it gets none."""
+        """The SHA-256 of the trusted CAs, by which executors notice a change; b"" if this master signs no
+        certificates."""
         return self.authority.trusted_digest if self.authority else b""
 
     def follow_authority(self) -> None:

@@ -16,7 +16,8 @@ SHOWN_MAX = 20
 
 
 def is_near_end(token: AccessToken, now_ms: Millis) -> bool:
-    """Whether a long-lived token expires soon or has expired. It may use three quarters of its lifetime first."""
+    """Whether to warn that a long-lived token expires soon or has expired. The warning never begins before the last
+    quarter of the token's lifetime."""
     lifetime_ms = token.expires_at_ms - token.created_at_ms
     if lifetime_ms < LIFETIME_MS_MIN or token.revoked_at_ms or token.role == JOIN or token.is_login:
         return False

@@ -46,7 +46,8 @@ class _Results:
             self._recent_bytes += sign * _size_of(result)
 
     def fit(self, size_bytes: int) -> Iterator[BlobId]:
-        """Mark the newest results as recent until they reach this size. Yield each blob whose mark changes."""
+        """Mark the newest archived results as recent until they total `size_bytes`, which protects them from
+        eviction. Unmark the older results, and yield each blob whose mark changes."""
         while self._recent_bytes < size_bytes and (older := self.all.last_below(self._bound)):
             self._bound = older
             self._recent_bytes += _size_of(older)

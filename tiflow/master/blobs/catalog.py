@@ -278,7 +278,7 @@ class Catalog:
                 del self.evictable[project], self.evictable_bytes[project]
 
     def note_eviction(self, entry: CatalogEntry) -> None:
-        """Note that a full disk gives up a copy of a spare blob."""
+        """Mark a blob as evicted, because a holder with a full disk is deleting its copy."""
         self._move(entry, entry.group.traits._replace(was_evicted=True))
 
     def discard(self, entry: CatalogEntry) -> None:

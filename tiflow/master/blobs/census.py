@@ -66,11 +66,11 @@ class Census:
         live: Collection[str],
         now_s: float,
     ) -> list[Risk]:
-        """Count the active blobs in the groups that lack copies, and return the overdue ones for `name_jobs`.
-        `is_used`: whether a job or a schedule needs a blob. `is_located`: whether all copies of a blob are known.
+        """Count the blobs of unfinished work that are lost or have too few copies. Return the blobs that have been in
+        this condition for more than OVERDUE_S, grouped for `name_jobs`.
 
-        To a new leader, all blobs seem lost at first, so it begins to count a blob only when it has located the blob.
-        """
+        `is_used` says whether a job or a schedule needs a blob, and `is_located` whether all its copies are known. To
+        a new leader, all blobs seem lost at first, so it counts a blob only after locating it."""
         since_s: dict[Key, float] = {}
         counts, overdue = Counter(dict.fromkeys(RISKS, 0)), dict[tuple[str, str], set[Key]]()
         keys = [key for group in unsafe if group.use is Use.ACTIVE for key in group.keys]

@@ -27,7 +27,8 @@ class Places:
         self._machines = min(COPIES, len({place.machine for place in places.values()}))
 
     def layout(self) -> object:
-        """Return a value that changes whenever the answers of `is_safe` may change."""
+        """Return a summary of the holders and their machines. When it changes, cached answers of `is_safe` are
+        stale."""
         return self._copies, self._machines, {(place.holder, place.machine) for place in self.of(self.all)}
 
     def of(self, holders: Iterable[str]) -> list[CopyTarget]:

@@ -336,7 +336,7 @@ class _Search:
                 self._needs[name] = max(self._needs.get(name, UNUSED), (blobs.use_of(job), job.ended_at_ms))
 
     def _add_release(self, release: Release, some_blobs: Iterable[Blob]) -> bool:
-        """Add blobs of a version of an app. Return False if neither its app nor a call needs the version."""
+        """Record some blobs of an app version as needed. If the version is no longer in use, only return False."""
         key = release.app, release.version
         if key not in self._is_used:
             uses = self._state.index.template_uses

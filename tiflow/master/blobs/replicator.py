@@ -480,8 +480,8 @@ class BlobReplicator:
             self.catalog.end_pin(id, monotonic())
 
     async def sweep_for_room(self) -> None:
-        """Sweep now, because data may have been released just before. Tasks that wait for room ask again and again,
-        so these sweeps are limited to a share of the time, with a credit of one interval."""
+        """Run an extra sweep, so that newly released blobs stop counting against quotas. Waiting tasks ask for this
+        repeatedly, so the sweep is skipped if such sweeps have recently taken too much time."""
         began_s = monotonic()
         if self._extra_sweep_s < began_s + SWEEP_S:
             await self.sweep()

@@ -59,11 +59,10 @@ class Transfers:
                     woken.set_result(None)
 
     def expect_receipt(self, holder: str, keys: Iterable[Key]) -> None:
-        """Note that a holder's reply to a push will count as its report of these blobs.
+        """Note that blobs are being sent to a holder, whose reply will count as proof that it stores them.
 
-        The reply and the holder's reports travel separately. If a report names a blob in the meantime, the reply may
-        be older than that report, and the blob may have been removed since. Then only the reports count.
-        """
+        The reply and the holder's regular reports travel separately. If a report names a blob in the meantime, the
+        reply may be outdated, so only the reports count for that blob."""
         self._receipts.setdefault(holder, set()).update(keys)
 
     def note_report(self, holder: str, added: Collection[Key], removed: Collection[Key]) -> None:
@@ -72,7 +71,8 @@ class Transfers:
         self.wake(added)
 
     def take_receipt(self, holder: str, keys: Iterable[Key]) -> set[Key]:
-        """Stop expecting a holder's reply to a push. Return the blobs that no report has named in the meantime."""
+        """Finish sending blobs to a holder, and return the blobs for which its reply can be trusted. A blob that the
+        holder has reported in the meantime is left out, because that report may be newer than the reply."""
         expected = self._receipts.pop(holder, set())
         valid = expected.intersection(keys)
         if expected - valid:

@@ -100,7 +100,8 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
 
 
 def name_deployed_code(state: State, assignment: pb.Assignment, task: TaskSpec) -> None:
-    """Tell the executor which version to try if it fails to load a template; see `trials`."""
+    """Add a task's app, version and function to its assignment, so that an executor that fails to load the code can
+    run a trial of that version."""
     release = releases.release_of(state, task, assignment.project)
     if release is None:
         return
@@ -110,7 +111,8 @@ def name_deployed_code(state: State, assignment: pb.Assignment, task: TaskSpec) 
 
 
 def _completed(task: TaskSpec, state: State, call: Call, job: Call, arguments: Arguments) -> TaskSpec:
-    """Return the code and the options of a call, with the fields that no template can know."""
+    """Return a template's task spec with the details of one call added, such as its scheduled time or its map's
+    size."""
     request = call.request
     if call.kind is Kind.ITEMS:
         whole = state.calls[call.owner]
@@ -133,7 +135,8 @@ def _completed(task: TaskSpec, state: State, call: Call, job: Call, arguments: A
 
 
 def _shifted(attachment: Attachment, offset: int) -> Attachment:
-    """Return an attachment whose range counts tasks of the job instead of items of the arguments."""
+    """Return an attachment with `offset` added to its range of items, which turns them into task indexes of the
+    job."""
     if not attachment.stop or not offset:
         return attachment
     return replace(attachment, start=attachment.start + offset, stop=attachment.stop + offset)

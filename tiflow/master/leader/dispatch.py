@@ -279,7 +279,8 @@ def _is_held_by(session: Session, lease: Lease) -> bool:
 
 
 def _send_long_leases(session: Session, calls: list[Call]) -> None:
-    """Tell an executor the durations of long leases. Send the assignments first, as it ignores unknown calls."""
+    """Tell an executor how long those calls that have their own lease duration may run without contact to the
+    masters. Send the assignments first, because the executor ignores unknown calls."""
     ttls_ms = {call.lease.fence: call.lease.ttl_ms for call in calls if call.lease and call.lease.ttl_ms}
     if ttls_ms:
         session.send(pb.LeaderMessage(long_leases=pb.LongLeases(ttls_ms=ttls_ms)))

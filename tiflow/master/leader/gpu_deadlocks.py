@@ -79,7 +79,8 @@ class GpuDeadlocks:
             allocations = {fence: allocations[fence] for fence in starved}
 
     def _is_kept_out(self, state: State, call: Call, allocations: list[Allocation]) -> bool:
-        """Whether a queued call would fit on idle executors, but not beside these blocked allocations."""
+        """Whether a queued call that needs GPUs would fit on idle executors, but cannot start while waiting tasks
+        keep these allocations."""
         template, options = template_of(state, call), options_of(state, call)
         if template is None or "gpu" not in dict(options.resources):
             return False
@@ -128,12 +129,12 @@ def _needed_calls(state: State, fence: int, awaited: Mapping[int, set[int]]) -> 
 
 
 def queued_calls(state: State, job: Call) -> list[Call]:
-    """Return the queued calls among the first rows of a job."""
+    """Return the queued calls of a job, which may include the job itself. A large job is searched only in part."""
     return [call for call in _calls_of(state, job) if call.phase is Phase.QUEUED]
 
 
 def _calls_of(state: State, job: Call) -> list[Call]:
-    """Return a job, and the first rows that it owns and that have not ended. Child workflows are not entered."""
+    """Return a job and a limited number of its unfinished calls, without the calls inside its child workflows."""
     calls = [job]
     for _, _, uid in state.index.owned.with_prefix((job.uid,), OWNED_MAX):
         call = state.calls[uid]

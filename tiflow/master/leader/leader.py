@@ -194,8 +194,9 @@ class Leader:
         return is_usable(self._machine.state, self._secrets.key_ids, name)
 
     def _grants_from_ms(self) -> int:
-        """Return the measured time of the first grant after the jobs of a lost cluster were taken over. The operator
-        must have stopped its executors. As a precaution, the leader still waits for the shortest lease."""
+        """Return the earliest time at which tasks may start after a lost cluster's jobs were taken over; 0 without a
+        takeover. In case the old executors still run, the leader waits until their heartbeat deadlines have
+        passed."""
         cluster = self._machine.state.cluster_row
         if not cluster.restored_from or not cluster.histories:
             return 0

@@ -108,5 +108,5 @@ class ProgressTracker:
 
 
 def _whole(amount: float) -> float:
-    """Return counts as integers, as the task has reported them."""
+    """Return a whole number as an int, so that a task's progress is shown as 3 instead of 3.0."""
     return int(amount) if amount.is_integer() else amount

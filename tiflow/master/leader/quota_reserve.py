@@ -20,13 +20,14 @@ def is_running_task(principal: Principal, claimed: Call | None) -> bool:
 
 
 class Reserve:
-    """Counts the jobs that each attempt starts, to limit its use of the quota reserve. Each term counts from 0."""
+    """Counts the jobs that each attempt starts in this term. Only an attempt's first jobs may use the extra quota
+    that is reserved to let running work finish."""
 
     def __init__(self) -> None:
         self._starts: OrderedDict[tuple[str, CallingTask | None], int] = OrderedDict()
 
     def count_start(self, principal: Principal, waiter: CallingTask | None) -> Level:
-        """Count a job that a running task starts, and return the quota level that applies to the job."""
+        """Count a job that a running task starts, and return how far that job may fill its project's quota."""
         attempt = principal.proof_id, waiter  # the items of one lease can share a token
         earlier = self._starts.pop(attempt, 0)
         self._starts[attempt] = earlier + 1

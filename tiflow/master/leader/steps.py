@@ -86,10 +86,10 @@ class StepRequests:
                 _send(session, message, step_requests.rejection(error))
 
     def _take_told(self, session: Session, message: pb.StepCall, admitted: CheckedSteps) -> None:
-        """Queue a step without urgency, so that it can share a log entry with the end of its workflow.
+        """Record steps that a workflow reports without waiting for an answer.
 
-        No process waits for the answer. If the step does not fit into a quota now, the next request brings it again.
-        """
+        The action is not urgent, so it can share a log entry with the end of the workflow. If a step does not fit
+        into a quota now, the next request brings it again."""
         if self._told.get(message.fence, 0) >= TOLD_MAX:
             raise ResourceExhausted("too many steps of this workflow are waiting for the log")
         future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted), is_urgent=False)
@@ -104,8 +104,8 @@ class StepRequests:
         future.add_done_callback(answer)
 
     def _confirm(self, session: Session, message: pb.StepCall, admitted: CheckedSteps) -> None:
-        """Commit a step before the next one begins. This is the most frequent request, so it gets a task of its own
-        only if its action fails."""
+        """Commit the finished steps of a workflow, and then tell its waiting process whether to continue. This is the
+        most frequent request, so it uses an asyncio task only after an error."""
         future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted))
         self._active.add((session, message.fence))
 
@@ -158,7 +158,8 @@ class StepRequests:
         return None
 
     async def _stall(self, call: Call, message: pb.StepCall, reason: str) -> bool:
-        """Block a task that holds a value until it should try again to store it. Return whether it must give up."""
+        """Wait before a task tries again to store a value for which there was no room, and let it give up its slot
+        meanwhile. Return True if the task was stopped or has lost its lease."""
 
         def is_over() -> bool:
             present = call_with_fence(self._term.state, message.fence)
@@ -287,7 +288,8 @@ class StepRequests:
         return job
 
     async def _lost_receiver(self, workflow: Call, to: str) -> Call | None:
-        """Return the receiver of a signal if it has ended in a lost cluster, where it may have had that signal."""
+        """Return the workflow `to` that a signal is sent to, if it ended before the cluster was rebuilt from the
+        metadata database, and so may have received the signal already. Otherwise return None."""
         state = self._term.state
         try:
             job_id = new_key("to", to, workflow.request.project)

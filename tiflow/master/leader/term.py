@@ -47,8 +47,8 @@ class Term:
         return self.machine.state
 
     def review_session(self, session: Session) -> None:
-        """Update `available` and `load_failures` after a session has opened or closed, or its executor's condition
-        may have changed."""
+        """Update what the planner knows about an executor after its session has opened, closed or changed: whether it
+        takes tasks, which app versions it cannot load, and which attempts it still waits for while shutting down."""
         uid = session.executor_uid
         current = self.sessions.get(uid)
         failures = {} if current is None else current.load_failures

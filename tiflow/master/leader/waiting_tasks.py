@@ -97,7 +97,8 @@ class Waits:
     # ---- tasks that wait for room
 
     def record_stall(self, call: Call, index: int, reason: str, *, frees_slot: bool = True) -> float:
-        """Record that a task waits for room. Return the seconds until its next try, which grow with its wait."""
+        """Record that a task waits for room in a quota or on a disk. Return the seconds until its next try, which
+        grow the longer it waits."""
         assert call.lease is not None
         now_s, known = self._clock(), self._stalls.get((call.lease.fence, index))
         since_s = now_s if known is None else known.since_s
@@ -115,11 +116,11 @@ class Waits:
         self._stalls.pop((fence, index), None)
 
     def stalled_jobs(self) -> set[int]:
-        """Return the uids of the jobs that have a stalled task."""
+        """Return the uids of the jobs that have a task which waits for room in a quota or on a disk."""
         return {stall.job_uid for stall in self._stalls.values()}
 
     def stall_reason(self, job_uid: int) -> str:
-        """Return why the first stalled task of a job waits; "" if no task is stalled."""
+        """Return why a task of this job waits for room in a quota or on a disk; "" if no task does."""
         for (fence, _), stall in self._stalls.items():
             if stall.job_uid == job_uid and fence in self._term.state.index.fences:
                 return stall.reason
@@ -198,7 +199,8 @@ class Waits:
                 return
 
     def _unmarked_jobs(self) -> set[int]:
-        """Return the uids of the jobs that tasks wait for, and that a full project could still hold back."""
+        """Return the uids of the jobs that running tasks wait for, and that still need the mark `Hold.AWAITED`. The
+        mark keeps them from being held back when their project is short of memory."""
         return {uid for _, uid in self._waits if held_workflows.needs_mark(self._term.state, uid)}
 
     def changes(self) -> list[Blocking]:
@@ -242,7 +244,8 @@ class Waits:
         return now_s >= self._deadlock_at_s
 
     def _waiting_items(self, now_s: float) -> tuple[dict[int, int], set[int]]:
-        """Forget the waits that are over. Return the items to block by fence, and the fences of stalled tasks."""
+        """Forget the waits that are over. Return the tasks that should give up their slots, as bit sets by fence, and
+        the fences whose tasks do so because they lack room to store a value."""
         state = self._term.state
         wanted = dict.fromkeys(self._blocked, 0)
         stalled = set()

@@ -94,8 +94,8 @@ class WarmUps:
         return message
 
     def _assignments(self, session: Session, app: App) -> Iterator[pb.Assignment]:
-        """Yield an assignment without tasks for each combination of settings that the executor has used. If it has
-        used none, for example after the first deploy, yield one for the app's most common combination."""
+        """Yield an assignment without tasks for each fork server that an executor should keep ready for an app. These
+        cover the functions that it has used or, if there are none, the app's most common settings."""
         release = self._term.machine.state.releases[app.name, app.versions[0]]
         used = [function for function in reversed(session.apps[app.name]) if function in release.functions]
         chosen = self._by_settings(session, used) or self._by_settings(session, release.functions[:SAMPLED_MAX])[:1]

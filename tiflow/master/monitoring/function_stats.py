@@ -90,7 +90,8 @@ class FunctionStats:
     # ---- counting
 
     def pending(self, function: str, wall_ms: Millis) -> Period:
-        """Return the period in which the calls of a function are counted at this time."""
+        """Return a function's in-memory counters for the minute that contains `wall_ms`, creating them if
+        necessary."""
         minutes = self._pending.setdefault(function, {})
         from_ms = wall_ms - wall_ms % MINUTE_MS
         if from_ms not in minutes:
@@ -112,7 +113,7 @@ class FunctionStats:
         self._pending = {function: self._pending[function] for function in self._of_apps(state) - stored}
 
     def note_snapshot(self) -> None:
-        """Drop all counts, because the rows of the snapshot may contain them."""
+        """Drop the in-memory counts after a Raft snapshot has replaced the state, which may already include them."""
         self._pending.clear()
 
     # ---- storing

@@ -125,7 +125,8 @@ class FunctionMetrics:
 
 
 def _from_largest_share(busy: Mapping[str, list[str]], shares: Counter[str], project: str) -> list[str]:
-    """Choose a function that must give up its metric label, from the project with the most; [] if that is unfair."""
+    """Free one of the limited metric labels for `project`. Return a function that must give up its label, from the
+    project that has the most labels; [] if that project has no candidate or is not at least two labels ahead."""
     largest = max(shares, key=shares.__getitem__)
     if shares[largest] < shares[project] + 2 or not busy[largest]:
         return []

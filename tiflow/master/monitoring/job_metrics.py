@@ -201,7 +201,7 @@ class WorkMetrics:
             self._count_cluster(state, changes)
 
     def _count_prefetched(self, state: State, old: Call, new: Call | None) -> None:
-        """Count the end of the wait of the prefetched items that have got a slot or have run."""
+        """Add the waiting time of prefetched tasks to the metrics, if a call's change shows that they have begun."""
         lease, tally = old.lease, self._tally
         assert lease is not None
         items, run_ms = lease.prefetched, 0
@@ -408,7 +408,8 @@ def _task_outcome(outcome: Outcome) -> str:
 
 
 def _attempts_in_pages(state: State, changes: list[Change]) -> list[_Ended]:
-    """Return the attempts with which items have ended in this entry. The rows of these items are gone."""
+    """Return the last attempts of the map items that have ended in this log entry. They are read from the stored
+    results, because the items' own rows are already deleted."""
     ended: list[_Ended] = []
     for (uid, _), old, page in changes:
         owner = state.calls.get(uid)

@@ -27,7 +27,8 @@ def trend_of(periods: Sequence[Period], last: Last) -> Trend | None:
 
 
 def _first_runs(periods: Sequence[Period], periods_min: int) -> Durations:
-    """Return the running times of as many of the first periods as a median needs."""
+    """Combine the running times of the first periods, until there are at least `periods_min` periods and enough runs
+    for a reliable median."""
     runs: Durations = []
     for count, period in enumerate(periods, 1):
         add_durations(runs, period.runs_ms)

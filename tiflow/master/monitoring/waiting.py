@@ -74,8 +74,9 @@ class WaitingCalls:
         self._group_of: dict[int, _GroupKey] = {}
 
     def note(self, left: list[Call], joined: list[Call], wall_ms: Millis) -> None:
-        """Note the calls that have left a queue in one entry, if they are in `ready_at_ms`, and the calls that have
-        joined a queue. When the first items of a map are granted, the others join again as a new row."""
+        """Track since when each queued call has waited, given the calls that have left or joined a queue in one log
+        entry. The calls in `left` must be in `ready_at_ms`. When only some items of a map start, the rest keep their
+        time."""
         divided: dict[tuple[int, int], Millis] = {}  #: by map and attempt
         for call in left:
             ready_at_ms = self.ready_at_ms.pop(call.uid)
@@ -164,7 +165,7 @@ class WaitingCalls:
 
 
 def _is_step(call: Call) -> bool:
-    """Whether a call is a step whose template does not name its function."""
+    """Whether a call is a workflow step whose function must be looked up, because its template is shared by steps."""
     request = call.request
     return bool(call.owner and request.key) and not request.id and "/" not in request.function
 

@@ -234,7 +234,8 @@ class Proposer:
             self._set_queue([])
 
     def start_scheduling(self, conditions: Conditions, grants_from_ms: Millis = 0) -> None:
-        """Let the timers of the wall clock fire, and let the planner grant calls from this measured time on."""
+        """Begin to fire wall-clock timers and to place calls on executors. No call is placed before `grants_from_ms`,
+        which is measured time (see `LogTime`)."""
         self._conditions, self._grants_from_ms = conditions, grants_from_ms
         self._renew_scheduler()
         self._wakeup.set()
@@ -260,7 +261,7 @@ class Proposer:
         self._expected = state, state.revision
 
     def _forget_state(self) -> None:
-        """Drop what an earlier term has left behind, which would keep the replaced state in memory."""
+        """Reset the scheduler after a Raft snapshot has replaced the state, so that the old state can be freed."""
         self._conditions = None
         self._renew_scheduler()
 

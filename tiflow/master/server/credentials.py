@@ -35,7 +35,8 @@ async def end_old_connections(context: Context) -> None:
 
 
 async def keep_files(context: Context, requests: RequestRouter) -> None:
-    """Keep the files of this master and the replicated state in agreement. Runs until it is canceled."""
+    """Maintain this master's credentials until canceled: replace its admin token if it is revoked, reload changed CA
+    files, and share the admin token with the other masters."""
     identity = context.identity
     while True:
         token = context.authenticator.tokens[identity.admin.id]

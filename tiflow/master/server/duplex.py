@@ -112,7 +112,7 @@ class DuplexServer:
         return SubmitStream(self._master)
 
     async def _read(self, incoming: _Incoming, take: Callable[[bytes], Awaitable[None]]) -> None:
-        """Pass on the messages of a call, for as long as its caller stays the same."""
+        """Pass each message of a client's stream to `take`. Raises Unavailable if the caller's rights change."""
         context, principal, data = incoming.context, incoming.caller.principal, incoming.first
         access = None  # `State.access` at the last authentication in this loop
         for taken in count(1):

@@ -82,7 +82,8 @@ class RequestRouter:
                 allowance.leave(len(data))
 
     def check_right(self, kind: type[Request[Any]], caller: Caller) -> None:
-        """Check that a caller may use a method, and let the current task work for that caller."""
+        """Raise PermissionDenied unless a caller may use a method. Also set the context variables for the caller's
+        account, its current project, and whether it accepts stale reads."""
         principal = caller.principal
         current_account.set(principal.account)
         names.current_project.set(caller.current_project)
@@ -122,7 +123,8 @@ class RequestRouter:
         return encode(with_names(reply, caller.current_project))
 
     async def _handle(self, given: Request[Any], caller: Caller) -> Any:
-        """Check the object of a request, and return the reply or the stream of replies."""
+        """Authorize a request, run its handler, and audit it if required. Return the reply or the stream of
+        replies."""
         if isinstance(given, Start):  # `starts.start_jobs` checks and audits each start, however it has arrived
             return await self._handlers[type(given)](given, caller)
         request = with_keys(given, caller)

@@ -31,7 +31,7 @@ class HoldTimer:
         self._until_s = float("-inf")
 
     def extend(self, grant: pb.LeaseGrant, state: State, now_s: float) -> None:
-        """Lengthen the lease that a heartbeat has just renewed to the end of the cluster's hold, if any."""
+        """If a stop of all masters is planned (a hold), lengthen the lease in `grant` to the end of that hold."""
         hold = state.cluster_row.hold
         if hold is None:
             return
@@ -40,7 +40,8 @@ class HoldTimer:
         grant.hold.CopyFrom(pb.Hold(revision=hold.revision, masters=hold.masters))
 
     def progress(self, state: State, now_s: float) -> Action | None:
-        """Return the action that counts the hold down, if one is due. Must be called before leases are expired."""
+        """Return the action that stores how much longer leases stay extended for a planned stop of all masters; None
+        if no update is due. Call this before expiring leases, because it also applies a new extension."""
         hold = state.cluster_row.hold
         left_ms = ceil(self._left_s(state, now_s) * 1_000)
         if hold is None or left_ms > max(0, hold.left_ms - PROGRESS_MS):

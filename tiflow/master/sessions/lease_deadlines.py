@@ -70,10 +70,10 @@ class Leases:
         return ttl_s + margin_s(ttl_s)
 
     def begin_term(self, state: State, now_s: float) -> None:
-        """Assume that each executor has just been granted the longest possible lease.
+        """Set a new leader's deadlines, assuming that its predecessor has just renewed each executor's lease.
 
-        Every executor that counted towards the stretch of that lease is either alive, or ended after the lease's
-        holder registered. The state remembers more dead executors than the largest stretch needs."""
+        Leases are longer in a larger cluster. To find the longest possible lease, this also counts the executors that
+        have ended since the lease's holder registered. The state remembers enough dead executors for that."""
         ends = sorted(executor.ended_before for executor in state.executors.values() if not executor.is_alive)
         for uid in state.index.executors.values():
             incarnation = state.executors[uid].incarnation
@@ -117,16 +117,19 @@ class Leases:
         return True
 
     def silent_ms(self, uid: str, now_s: float) -> int:
-        """Return the duration of the longest lease that has certainly ended on an executor."""
+        """Return the time since an executor's lease was renewed, minus a safety margin. Its attempts whose leases are
+        no longer than this have certainly stopped."""
         return int(ttl_within_s(now_s - self._leases[uid].renewed_s) * 1_000)
 
     def end_s(self, uid: str, ttl_ms: int) -> float:
-        """Return when a long lease will certainly have ended, unless its executor comes back."""
+        """Return when a silent executor will certainly have stopped an attempt that may run for `ttl_ms` without
+        contact."""
         ttl_s = (ttl_ms + 1) / 1_000  # `silent_ms` rounds down
         return max(self._leases[uid].renewed_s + ttl_s + margin_s(ttl_s), self._held_until_s)
 
     def postpone(self, uid: str, incarnation: int, ttl_ms: int) -> None:
-        """Let an expired executor come back, and expire it again when a lease of `ttl_ms` has ended."""
+        """Postpone the end of a silent executor until `ttl_ms` after its last renewal, plus a margin, because some of
+        its attempts may run that long. Until then, it may reconnect and renew its lease."""
         lease = self._leases.get(uid)
         if lease is not None and lease.incarnation == incarnation:
             lease.expiring, lease.postponed_until_s = False, self.end_s(uid, ttl_ms)

@@ -32,6 +32,6 @@ class Absence:
             self._unheard.discard(incarnation)
 
     def excuses(self, state: State, incarnation: int, now_s: float) -> bool:
-        """Whether an absence of the masters explains the end of an incarnation."""
+        """Whether an executor is not to blame for losing its lease, because the masters could not renew leases."""
         self.note_progress(state, now_s)  # after a stall, this call may be the first code that runs
         return incarnation in self._unheard

@@ -82,7 +82,8 @@ def parse(data: bytes) -> pb.ExecutorMessage:
 
 
 def _count_fields(data: memoryview, kind: Any, count: int) -> int:
-    """Return `count` plus the fields of a message, and of its parts that have repeated fields."""
+    """Add the number of fields in an encoded protobuf message to `count`, including nested messages with repeated
+    fields. Raises InvalidArgument above FIELDS_MAX, so that a costly message is refused before it is parsed."""
     at, parts = 0, _parts_with_repeated_fields(kind)
     while at < len(data):
         count += 1

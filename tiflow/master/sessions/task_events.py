@@ -114,7 +114,8 @@ def keep_log_ends(state: State, *, fence: int, data: bytes, is_final: bool = Fal
 
 @ends_work
 def end_lease(state: State, *, fence: int, outcome: Outcome) -> None:
-    """End the attempt of all items of a lease in the name of its executor, which does not run them."""
+    """An action that ends the remaining tasks of a lease as if its executor had reported `outcome`. The leader uses
+    it when it cannot send an assignment or record a report."""
     call = call_with_fence(state, fence)
     if call is not None and call.lease is not None:
         attempts.record(state, call.lease.seat.executor, Report(call.uid, fence, outcome, call.lease.left))

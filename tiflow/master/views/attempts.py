@@ -13,7 +13,7 @@ from tiflow.views.records import ENDED, TaskInfo
 
 
 class _Index:
-    """Looks up the attempt that has the same number as a given attempt, and shares a task with it."""
+    """Matches two records of the same attempt, such as the masters' and an executor's, by attempt number and task."""
 
     def __init__(self, attempts: Iterable[Attempt]) -> None:
         self._attempts = {(one.attempt, one.index): one for one in attempts}

@@ -21,8 +21,8 @@ SCOPES_MAX = 100  #: sets of projects whose listed failures are kept
 
 
 class Listings:
-    """Failures that were read from the list of jobs, because `FailedJobs` may lack them. Every open dashboard asks
-    every two seconds, so the list is read only once."""
+    """Caches the failures that the overview has read from the job list because `FailedJobs` may lack them. Without
+    it, every open dashboard would cause a search every two seconds."""
 
     def __init__(self) -> None:
         #: by the projects of a caller, the failures by uid and the reason why some may be missing

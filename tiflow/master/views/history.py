@@ -98,7 +98,8 @@ def _events_of(state: State, job: Call) -> Iterator[JobEvent]:
 
 
 def _warnings_of_workflow(state: State, job: Call) -> Iterator[JobEvent]:
-    """Warn at the first step of each class that a replay cannot compare, and of signals that were left at the end."""
+    """Yield the warnings of a workflow as job events. A warning about an argument class that replays cannot compare
+    appears at the first step that uses the class."""
     classes = set(state.workflows[job.uid].uncompared)
     for warning in warnings_of(state, job)[bool(classes) :]:
         yield JobEvent(0, job.ended_at_ms, "warning", warning)
@@ -202,7 +203,8 @@ def _offset_in_row(state: State, job: Call, row: Call, index: int) -> int:
 
 
 def _add_map(state: State, log: AttemptLog, owner: Call, offset: int) -> int:
-    """Add the newest results and the first rows of a map or of submissions. Return how many tasks are left out."""
+    """Add a limited number of the attempts of a map or of submitted calls to `log`. `offset` is the index of the
+    first task. Return how many ended tasks are left out."""
     progress = state.maps[owner.uid]
     omitted = progress.count - progress.unfinished
     for page in task_states.last_pages(state, owner.uid, PAGES_MAX):
@@ -222,7 +224,8 @@ def _add_map(state: State, log: AttemptLog, owner: Call, offset: int) -> int:
 
 
 def _add_steps(state: State, log: AttemptLog, job: Call) -> int:
-    """Add the steps that have changed last. Return how many steps are left out."""
+    """Add the attempts of a workflow's most recently changed steps to `log`. Return how many older steps are
+    omitted."""
     progress = state.workflows[job.uid]
     keys = state.index.step_order.with_prefix((job.uid,), STEPS_MAX, (progress.order + 1 - STEPS_MAX,))
     for _, _, number in keys:

@@ -273,7 +273,7 @@ class JobIndex:
         return Counter(self._app_jobs.get(app, {}))
 
     def started_workflows(self, app: str) -> Counter[str]:
-        """Return the number of unfinished workflows by the version that they keep."""
+        """Count an app's unfinished workflows by the app version on which they run."""
         self._index()
         return Counter({version: uids.size for (name, version), uids in self._workflows.items() if name == app})
 
@@ -285,10 +285,10 @@ class JobIndex:
         return list(islice(merge(*ascending), most))
 
     async def workflows_of_other_versions(self, app: str, version: str) -> Counter[Shape]:
-        """Return the number of unfinished workflows that keep another version, by their newest arguments.
+        """Count an app's unfinished workflows that run on another version than `version`, by the form of their
+        arguments, so that a deploy can warn if they cannot be upgraded.
 
-        The arguments of a round are not in the job's row, so they cannot be counted in advance.
-        """
+        The arguments of `continue_as_new` are not in the job's row, so they cannot be counted in advance."""
         self._index()
         workflows = Counter[Shape]()
         sets = [uids for (name, kept), uids in self._workflows.items() if name == app and kept != version]

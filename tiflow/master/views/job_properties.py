@@ -54,7 +54,8 @@ class JobProperties:
         update_sets(self._uids, of_sets)
 
     def choices(self, state: State, wanted: JobFilter, states: Collection[str]) -> list[list[SortedSet[int]]]:
-        """Return alternative lists of uid sets to search. Each list covers all matches, perhaps with duplicates."""
+        """Return the ways to look up a filter in this index, so that the caller can choose the cheapest. Each way is
+        a list of uid sets that together contain all matching jobs, perhaps with duplicates."""
         choices = job_terms.wanted_properties(wanted)
         if wanted.label:
             # Jobs also have the labels that their function declares. Those change with a deploy, and have no sets.
@@ -99,7 +100,8 @@ def _own_properties(job: Call, labels: Collection[tuple[str, str]]) -> list[int]
 
 
 def _functions_with_labels(state: State, labels: Collection[tuple[str, str]]) -> dict[int, set[int]]:
-    """Return the properties of the deployed functions that declare one of the labels, by the label's property."""
+    """Map the index key of each label to the index keys of the deployed functions that declare it, so that a search
+    by label also finds the jobs of these functions."""
     found: dict[int, set[int]] = {}
     for release in state.releases.values():
         for function in release.functions:

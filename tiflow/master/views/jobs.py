@@ -273,8 +273,8 @@ def placed_count(state: State, job: Call) -> int:
 
 
 def _cursor_of_map(state: State, job: Call) -> int:
-    """Return a position from which no item has been placed yet. The items that were never placed are usually in the
-    last row; otherwise the result may be too high."""
+    """Return the index from which no item of a map has ever been placed on an executor. Only the map's last rows are
+    searched, so the result may be too high."""
     attempted = state.maps[job.uid].attempted
     key = state.index.owned.last_below((job.uid + 1, 0, 0))
     for _ in range(_ROWS_SEARCHED_MAX):

@@ -124,7 +124,8 @@ class LimitViews:
             yield
 
     def _keys_in(self, demand: Demand, queues_max: int) -> Iterator[tuple[tuple[str, ...], int]]:
-        """Yield the keys of queued calls, each with the number of these calls."""
+        """Yield the limit keys of the queued calls in a scheduling class, each with the number of calls that use
+        them."""
         state, template, options = self._state, demand.template, demand.options
         queues = islice(state.index.sched_classes[demand.sched_class].values(), queues_max)
         for uid, items in [(queue.head, queue.items) for queue in queues]:

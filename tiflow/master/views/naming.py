@@ -73,8 +73,8 @@ _FIELDS: dict[type, tuple[str, ...]] = {
 
 
 def with_keys(request: Any, caller: Caller) -> Any:
-    """Return the request with keys for its names, and with the project of its new job or its data. This checks no
-    rights, and does not read the state. Raises InvalidArgument."""
+    """Return the request with its names qualified by their project, as the state stores them, and with the project of
+    its new job or data filled in. This checks no rights, and reads no state. Raises InvalidArgument."""
     right, current = request.right, caller.current_project
     if type(request) is SetProject:  # here, `default` never stands for the caller's own project
         return request

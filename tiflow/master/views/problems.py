@@ -132,7 +132,8 @@ def under_its_cause(problem: Problem, notification: JobInfo) -> Problem:
 
 
 def full_projects(state: State) -> Iterator[Problem]:
-    """Yield a problem for each project whose begun work alone leaves too little room to go on."""
+    """Yield a problem for each project whose code and started work nearly fill its memory quota, so that its
+    workflows may be unable to finish."""
     for name, usage in sorted(state.index.usage.items()):
         if not usage.jobs or not quotas.is_crowded(state, name):
             continue

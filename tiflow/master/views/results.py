@@ -40,7 +40,8 @@ def next_row(state: State, job: Call) -> int:
 
 
 def rows_from(state: State, job: Call, row: int) -> tuple[tuple[EndedTasks, ...], int]:
-    """Return the rows for one update, beginning with the number `row`, and the number at which to continue."""
+    """Return as many of a job's task results as fit into one message to a watching client, beginning with the result
+    number `row`. Also return the number at which to continue."""
     stop_row = next_row(state, job)
     if row >= stop_row:
         return (), row
@@ -133,7 +134,8 @@ def _is_only_on_executor(value: bytes) -> bool:
 
 
 def present_ranges(state: State, job: Call, result: ResultRange, row: int) -> list[tuple[int, int]]:
-    """Return the items [start, stop) of a result that have not been retried or computed again since."""
+    """Return the ranges [start, stop) of items for which a stored result still applies, as no rerun has replaced
+    it."""
     start, stop = result.position, result.position + result.count
     if job.kind is not Kind.MAP:
         return [(start, stop)]
@@ -150,7 +152,8 @@ def present_ranges(state: State, job: Call, result: ResultRange, row: int) -> li
 
 
 def unqueued_items(state: State, uid: int, first: int) -> int:
-    """Return the items of the chunk at `first` that a retry is about to queue, unless they have succeeded."""
+    """Return a bit set of the map items that a retry has yet to queue, among the CHUNK_ITEMS items from `first` on.
+    It may include items that have succeeded, which the retry skips."""
     items = 0
     for start, stop in state.maps[uid].unqueued:
         items |= items_in_chunk(start, stop, first)
@@ -158,7 +161,7 @@ def unqueued_items(state: State, uid: int, first: int) -> int:
 
 
 def items_in_chunk(start: int, stop: int, first: int) -> int:
-    """Return the bit set of the items [start, stop) that are in the chunk which begins at the item `first`."""
+    """Return the range [start, stop) as a bit set of CHUNK_ITEMS bits, in which bit 0 is the item `first`."""
     start, stop = max(start, first), min(stop, first + CHUNK_ITEMS)
     if start >= stop:
         return 0
@@ -166,7 +169,8 @@ def items_in_chunk(start: int, stop: int, first: int) -> int:
 
 
 def _items_with_later_results(state: State, uid: int, first: int, row: int, start: int, stop: int) -> int:
-    """Return the items of one chunk that have a result after `row`. Only those in [start, stop) are certain."""
+    """Return a bit set of the map items that have a newer result than the result number `row`. Bit 0 is the item
+    `first`, and only the bits of the items in [start, stop) are reliable."""
     items = 0
     for number in state.chunks[uid, first // CHUNK_ITEMS].pages:
         page = state.pages[uid, number]
@@ -182,8 +186,8 @@ def _items_with_later_results(state: State, uid: int, first: int, row: int, star
 
 
 def ended_of(state: State, job: Call, result: ResultRange, row: int) -> list[EndedTasks]:
-    """Return the views of one result. A failure is divided where a retry has replaced some of its items, and around
-    the member of a gang that has caused it."""
+    """Convert a stored result of a range of tasks to the records that clients receive. Cancellations and successes
+    without values give no records. A failure omits retried items, and lists a gang's failing member separately."""
     outcome = result.outcome
     start, stop = result.position, result.position + result.count
     if outcome.code is Code.SUCCEEDED:

@@ -99,7 +99,7 @@ def all_steps(captured: Captured) -> tuple[list[RecordedStep], dict[int, tuple[s
 
 
 def _with_attempts(step: RecordedStep, row: parts.Step, call: Call | None) -> RecordedStep:
-    """Add what the attempts of a call say about its step. `call` is None once the step has ended."""
+    """Return a step with its attempt number, start time and running time. `call` is None once the step has ended."""
     if row.job_id:
         return replace(step, attempt=1)
     attempts = row.attempts if call is None else call.attempts
@@ -168,10 +168,10 @@ def step_page(
 
 
 def _unused_timeouts(job: Call, steps: Sequence[RecordedStep]) -> set[int]:
-    """Return the numbers of the timeouts whose waits ended in time. Their timers keep running and end normally.
+    """Return the numbers of the timeout steps that had no effect, because what the workflow waited for came in time.
 
-    A wait ended in time if the function began its next step, or ended, before the timeout. A loop over `as_completed`
-    is an exception to this rule, so a failed job keeps all timeouts that expired before the job ended."""
+    That is so if the workflow began its next step, or ended, before the timeout. A loop over `as_completed` can still
+    time out later, so in a failed job, no timeout that expired before the job's end counts as unused."""
     unused = set()
     for step, following in zip_longest(steps, steps[1:]):
         if step.spec.is_timeout:

@@ -56,7 +56,7 @@ class KnownTask(Struct, frozen=True):
 
 
 def chunk_count(state: State, job: Call) -> int:
-    """Return the number of chunks into which the tasks of a job are divided."""
+    """Return how many chunks of CHUNK_ITEMS task indexes must be read to see all tasks of a job."""
     if job.kind is Kind.WORKFLOW:
         newest = newest_step(state, job.uid)
         return 1 if newest is None else newest.number // CHUNK_ITEMS + 1
@@ -103,7 +103,8 @@ def cells_of_chunk(state: State, job: Call, first: int) -> dict[Cell, int]:
 
 
 def _add_items(state: State, owner: Call, first: int, offset: int, cells: dict[Cell, int]) -> None:
-    """Add the items of a map to a chunk of tasks. The first item is the task `offset`."""
+    """Add the states of a map's items to `cells`, which has a bit set of tasks for each state. Bit 0 is the job's
+    task `first`, and the map's first item is the job's task `offset`."""
     start, stop = max(0, first - offset), min(owner.count, first + CHUNK_ITEMS - offset)
     if start >= stop:
         return
@@ -239,7 +240,8 @@ def _task_of_call(index: int, cell: Cell, call: Call) -> KnownTask:
 
 
 def _add_details(state: State, owner: Call, indexes: Sequence[int], offset: int, tasks: dict[int, KnownTask]) -> None:
-    """Add the results and the rows of a map or of submissions to some tasks. Its first item is the task `offset`."""
+    """Fill in the result, the attempts and the unfinished call of each task in `indexes`. `owner` is their map or
+    their job of submitted calls, and its first item is the task `offset`."""
     start, stop = indexes[0] - offset, indexes[-1] + 1 - offset
     for page in _pages_with(state, owner, start, stop):
         if not _within(indexes, offset + page.start, offset + page.stop):
@@ -278,7 +280,7 @@ def _within(indexes: Sequence[int], start: int, stop: int) -> Sequence[int]:
 
 
 def _pages_with(state: State, owner: Call, start: int, stop: int) -> list[Page]:
-    """Return the pages that may have results of the items [start, stop), oldest first."""
+    """Return the pages of stored results that may cover the items [start, stop), oldest first."""
     if owner.kind is Kind.SUBMISSIONS:
         return last_pages(state, owner.uid, 1 << 62)
     numbers: set[int] = set()
@@ -291,7 +293,7 @@ def _pages_with(state: State, owner: Call, start: int, stop: int) -> list[Page]:
 
 
 def last_pages(state: State, uid: int, most: int) -> list[Page]:
-    """Return the newest pages of a map or of submissions, oldest first."""
+    """Return the `most` newest pages of stored results of a map or of submitted calls, oldest first."""
     first = max(0, state.maps[uid].pages - most)
     return [state.pages[key] for _, _, key in state.index.parts.with_prefix((uid, "pages"), most, ((uid, first),))]
 

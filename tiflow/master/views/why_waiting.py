@@ -465,7 +465,8 @@ def _held_by_limit(state: State, obstacle: Obstacle, clock: Clock) -> _Held:
 def _with_reservation(
     state: State, explanation: Explanation, found: explain.WaitAnalysis, clock: Clock
 ) -> Explanation:
-    """Add the executors that are reserved for the call."""
+    """Add to the explanation of a call's wait which executors reserve room for it, and when that room will be
+    free."""
     reservation = found.reservation
     if explanation.cause != "executors" or reservation is None:
         return explanation
@@ -509,7 +510,8 @@ def _filters(state: State, call: Call, found: explain.WaitAnalysis, alive: list[
 def _conditions(
     state: State, call: Call, options: CallOptions, found: explain.WaitAnalysis
 ) -> Iterator[tuple[str, str, Reason, Any]]:
-    """Yield the name of each condition and what it requires, with the obstacle of an executor that lacks it."""
+    """Yield the conditions that an executor must meet to run a call. Each has a name, a text for users, and the
+    reason and the subject of the obstacle that the planner reports if the condition is not met."""
     obstacles = {obstacle.reason: obstacle for obstacle in found.executors}
     yield "connected", "a connection to the leader", Reason.OFFLINE, None
     yield "drain", "not drained", Reason.DRAINED, None

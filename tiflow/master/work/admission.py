@@ -196,12 +196,10 @@ def _admit_job(spec: JobSpec, by: str) -> Admitted:
 
 
 def as_run(state: State, admitted: Admitted) -> CallRequest:
-    """Return the request of a job that runs a script's copy of a function with `cron`. If an app schedules that
-    function, the job joins the queue of the schedule. A module of the app may be running as the script.
+    """Return a job's request, linked to the schedule that runs the same function in a deployed app, if there is one.
+    A script that starts a function with `cron` thus queues behind the scheduled runs.
 
-    Raises:
-        FailedPrecondition: Several apps schedule the function.
-    """
+    Raises FailedPrecondition if several apps schedule the function."""
     request, found = admitted.request, []
     for function, schedule in list(state.index.scheduled.items()):
         template = state.index.current.get(function)
@@ -419,7 +417,7 @@ def _follow_up_of(spec: JobSpec, job_id: str, templates: list[Template]) -> Foll
 
 
 def with_tasks(request: CallRequest, arguments: Arguments, keys: Mapping[int | str, Sequence[str]]) -> CallRequest:
-    """Return a request with checked arguments. See `limits.encode_keys` for `keys`."""
+    """Return a request with these arguments, their blobs and their limit keys filled in; see `limits.encode_keys`."""
     request = replace(request, arguments=encode_arguments(arguments), limit_keys=b"", blobs=())
     if keys:
         request = replace(request, limit_keys=limits.encode_keys(keys))
@@ -431,7 +429,7 @@ def with_tasks(request: CallRequest, arguments: Arguments, keys: Mapping[int | s
 def keys_by_argument(
     positional: int, keywords: Sequence[str], keys: Sequence[tuple[str, ...]]
 ) -> dict[int | str, tuple[str, ...]]:
-    """Return `CallDetails.keys` by the position or the name of each argument that can be a key."""
+    """Map the position or the name of each argument to its limit keys. Arguments without keys are left out."""
     arguments: tuple[int | str, ...] = (*range(positional), *keywords)
     return dict(compress(zip(arguments, keys, strict=False), keys))
 
@@ -523,7 +521,8 @@ def store(state: State, admitted: Admitted, level: Level = Level.NEW, version: s
 
 
 def _check_room_for_follow_ups(state: State, project: str, values: CallOptions, level: Level) -> None:
-    """The quota of tasks does not apply when a follow-up starts, so its items must fit now."""
+    """Check at a job's start that the items of its follow-ups fit into the project's quota of tasks, because that
+    quota is not checked when a follow-up starts."""
     for follow_up in (values.on_failure, values.on_success):
         if follow_up is not None and follow_up.items:
             check_quota(state, project, min(level, Level.ADDED), 0, items=follow_up.items)

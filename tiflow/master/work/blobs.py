@@ -36,7 +36,8 @@ def of_code(rows: Rows) -> tuple[Blob, ...]:
 
 
 def use_of(job: Call) -> Use:
-    """Return why a job needs its code, its arguments and the values of its steps."""
+    """Return the reason to keep the blobs of a job's code, arguments and steps, which depends on the job's
+    outcome."""
     if job.outcome is None:
         return Use.ACTIVE
     if job.phase is Phase.SUCCEEDED or job.kind is Kind.SUBMISSIONS:

@@ -62,7 +62,8 @@ def _by_name(state: State, spec: JobSpec, template: Template, *, is_owned: bool)
 
 
 def _with_inherited(call: model.CallDetails, sent: TaskSpec, declared: TaskSpec) -> model.CallDetails:
-    """Turn the settings that a child has inherited from its parent into options of its caller."""
+    """Record the settings that a child workflow inherits from its parent as explicit options of its call, so that
+    they override what the deployed function declares."""
     overrides = call.overrides or TaskSpec(Python("app:function"))
     paths, fields = [], {}
     for name, field in INHERITED_FIELDS.items():

@@ -100,7 +100,8 @@ def _checked_arguments(
 
 
 def _calls_in(template: Template, given: EncodedArguments, steps_max: int, format: int) -> Iterator[_Call]:
-    """Yield the arguments of each call. All calls together have one budget."""
+    """Decode and check the data-only arguments of a call, or of each item of a map, and yield them. `steps_max`
+    limits the work of checking them all."""
     size_bytes = sum(map(len, given.items))
     if size_bytes > 2 * JSON_ARGUMENTS_BYTES_MAX:  # clients stop earlier, and do not count the envelopes
         raise InvalidArgument(f"arguments: must have at most {JSON_ARGUMENTS_BYTES_MAX} bytes; pass a URL instead")

@@ -117,7 +117,7 @@ def _with_id(limit: LimitSpec, project: str, job_id: str) -> LimitSpec:
 
 
 def _belongs_to_code(selector: Selector, task: TaskSpec) -> bool:
-    """Whether a selector follows from the image, the app or the Python version of a task spec."""
+    """Whether a task's image, app or Python version requires this selector, so that a caller cannot override it."""
     if task.image and selector.key in (CONTAINERS_LABEL, IMAGES_LABEL):
         return True
     if not isinstance(task.work, Python):

@@ -258,7 +258,7 @@ def spec_of_request(state: State, request: CallRequest, depth: int = 0) -> JobSp
 
 
 def call_of_request(state: State, request: CallRequest) -> Call:
-    """Return a temporary row for the job that a request would start now."""
+    """Wrap a request in a `Call` that is never stored, so that code for jobs can examine a job before it starts."""
     template = state.index.current.get(request.function)
     kind = Kind.CALL
     if request.items is not None:
@@ -304,8 +304,10 @@ def cause_of(cause: Cause, error: str) -> model.FollowUpEvent:
 
 
 def with_event(state: State, job: Call, key: str, arguments: Arguments) -> Arguments:
-    """Return the event as the arguments of a follow-up that takes it, and otherwise `arguments`. `key` is the key of
-    the job. The event needs no attachments, because a blob that is lost must not keep the function from running."""
+    """Return the arguments with which a job runs. A follow-up that takes an event receives a description of the call
+    that triggered it, and any other job keeps `arguments`. `key` is the job's key.
+
+    The event has no attachments, because a lost blob must not keep the follow-up from running."""
     cause = job.request.cause
     if cause is None or cause.call is None:
         return arguments

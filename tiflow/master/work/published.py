@@ -41,7 +41,8 @@ def checkpoint_of(state: State, author: Author) -> bytes:
 
 
 def _own_checkpoint(state: State, author: Author) -> tuple[Call, Published]:
-    """Return the call whose lease covers an attempt, and the attempt's checkpoint without a value."""
+    """Check that the attempt `author` still runs. Return its call, and an empty row that identifies its
+    checkpoint."""
     call = call_with_fence(state, author.fence)
     if call is None or call.lease is None:
         raise outdated(author)

@@ -9,7 +9,8 @@ from tiflow.spec.model import Python, TaskSpec
 
 
 def release_of(state: State, task: TaskSpec, project: str) -> Release | None:
-    """Return the version of a task spec; None if there is none, or if the task spec has its own packages or image."""
+    """Return the deployed app version whose code and environment a task uses. Return None if there is no such
+    version, or if the task has its own packages or image."""
     if not isinstance(task.work, Python) or is_check(task):
         return None
     release = state.releases.get((app_of_code(task, project), task.work.program.id))

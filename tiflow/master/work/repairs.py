@@ -202,8 +202,8 @@ def needs_check(state: State, plan: Plan) -> bool:
 
 
 def _repeats_failure_of_branch(change: WorkflowRepair) -> bool:
-    """Whether a retry repeats a failure of an async function, and keeps steps that other branches began after that
-    failure. Only a replay can show that these steps do not depend on it, for example through a lock."""
+    """Whether the retry of an async workflow reruns a failed step, but keeps steps that concurrent branches began
+    after the failure. Only a replay can show that they do not depend on the failure, for example through a lock."""
     if change.preview is None or not change.preview.kept or not change.preview.kept[-1].spec.is_async:
         return False
     newest = change.preview.kept[-1].number

@@ -19,7 +19,8 @@ _EMPTY_ITEM = items_encode([{}])
 
 
 def continue_as_new(state: State, holder: LeaseHolder, spec: StepSpec, arguments: Outcome) -> None:
-    """End a round, and choose the version of the next round. A run that is being canceled keeps its version."""
+    """Restart a workflow with new arguments, and move it to its app's current version if that version can run it. A
+    workflow that is being canceled keeps its version."""
     was_running = not state.workflows[holder.uid].continues
     workflows.continue_as_new(state, holder, spec, arguments)
     job = state.calls[holder.uid]
@@ -31,8 +32,8 @@ def continue_as_new(state: State, holder: LeaseHolder, spec: StepSpec, arguments
 
 
 def arguments_to_run(state: State, job: Call) -> Arguments:
-    """Return the arguments for the process of a workflow. A later round reads its values from its first step, and
-    the arguments with which the job was started need not fit its version."""
+    """Return the arguments to send to a workflow's process. After `continue_as_new`, these are placeholders, because
+    the process reads the values from its first step, and the original arguments may no longer fit its code."""
     given = arguments_of_round(state, job)
     if given is None:
         return payloads.arguments_of(state, job)
@@ -40,7 +41,7 @@ def arguments_to_run(state: State, job: Call) -> Arguments:
 
 
 def version_warnings(state: State, job: Call) -> tuple[str, ...]:
-    """Warn for as long as the current version cannot take the arguments with which a run has last continued."""
+    """Return a warning if a workflow stays on an old app version after `continue_as_new` because it cannot move."""
     given = arguments_of_round(state, job)
     if given is None or job.outcome is not None or not _is_outdated(state, job):
         return ()
@@ -64,7 +65,7 @@ def _is_outdated(state: State, job: Call) -> bool:
 
 
 def _obstacle(state: State, job: Call, given: RoundArguments) -> str:
-    """Return why a round with these arguments cannot use the current version, and the remedy; "" if it can."""
+    """Explain why `continue_as_new` cannot move a workflow to its app's current version; "" if it can."""
     function = job.request.function
     if job.owner:
         return "a child has the version of its parent; upgrade the parent, or run endless workflows with `start`"

@@ -248,7 +248,8 @@ def start_of_awaited(state: State, admitted: CheckedSteps) -> parts.Step:
 
 
 def source_in_archive(archived: State | None, start: parts.Step) -> InputSource:
-    """Return an awaited job with its outcome, given what the archive has for its uid."""
+    """Return the outcome of an archived job as the input of a step that waits for it. `start` is the step that
+    started the job. If the result is gone, or the job is a map, the outcome is an error."""
     job = None
     if archived is not None:
         job = archived.calls.get(start.call)
@@ -350,7 +351,8 @@ def _try_to_begin(
 
 
 def _meet_lost_job(state: State, admitted: CheckedSteps, spec: StepSpec, job: Call) -> None:
-    """Take a step whose job has ended in a lost cluster, or pause the workflow if the step needs what was lost."""
+    """Record a step that refers to a job which ended before the cluster was rebuilt from the metadata database. Pause
+    the workflow instead if the step needs something that the database lacks, such as the job's result."""
     holder = admitted.holder
     if spec.kind == JOB:
         assert admitted.child is not None
@@ -427,8 +429,8 @@ def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: Remot
 
 
 def _sources_of(state: State, uid: int, spec: StepSpec) -> list[InputSource]:
-    """Return the steps that hold a call back or skip it. The call reads all values from the steps themselves, so a
-    step that has succeeded need not be copied, and neither must anything after the first failure."""
+    """Return the earlier steps that the scheduler must track as inputs of a new step: the unfinished steps that it
+    needs, up to and including the first unsuccessful step. The call reads successful values by itself."""
     sources = []
     for number in spec.needs:
         row = state.steps.get((uid, number))

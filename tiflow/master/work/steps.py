@@ -23,7 +23,8 @@ _NO_VALUE = StepOutcome(error="its result was not stored in the cluster, so a re
 
 
 class _StepItem(Struct):
-    """The only field of a `WorkflowItem` that a replay cannot produce again."""
+    """Decodes only the attempt offset of a `WorkflowItem`, which a step must keep when it is sent again with new
+    code."""
 
     earlier: int = 0
 
@@ -75,7 +76,8 @@ def step_of(state: State, row: parts.Step) -> RecordedStep:
 
 
 def step_after_move(state: State, row: parts.Step) -> RecordedStep:
-    """Return a step for a replay after a change of version, marked to be sent again if its call has old code."""
+    """Return a recorded step for the replay of a workflow that has moved to another app version. If the step's call
+    still waits with old code, the step is marked so that the workflow sends the call again."""
     step, call = step_of(state, row), call_with_old_code(state, row.uid, row.number)
     if call is None:
         return step

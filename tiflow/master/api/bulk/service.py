@@ -134,7 +134,8 @@ class _Slice:
         self._errors: list[RefusedJob] = []
 
     async def change(self, found: Found, cursor: str) -> BulkSlice:
-        """Change jobs until the time is up or a job has to wait. The cursor never passes such a job."""
+        """Apply the bulk action to the found jobs, and return a reply with the cursor at which to continue. Stop
+        early if the time is up, or at a job whose retry must wait for a test replay."""
         size = GROUP_JOBS
         if self._request.action in ("retry", "delete"):
             size = ENDED_GROUP_JOBS

@@ -54,7 +54,8 @@ class Submitter(Struct, frozen=True):
 
 
 class Findings(Struct, frozen=True):
-    """What the leader prepares for a `CallsPart` before its action, which can neither wait nor take long."""
+    """The results of slow checks and lookups for a batch of submitted calls. They are made in advance, because the
+    action that adds the calls must not wait."""
 
     template: Admitted | Rejected | None = None  #: if the part has a task spec, the result of `admit_template`
     sources: tuple[InputSource, ...] = ()  #: if the part has jobs among its arguments, the result of `find_sources`
@@ -245,7 +246,8 @@ def change_calls(state: State, submitter: Submitter, message: SubmitCalls) -> tu
 
 
 def _settled(state: State, read: ReadParts) -> list[int]:
-    """Return the positions of the read calls that can be released now. The client releases the others later."""
+    """Return the positions of the submitted calls that can be deleted now that the client has read their outcomes. A
+    call stays while its outcome is still being passed to its owner or its dependents."""
     positions = []
     for position in read.positions:
         call = submissions.find_submitted(state, read.uid, position)
@@ -267,7 +269,8 @@ def _cancel(state: State, wanted: Cancellation) -> None:
 
 
 def _spared(state: State, wanted: Cancellation) -> Iterator[tuple[int, int, int]]:
-    """Yield the calls that a cancellation has neither ended nor asked an executor to give back."""
+    """Yield the ranges (job uid, start, stop) of submitted calls that keep running although the client canceled
+    them."""
     part = submissions.find_submitted(state, wanted.uid, wanted.position)
     if wanted.force or part is None or part.stop is not None:
         return

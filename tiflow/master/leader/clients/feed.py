@@ -43,7 +43,8 @@ class Feed:
         self.newest_grant: Call | None = None
 
     def news(self, state: State) -> tuple[CallsOfJob, ...]:
-        """Return the news for one message. More may follow while `due` is not empty."""
+        """Remove and return the updates about submitted calls that fit into one message to the client. More updates
+        remain while `due` is not empty."""
         found, room_bytes = [], NEWS_BYTES
         while self.due and room_bytes > 0:
             job = self.due.pop(next(iter(self.due)))
@@ -161,7 +162,8 @@ class FollowedJob:
         return replace(news, state=job_state(state, job), error=error)
 
     def _catch_up(self, state: State, position: int) -> None:
-        """Queue news for the next of the calls that were submitted before this stream began."""
+        """Queue updates for the next batch of calls from `position` on, so that a client that has reconnected learns
+        what has happened to its earlier calls."""
         keys = state.index.owned.with_prefix((self.uid,), CATCH_UP_PARTS, (position,))
         self._catch_up_at = keys[-1][1] + 1 if len(keys) == CATCH_UP_PARTS else None
         for _, _, uid in keys:

@@ -68,7 +68,8 @@ class ExecutorLeases:
         return self.table.grant(uid, incarnation, self._now_s(), self.stretch_ms)
 
     def resume(self, uid: str, incarnation: int) -> bool:
-        """Try to renew the lease of an executor that has reconnected. A silence beyond the lease is a fault."""
+        """Renew the lease of an executor that has reconnected, and return whether that worked. If it was silent
+        beyond its deadline, that counts against it like a crash, unless the masters were to blame."""
         was_silent = uid in self.table.postponed
         is_renewed = self.renew(uid, incarnation)
         if was_silent and is_renewed and not self.is_excused(incarnation):
@@ -118,7 +119,12 @@ class ExecutorLeases:
         return True
 
     def _committed_lease_ms(self, session: Session, beat: pb.Heartbeat) -> int:
-        """Return how much of the cluster's lease an executor may rely on, and commit a setting that has changed."""
+        """Return how long an executor's tasks may keep running without contact to the masters; 0 adds nothing to the
+        usual heartbeat deadline.
+
+        This is the `lease` setting, but at most the value in the executor's replicated row, because a new leader
+        relies on that row. If the two differ, this also proposes to update the row. A lower value is proposed only
+        once the heartbeat shows that the executor no longer relies on a longer lease."""
         uid = session.executor_uid
         committed_ms = self._machine.state.executors[uid].lease_ms
         if committed_ms != self.lease_ms:
@@ -152,7 +158,8 @@ class ExecutorLeases:
                 self._proposer.leases_renewed.set()
 
     async def expire_lost(self) -> NoReturn:
-        """End the executors whose leases have expired, and count a hold down."""
+        """End the executors whose leases have expired, until canceled. While leases are extended for a planned stop
+        of all masters, also commit how much of that extension is left."""
         while True:
             try:
                 await self._expire_due()

@@ -99,7 +99,8 @@ class SessionReader:
             self._warm_ups.take(session, beat.apps)
 
     def _sweep_store(self, session: Session) -> None:
-        """Let one executor list the shared store now and then, because the writers of its logs may be gone."""
+        """Occasionally ask one executor to search the shared store for the logs of deleted jobs, because the
+        executors that wrote them may be gone."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._sweep_at_s:
             self._sweep_at_s = now_s + SWEEP_S

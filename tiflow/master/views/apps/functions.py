@@ -140,8 +140,8 @@ def _failure(error: str) -> EndedTasks:
 
 
 def retried_for(state: State, failed: JobFailures, by_uid: Mapping[int, JobFailures]) -> JobInfo | None:
-    """Return the job in `by_uid` whose retry continues a failed job; None if there is no such job, or if another run
-    has done the work."""
+    """Return the job that a user must retry to repair a failed job: the job itself, or its outermost workflow. Return
+    None if no retry in `by_uid` reaches it, or if another scheduled run has taken over the work."""
     while failed.parent_uid:
         parent = by_uid.get(failed.parent_uid)
         if parent is None or failed.job.uid not in parent.continued:

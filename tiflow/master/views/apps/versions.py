@@ -108,7 +108,7 @@ def find_deploy(app: str, deploys: list[Deploy], version: str, number: int) -> D
 
 
 def encode_summary(found: tuple[Change, ...]) -> bytes:
-    """Encode the first changes, and the number of the changes for which the history has no room."""
+    """Encode a deploy's changes for the app's history: as many as fit, and the number of changes left out."""
     sizes = accumulate(len(msgpack.encode(change)) for change in found)
     kept = bisect_right(list(sizes), SUMMARY_BYTES_MAX)
     return msgpack.encode((found[:kept], len(found) - kept))
