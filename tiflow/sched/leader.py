@@ -230,7 +230,11 @@ class SchedulerLeader:
         return bool(has_news and (state.index.sched_classes or state.places))
 
     def _run_chores(self, transaction: Transaction, writes: int) -> None:
-        """Do chores within an entry's budget. Even in a late entry they may write `writes` rows, to keep up."""
+        """Run pending chores until the log entry has used up its budget of rows, bytes or time.
+
+        The time limit applies only after the chores have written `writes` rows. Otherwise, a busy leader could create
+        chores faster than it finishes them.
+        """
         state = self._state
         writes_min = len(state.undo_log) + writes
         writes_max = writes_min + CHORE_WRITES_MIN

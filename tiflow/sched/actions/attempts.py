@@ -98,7 +98,11 @@ def _record_beginning(state: State, call: Call, lease: Lease, items: int) -> Non
 
 
 def _with_long_lease(state: State, call: Call, lease: Lease) -> Lease:
-    """Return a begun attempt's lease with the duration from its options, or else with a timer that extends it."""
+    """Return the lease of an attempt that has begun, with the time for which it may run without the masters.
+
+    The option `lease` sets that time. Without the option, a timer lengthens the lease once the attempt has run for a
+    while.
+    """
     ttl_ms = options_of(state, call).lease_ms
     if ttl_ms:
         return replace(lease, ttl_ms=ttl_ms)
@@ -259,7 +263,7 @@ def _blame_step(state: State, workflow: Call, lease: Lease, report: Report, outc
 
 
 def _fails_with_its_cleanup(state: State, call: Call) -> bool:
-    """Whether a call is a canceled job or step, whose outcome must show a failure of its cleanup."""
+    """Whether a call is a canceled job or step that counts as failed if it raises an exception while it stops."""
     if call.kind is not Kind.CALL or call.stop is None or call.stop.code not in CANCELLATIONS:
         return False
     return bool(call.request.id) or call.owner in state.workflows

@@ -328,7 +328,10 @@ def has_lost_steps(job: Call) -> bool:
 
 
 def missed_job(job: Call) -> str:
-    """Return the id of the job at whose lost outcome a workflow has paused, or "" if there is none."""
+    """If a workflow is paused because a rebuild of the cluster has lost a job's outcome, return that job's id.
+
+    Otherwise, return an empty string.
+    """
     pauses = [note for note in job.notes if note.event in (Event.RESTORED, Event.PAUSED)]
     if not job.is_paused or not pauses:
         return ""
@@ -364,7 +367,7 @@ def stop_by_owner(state: State, call: Call) -> Outcome | None:
 
 
 def _is_left_to_function(state: State, call: Call) -> bool:
-    """Whether the function of a canceled workflow decides if this call or child stops."""
+    """Whether a call is an async step that its workflow's own code must stop when the workflow is canceled."""
     step = state.steps.get((call.owner, call.position))
     return step is not None and step.spec.is_async and not step.spec.is_cleanup
 

@@ -34,7 +34,10 @@ def count_crash(state: State, executor: Executor, ending: Ending) -> None:
 
 
 def count_lapse(state: State, uid: str) -> None:
-    """Count that an executor has returned after its lease had run out, because long leases have kept it alive."""
+    """Count a fault against an executor that has reconnected after its own lease had run out.
+
+    Such an executor was not declared dead, because some of its attempts had longer leases.
+    """
     executor = state.executors.get(uid)
     if executor is not None and executor.is_alive:
         count_crash(state, executor, Ending.LEASE_EXPIRED)

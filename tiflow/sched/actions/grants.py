@@ -55,7 +55,11 @@ def move_if_misplaced(state: State, call: Call, template: Template | None, optio
 
 
 def _move_if_too_costly(state: State, call: Call, template: Template, options: CallOptions) -> bool:
-    """Split off a call's first item if it costs more than a whole rate allows, and fail it if it can never fit."""
+    """Handle a queued call that is too costly to start, such as 900 tokens under a rate of 500 per minute.
+
+    In a row of several items, the costly first item is split off. A single call fails if it also exceeds the rate
+    that the code declares. Return whether either has happened.
+    """
     misfits = limit_costs.misfits(state, call, template, options)
     if misfits and call.count > 1:
         calls.wait(state, replace(call, count=1))
@@ -70,8 +74,7 @@ def _move_if_too_costly(state: State, call: Call, template: Template, options: C
 def _sort_by_keys(state: State, items: Call) -> None:
     """Move the first items of a map's queued row to the queues of their limit keys.
 
-    Only the keys that have a queue take turns, so further items follow the first one, unless their rows would take
-    too much memory.
+    A key competes for slots only once it has a queue, so several items move at once, as far as memory allows.
     """
     for _ in range(state.bounds.slice_rows):
         rest = _without_first(state, items, 1)
@@ -95,7 +98,10 @@ def _must_finish_rows_first(state: State, items: Call) -> bool:
 
 
 def _update_map(state: State, uid: int) -> None:
-    """Stop or pause a map whose timer or chore has not run yet. Items follow only their own map."""
+    """Stop or pause a map now if its deadline or its owner requires that, so that no more of its items are granted.
+
+    A timer or a chore would do the same, but may not have run yet.
+    """
     calls.stop_if_overdue(state, uid)
     owner = state.calls[uid]
     if not owner.owner or owner.request.id:

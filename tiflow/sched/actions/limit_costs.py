@@ -62,7 +62,11 @@ def _charges(state: State, call: Call, template: Template, options: CallOptions,
 
 
 def _assumed_cost(own: Rate | None, limit: LimitRow) -> int:
-    """Return a cost for a call whose code predates its limit's cost, so that the call keeps to the rate `own`."""
+    """Return the cost to charge a call whose older code counts starts, although its limit now counts a cost.
+
+    `own` is the rate in that code. If it is 10 starts per minute, and the limit now declares 1,000 tokens per minute,
+    the call costs 100 tokens.
+    """
     if own is None or limit.rate is None:
         return 1
     usual = limit.declared.rate or limit.rate
@@ -76,7 +80,10 @@ def costs_of(state: State, call: Call, template: Template, options: CallOptions)
 
 
 def check_fits(state: State, job: Call, template: Template, options: CallOptions) -> None:
-    """Raise InvalidArgument if a new job, or one of its first items, fits neither the present nor the usual rate."""
+    """Raise InvalidArgument if a new job, or one of its first items, costs too much ever to start under a limit.
+
+    The cost must exceed both the limit's current rate and the rate that the code declares.
+    """
     for charge in _charges(state, job, template, options, min(job.count, CHECKED_ITEMS_MAX)):
         limit = limit_of(state, charge.bucket)
         if charge.exceeds(limit.rate) and charge.exceeds(limit.declared.rate or limit.rate):
@@ -99,7 +106,12 @@ def final_error(state: State, charges: list[Charge]) -> str:
 
 
 def queue_keys(state: State, call: Call, template: Template, options: CallOptions) -> tuple[str, ...] | None:
-    """Return the keys that select a call's queue: its limit keys, and any costs that exceed a whole rate."""
+    """Return the keys of the queue in which a call must wait; None if its arguments lack a limit key.
+
+    These are normally the call's limit keys, such as its customer. A call that is too costly to start, such as 900
+    tokens under a rate of 500 per minute, gets an extra key. It then waits in a separate queue, where it blocks no
+    cheaper call.
+    """
     keys = keys_of(state, call, template, options)
     if keys is None or call.count > 1:
         return keys

@@ -196,7 +196,11 @@ def _check_compatible(state: State, limit: LimitRow, spec: LimitSpec, app: str) 
 
 
 def _check_no_rate_is_set(state: State, limit: LimitRow) -> None:
-    """Refuse to add or remove a limit's cost if that would turn an operator's 50,000 tokens into starts, or back."""
+    """Raise FailedPrecondition if an operator has overridden the rate of a limit whose unit is about to change.
+
+    Otherwise, a rate of 50,000 tokens could silently become 50,000 starts. A limit that no code has defined is
+    exempt.
+    """
     if limit.declared.is_reference:  # the operator has created the limit for this code
         return
     name = bare(limit.id)

@@ -138,7 +138,10 @@ def handler_key(state: State, function: str) -> str:
 
 
 def handlers_above(state: State, starter: CallRequest) -> tuple[str, ...]:
-    """Return the failure handlers that have led to a job, including itself. The work that it starts skips them."""
+    """Return the digests of the failure handlers that have led to the job `starter`, or that this job runs itself.
+
+    Work that the job starts does not trigger these handlers again, which prevents endless loops.
+    """
     if starter.cause is None or starter.cause.outcome.code is Code.SUCCEEDED:
         return starter.handlers
     return (*starter.handlers, handler_key(state, starter.function))

@@ -52,7 +52,10 @@ def count_ended(state: State, owner: Call, call: Call) -> None:
 
 
 def _end_of_slice(state: State, call: Call, outcome: Outcome) -> int:
-    """Return the position up to which one slice counts a row's ended items. Millions of items may end together."""
+    """Return the position up to which the ended items of a map's row are recorded in one slice.
+
+    Millions of items may fail or be canceled together, which is too much work for one log entry.
+    """
     most = state.bounds.slice_rows
     stop = call.position + call.count
     if outcome.code is Code.SUCCEEDED:  # only the few items of a lease succeed together
@@ -66,8 +69,10 @@ def _end_of_slice(state: State, call: Call, outcome: Outcome) -> int:
 
 
 def _count_submitted(state: State, submitted: Call, own: ResultRange) -> None:
-    """Count a result of a submitted call or map for its job. Only failures are kept there, because the client reads
-    the rest from their own rows."""
+    """Add a result of a submitted call or map to the progress of its call group's job.
+
+    The job also keeps copies of recent failures. The client reads all other results from the submitted calls.
+    """
     owner = state.calls[submitted.owner]
     result = replace(own, position=submitted.position + own.position)
     if result.outcome.code is not Code.SUCCEEDED and result.outcome.code not in CANCELLATIONS:

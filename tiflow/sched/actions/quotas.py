@@ -39,7 +39,7 @@ RETRIED_LOGS_SHARE, LAST_LOGS_SHARE = 1 / 32, 1 / 16
 
 
 class Level(IntEnum):
-    """Up to how many sixteenths of its memory quota a project may do something."""
+    """How full a project may be for each kind of operation to be allowed, in sixteenths of its memory quota."""
 
     UNUSED_CODE = 4  #: keep unused templates; only code counts
     AMPLE = 8  #: keep ended jobs and old attempts
@@ -136,7 +136,10 @@ def is_only_call(state: State, call: Call) -> bool:
 
 
 def level_of_start(earlier: int) -> Level:
-    """Return how full a project may become through a job that running work starts after `earlier` starts or steps."""
+    """Return the quota threshold for a job that a running task or workflow starts.
+
+    `earlier` counts its previous starts or steps. Only its first starts may use the full reserve beyond the quotas.
+    """
     if earlier < RESERVED_STARTS_MAX:
         return Level.RESERVE
     return Level.ADDED

@@ -130,7 +130,10 @@ class _Backlog:
             self.executors_apart[group.name] = max(self.executors_apart[group.name], apart)
 
     def _take_limits(self, demand: Demand, keys: tuple[str, ...], calls: float, weight: float) -> float:
-        """Return how many of these calls their limits allow. The bucket of a key represents `weight` buckets."""
+        """Return how many of these waiting calls their limits would let start, and count that room as used.
+
+        Only a sample of the limit keys is examined, so each key stands for `weight` keys.
+        """
         options = demand.options
         costs = {limit: cost for (limit, _), cost in demand.costs(self._state).items()}  # the first call is typical
         if len(keys) != len(options.limits):  # a deploy has changed the limits

@@ -103,9 +103,11 @@ class CostClaims:
         return refused.refused_by
 
     def step_aside(self, key: Bucket) -> list[Bucket]:
-        """End the claims that the queues of a paused key have on other buckets, and return those buckets.
+        """Stop holding back other buckets' rates for the queues of a paused limit key. Return those buckets.
 
-        The queues keep their age and their claim on the key, or frequent snoozes would starve a costly call."""
+        The queues keep their waiting time, and what is held back for them in the paused bucket. Otherwise, frequent
+        snoozes would starve a costly call.
+        """
         freed = []
         for queue in self._by_need.get(key, ()):
             others = [bucket for bucket in self.refused[queue].refused_by if bucket != key]

@@ -138,7 +138,10 @@ def open_allocation(state: State, conditions: Conditions, load: Load, demand: De
 def _beside_reservation(
     state: State, conditions: Conditions, load: Load, demand: Demand
 ) -> tuple[Load, Reservation | None]:
-    """Return an executor's load that a new call must fit beside, and any reservation whose room the call borrows."""
+    """Return the load against which to place a call on an executor, and the reservation that it borrows from, if any.
+
+    If the call fits without the reserved room, the load counts that room as used, and nothing is borrowed.
+    """
     assert load.executor is not None
     reservation = conditions.reservations.binding_on(state, load.executor.uid, demand.sched_class)
     if reservation is None:

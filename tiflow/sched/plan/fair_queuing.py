@@ -38,7 +38,11 @@ _EXHAUSTED: WaitChannel = ("exhausted", None)  #: the line of the nodes that hav
 
 
 class _Node:
-    """A node in the tree of queues. Each child is in one line; no line, and no node but the root, is empty."""
+    """A node in the planner's tree of queues, such as a project or a function.
+
+    Its children are grouped into ordered lines: for example, one for the ready children, and one for each wait
+    channel. Each child is in exactly one line. No line is empty, and no node except the root.
+    """
 
     __slots__ = ("charged_at_ms", "debts_ms", "line_of", "lines", "open", "overtaken", "parent", "path")
 
@@ -152,7 +156,7 @@ class RoundRobinTree:
         return path
 
     def is_in_channel_line(self, path: Path) -> bool:
-        """Whether a node or a queue, or a node above it, is in line for a wait channel, woken or not."""
+        """Whether a node or a queue, or an ancestor, is still listed under a wait channel, even a woken channel."""
         lines = (self._nodes[path[:depth]].line_of[name] for depth, name in enumerate(path))
         return any(line not in (_READY, _WOKEN, _EXHAUSTED) for line in lines)
 
@@ -183,14 +187,20 @@ class RoundRobinTree:
             yield self._nodes[path].line_of
 
     def closed_heads(self, group: ChannelGroup) -> Iterator[Path]:
-        """Yield the first queue of each line blocked on a group of wait channels. The tree must not change."""
+        """Yield the path that each node would try first if a wait channel of this group were woken.
+
+        The tree must not change during the iteration.
+        """
         for channel, nodes in self.closed.get(group, {}).items():
             for node in nodes:
                 path = (*node.path, next(iter(node.lines[channel])))
                 yield self.first(path) or path
 
     def closed_names(self, group: ChannelGroup, depth: int) -> Iterator[Any]:
-        """Yield the names at a depth that are blocked on a group of wait channels. The tree must not change."""
+        """Yield the names at one depth, such as scheduling classes, that wait for a channel of this group.
+
+        The tree must not change during the iteration.
+        """
         for channel, nodes in self.closed.get(group, {}).items():
             for node in nodes:
                 for name in node.lines[channel]:
@@ -290,7 +300,10 @@ class RoundRobinTree:
             self._move(node.parent, node.path[-1], _WOKEN)
 
     def _move(self, node: _Node, name: Any, line: WaitChannel | None) -> None:
-        """Move a child to a line, or remove it if `line` is None. Then update the ancestors to match."""
+        """List a node's child as ready or under a wait channel, or remove the child if `line` is None.
+
+        The ancestors are then removed if they are empty, or are marked as ready or blocked to match their children.
+        """
         while True:
             old_line = node.line_of.get(name)
             if old_line is not None and old_line != line:

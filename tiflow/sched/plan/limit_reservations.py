@@ -66,7 +66,11 @@ class LimitReservations:
         self._unseen.pop(bucket, None)
 
     def is_due(self, reservation: LimitReservation, now_ms: Millis) -> bool:
-        """Whether a reservation has waited long enough, and each of its buckets has been free and is not held now."""
+        """Whether a limit reservation may begin to hold back places for its call.
+
+        The call must have waited for PATIENCE_MS. Each of its buckets must have had a free place at some time, and no
+        reservation may be holding back a place there now.
+        """
         if now_ms - reservation.since_ms < PATIENCE_MS:
             return False
         for bucket in reservation.buckets:

@@ -201,7 +201,11 @@ class Planner:
         return path
 
     def _keep_order_at_limits(self, project: Path, poorest: Path) -> Path:
-        """Return the queue to serve, `poorest` if possible. Queues that waited for one limit keep their order."""
+        """Return the queue to serve next, without overtaking a queue that is ahead in waiting for the same limit.
+
+        `poorest` is the queue that fair sharing prefers. If it would overtake, the best of the other queues is
+        returned.
+        """
         candidates = []
         taken: set[WaitChannel] = set()
         for path in chain(islice(self._tree.open_queues(project), COMPARED_MAX), [poorest]):
@@ -259,7 +263,7 @@ class Planner:
                     break
 
     def _is_in_line(self, sched_class: SchedulingClass) -> bool:
-        """Whether the next queue of a scheduling class has not been served since it was set aside."""
+        """Whether the next queue of a scheduling class was blocked, and has been woken but not served since."""
         path = self._tree.first(_path_of(sched_class))
         return path is not None and self._tree.is_in_channel_line(path)
 

@@ -132,7 +132,11 @@ def _occupants_of(state: State, load: Load, demand: Demand, may_stop: MayStop) -
 
 
 def _ending(state: State, use: AllocationUse, calls: list[Call]) -> Occupant:
-    """Describe a slot whose calls are not preempted. Without a timeout, they are assumed to be half done."""
+    """Return an `Occupant` that estimates when a busy slot becomes free if its calls are not preempted.
+
+    The estimate follows from the timeout. Without a timeout, or in a shared slot, the calls are assumed to be half
+    done.
+    """
     lease, options = calls[0].lease, options_of(state, calls[0])
     assert lease is not None
     if not options.timeout_ms or use.allocation.sharing_key:

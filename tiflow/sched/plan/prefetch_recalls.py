@@ -103,16 +103,19 @@ def take_back_slow(state: State) -> bool:
 
 
 def _queues_behind(sched_class: SchedulingClass, holder: SchedulingClass) -> bool:
-    """Whether a scheduling class has only later calls of the same work as a slot's holder, including its batches."""
+    """Whether waiting calls are just more of the work that holds a slot, and so are no reason to take the slot away.
+
+    Such calls have the function and the priority of `holder`, and do not belong to a different map.
+    """
     is_same_work = (sched_class.priority, sched_class.function) == (holder.priority, holder.function)
     return is_same_work and sched_class.map in (0, holder.map)
 
 
 def _take_back(state: State, allocation: Allocation) -> bool:
-    """Ask for the prefetched calls and items of an allocation. Return whether there were any left to ask for.
+    """Ask an executor to give back the prefetched calls of an allocation. Return whether anything new was requested.
 
-    A range keeps its slot until its first item has begun, or two maps that are slow to load could displace each other
-    forever.
+    Items of a map that already have the slot keep it until the first of them has begun. Otherwise, two maps that are
+    slow to load could displace each other forever.
     """
     writes = len(state.undo_log)
     for fence in sorted(state.index.prefetched[allocation.id]):

@@ -69,13 +69,19 @@ class SlotMeter:
         self.idle_until_ms: Millis = 0  #: wall clock until which no call has waited; earlier time is not charged
 
     def note_grants(self, queue: Path, first_uid: int) -> None:
-        """Remember the queue of the leases from fence `first_uid` on, so that its limit keys are charged."""
+        """Remember which queue the new leases came from, so that their time in slots adds to that queue's debt.
+
+        The new leases are those with a fence of at least `first_uid`.
+        """
         for fence in range(first_uid, self._state.next_uid):
             if call_with_fence(self._state, fence) is not None:
                 self.keyed_queues[fence] = queue
 
     def forget_ended_leases(self) -> None:
-        """Drop the queues of ended leases once they are the majority. An idle planner does not see leases end."""
+        """Free memory by forgetting which queues the ended leases came from, once most remembered leases have ended.
+
+        Such entries pile up because an idle planner does not see leases end.
+        """
         fences = self._state.index.fences
         if len(self.keyed_queues) > 2 * len(fences):
             self.keyed_queues = {fence: queue for fence, queue in self.keyed_queues.items() if fence in fences}

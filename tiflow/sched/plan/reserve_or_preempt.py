@@ -44,7 +44,10 @@ def may_preempt(state: State, conditions: Conditions, sched_class: SchedulingCla
 
 
 def is_new_and_large(state: State, conditions: Conditions, sched_class: SchedulingClass) -> bool:
-    """Whether a scheduling class's next call needs resources or several slots, and has not asked to reserve them."""
+    """Whether the planner should try to reserve room for a scheduling class, even though no slot is free.
+
+    It should if the next call needs resources or several slots, and is not yet recorded as waiting for room.
+    """
     if sched_class in conditions.reservations.waiting_since_ms:
         return False
     demand = demand_of(state, sched_class)
@@ -77,7 +80,11 @@ def reserve(state: State, conditions: Conditions, blocked: Blocked) -> bool:
 
 
 def _reserve_limits(state: State, conditions: Conditions, demand: Demand) -> None:
-    """Note which needs of a blocked call are free now, and hold back its limits if `limit_reservations` allows it."""
+    """Reserve places in the limits of a blocked call, so that other calls cannot overtake it forever.
+
+    The reservation takes effect only after the call has waited for a while, and after each of its limits and some
+    executor have had room at least once.
+    """
     reservations, now_ms = conditions.limit_reservations, state.clock.now_ms
     if demand.sched_class not in reservations.by_class:
         new = LimitReservation(demand.sched_class, demand.call.keys, demand.buckets, now_ms)
@@ -174,7 +181,11 @@ class _VacancySearch:
         )
 
     def _has_equal_running(self) -> bool:
-        """Whether the blocked call's function is running, and one call's end would make room for the blocked call."""
+        """Whether the blocked call needs just one slot, and work like it is already running.
+
+        That means that its function runs somewhere, and that the first suitable executor has an allocation with the
+        same resources. The call's reservation then gives way to projects that are further below their fair share.
+        """
         state, demand = self._state, self._demand
         if demand.slots > 1 or (demand.sched_class.function, Phase.RUNNING) not in state.index.counts:
             return False

@@ -42,9 +42,10 @@ def plan(transaction: Transaction, conditions: Conditions) -> Millis | None:
 
 
 def _blocked_origins(state: State, conditions: Conditions) -> Iterator[Conditions]:
-    """For each blocked attempt on a stopping executor, yield the conditions for placing its descendants there.
+    """Yield planning conditions for each attempt that waits for its subtasks on a stopping executor.
 
-    Reservations and claims do not apply, because their owners cannot run on this executor.
+    The conditions place only that attempt's subtasks, and only on that executor. They ignore what other calls have
+    reserved, because those calls cannot run there.
     """
     for executor, fences in (_fences_on_drained(state, conditions) | conditions.awaited).items():
         for fence in sorted(fences):
@@ -64,9 +65,10 @@ def _blocked_origins(state: State, conditions: Conditions) -> Iterator[Condition
 
 
 def _fences_on_drained(state: State, conditions: Conditions) -> dict[str, frozenset[int]]:
-    """Return the attempts that the drains wait for, by the uid of their executor.
+    """Return the fences of the attempts on each connected executor that is being drained, by the executor's uid.
 
-    A drain with a deadline receives nothing, because it would stop the calls that have only just begun.
+    These executors may still run the subtasks of those attempts. Drains with a deadline are left out, because they
+    would stop subtasks that have only just begun.
     """
     fences = {}
     for uid, load in state.index.loads.items():

@@ -81,7 +81,10 @@ def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
 
 
 def claim_channel(bucket: Bucket) -> WaitChannel:
-    """Return the wait channel of the queue with a claim on a bucket's rate, apart from the queues it holds back."""
+    """Return the wait channel for a costly call for which a part of a bucket's rate is held back.
+
+    The channel is separate, so that the call does not wait behind the cheaper calls that must leave that part free.
+    """
     limit_id, key = bucket
     return limit_id, (Reason.COST, key)
 

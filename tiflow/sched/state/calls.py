@@ -349,7 +349,7 @@ class Note(Record, frozen=True):
 
 
 class Role(IntEnum):
-    """How a run has joined the queue of its schedule."""
+    """Why a run of a schedule was started, which decides how the schedule's `overlap` option treats it."""
 
     MANUAL = 0  #: a user has started, triggered or retried it
     REGULAR = 1  #: `overlap` can cancel it, or skip later runs because of it

@@ -142,7 +142,10 @@ class PublishedUsage(Struct):
 
 
 class _AlikeJobs(Struct):
-    """The queued jobs that have the same function and options as `first`, which is not one of them."""
+    """Queued jobs with the same function and options, which are indexed in bulk so that a master starts faster.
+
+    `first` is the job that they resemble. It is indexed separately, and is not in `uids`.
+    """
 
     first: Call
     uids: list[int] = []

@@ -52,16 +52,20 @@ def move_if_held(state: State, call: Call) -> bool:
 
 
 def released(state: State, run: Call) -> Call:
-    """Return a workflow run that was held back for memory as it is granted: an extra run if memory is still short."""
+    """Return a workflow run that has waited for memory, updated for its grant.
+
+    If its project is still short of memory, the run is marked as `Hold.EXTRA`: the one run that may begin anyway.
+    """
     if quotas.has_room_for_run(state, run.request.project):
         return replace(run, hold=Hold.NONE)
     return replace(run, hold=Hold.EXTRA)
 
 
 def suspended(state: State, run: Call) -> Call:
-    """Return a workflow run with the `hold` that it has once it is suspended.
+    """Return a workflow run that is being suspended, without its mark `Hold.EXTRA` if another run may now begin.
 
-    A signal may never come, so an extra run that waits only for signals lets the next run begin.
+    A project that is short of memory begins one run at a time, which carries that mark. A signal may never come, so a
+    run that waits only for signals without a timeout gives up the mark, unless the project is nearly full.
     """
     if run.hold is not Hold.EXTRA or quotas.is_crowded(state, run.request.project):
         return run
@@ -80,7 +84,10 @@ def needs_mark(state: State, uid: int) -> bool:
 
 
 def mark_awaited(state: State, uid: int) -> None:
-    """Exempt a call that begun work waits for from being held back. Chores exempt the calls that it waits for."""
+    """Mark a call that started work waits for, so that it is not held back when its project is short of memory.
+
+    Chores then mark the calls for which this call waits in turn.
+    """
     if not needs_mark(state, uid):
         return
     call = state.calls.put(replace(state.calls[uid], hold=Hold.AWAITED))

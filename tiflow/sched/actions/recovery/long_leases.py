@@ -15,7 +15,10 @@ from tiflow.spec.model import Millis
 
 
 def extend(state: State, uid: int) -> None:
-    """Give the automatic long lease to an attempt that has run for a while, and to the other members of its gang."""
+    """Lengthen the lease of an attempt that has run for a while, so that it survives longer without the masters.
+
+    The leases of the other members of its gang are lengthened too.
+    """
     call = state.calls[uid]
     members = [call]
     if call.kind is Kind.ITEMS and state.maps[call.owner].gang is not None:
@@ -27,7 +30,10 @@ def extend(state: State, uid: int) -> None:
 
 
 def set_cluster_lease(state: State, uid: str, incarnation: int, lease_ms: Millis) -> None:
-    """Apply a changed setting to a running executor. The executor must no longer rely on a longer lease."""
+    """Store the new length of a running executor's lease, after the cluster's setting has changed.
+
+    Before shortening the lease, the caller must know that the executor no longer relies on the old length.
+    """
     executor = state.executors.get(uid)
     if executor is not None and executor.incarnation == incarnation:
         state.executors.put(replace(executor, lease_ms=lease_ms))

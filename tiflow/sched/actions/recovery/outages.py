@@ -123,7 +123,10 @@ def record_clocks(state: State, readings: Readings) -> None:
 
 
 def _new_offsets_ms(recorded_ms: Mapping[str, int], readings: Readings) -> dict[str, int]:
-    """Return each master's clock offset to record. A master that is down keeps its offset, plus the others' gain."""
+    """Return how far each master's wall clock is ahead of log time, so that the next outage can be measured.
+
+    For a master that is down, the value is estimated from its recorded offset and the drift of the other clocks.
+    """
     offsets_ms = {master: offset.most_ms + DRIFT_MS for master, offset in readings.offsets.items()}
     growths_ms = [offsets_ms[master] - recorded_ms[master] for master in offsets_ms.keys() & recorded_ms.keys()]
     lost_ms = min(max([0, *growths_ms]), AGREEMENT_MS)
@@ -134,7 +137,10 @@ def _new_offsets_ms(recorded_ms: Mapping[str, int], readings: Readings) -> dict[
 
 
 def uncounted_ms_of(state: State, readings: Readings) -> Millis | None:
-    """Return how much of a disputed outage log time has missed, or None unless the readings decide a dispute."""
+    """Return how much longer an outage was than the leader first assumed, when the masters' clocks disagreed.
+
+    Return None if no such disagreement is open, or if these clock readings do not settle it.
+    """
     outage = state.cluster_row.disputed_outage
     if outage is None or outage.uncounted_ms:
         return None
@@ -178,7 +184,7 @@ def _shorten(state: State, job: Call, timer: int, outage: DisputedOutage) -> Non
 
 
 def _shortened_ms(state: State, job: Call, at_ms: Millis, duration_ms: Millis, outage: DisputedOutage) -> Millis:
-    """Return the log time at which a job's timer for `at_ms` is due once the rest of an outage is counted."""
+    """Return the corrected log time of a job's deadline `at_ms`, after an outage has proved longer than assumed."""
     if at_ms - duration_ms > outage.began_at_ms:  # the period has begun again since, as after a retry
         return at_ms
     # A period that follows a delay is dated back by the wall clock, so it may include the outage already.

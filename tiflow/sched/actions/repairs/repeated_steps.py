@@ -103,7 +103,11 @@ class Selection:
         return 0 < self._rewind.from_step <= number
 
     def _may_lose_its_cause(self, abandoned: Step) -> bool:
-        """Whether a replay may not cancel this abandoned step again, and no later step relies on the cancellation."""
+        """Whether a retry may remove the reason, such as a timeout, for which an async workflow has canceled a step.
+
+        The replay might then need the step's result. The answer is False if a later step may rely on the
+        cancellation.
+        """
         newest = self._newest_taken
         if newest is None or abandoned.canceled_by > newest.number:  # the job was canceled
             return True

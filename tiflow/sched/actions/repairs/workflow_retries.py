@@ -181,7 +181,7 @@ def id_is_still_taken(job: Call, step: Step) -> FailedPrecondition:
 
 
 def version_of_child(state: State, child: Call, parent_version: str) -> str:
-    """Return the version that a child gets when its parent adopts it. Raises NotFound."""
+    """Return the app version with which an existing child continues under its retried parent. Raises NotFound."""
     return find_template(state, child.request, parent_version).version
 
 

@@ -54,7 +54,10 @@ def fire(state: State, name: str, items: Items | None = None) -> None:
 def _handle_time(
     state: State, schedule: Schedule, at_ms: Millis, refusal: Outcome | None, items: Items | None
 ) -> None:
-    """Start the regular run for a time unless there is a refusal. Record the result, and report a failure."""
+    """Start the run of a schedule that is due at `at_ms`, unless `refusal` already says why it cannot start.
+
+    The schedule records what has happened, and a failure is reported to its `on_failure` task.
+    """
     time = runs.scheduled_time(state, schedule, at_ms)
     key = derive_key(state.cluster_row.origin, schedule.project, "run", schedule.name, at_ms)
     request = replace(runs.request_of(schedule, time, items), key=key)

@@ -149,7 +149,10 @@ def _is_next(state: State, name: str, run: Call) -> bool:
 
 
 def is_behind_backfill(state: State, run: Call) -> bool:
-    """Whether a run must wait for a backfill. A refused backfill lets runs pass, as they may fill the quota."""
+    """Whether a schedule's run must wait for the remaining runs of a backfill.
+
+    It need not wait while the backfill's next run is refused, because the waiting runs may be what fills the quota.
+    """
     backfill = state.backfills.get(run.request.schedule)
     if backfill is None or not backfill.pending or backfill.refusal is not None:
         return False

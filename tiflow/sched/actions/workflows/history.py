@@ -89,7 +89,11 @@ def may_resume(state: State, uid: int, fence: int) -> bool:
 
 
 def is_wait_over(state: State, uid: int, awaits: int, after: int) -> bool:
-    """Whether the step `awaits` of a workflow has ended or, with ANY, a step has changed since the order `after`."""
+    """Whether a workflow can continue, because the step with the number `awaits` has ended or no longer exists.
+
+    If `awaits` is ANY, any step counts that has changed since `after`, the newest `Step.order` that the workflow
+    knows.
+    """
     if awaits == ANY:
         if state.workflows[uid].order <= after:
             return False

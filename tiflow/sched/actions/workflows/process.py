@@ -270,10 +270,15 @@ def reply(state: State, holder: LeaseHolder, spec: StepSpec, data: bytes) -> Non
 
 
 def signal_job(state: State, holder: LeaseHolder, spec: StepSpec, job_id: str, value: bytes) -> None:
-    """Send the signal `spec.name` to a job, and record the step in the same action. A refusal fails the step.
+    """Send the signal `spec.name` to a job, and record the step in the same action.
+
+    The step fails if the receiver cannot accept the signal, for example because it has ended or does not exist.
 
     Args:
         job_id: The receiver, unless `spec.needs` has the step that has started the receiver.
+
+    Raises:
+        QuotaExceeded: The project has no room now. No step is recorded, so the workflow can try again later.
     """
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
@@ -352,7 +357,7 @@ def abandon_steps(state: State, holder: LeaseHolder, numbers: Sequence[int], new
 
 
 def release_steps(state: State, holder: LeaseHolder) -> None:
-    """Let the steps that a canceled async workflow has not stopped start. They have waited since the cancellation."""
+    """Resume the steps that have waited since an async workflow was canceled, unless its code has stopped them."""
     workflow = _workflow_of(state, holder)
     if workflow is None or history.is_outdated(state, workflow) or not state.workflows[holder.uid].holds_steps:
         return
@@ -465,8 +470,10 @@ def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: Call
 def _first_attempt(
     state: State, workflow: Call, spec: StepSpec, outcome: Outcome, run_us: int
 ) -> tuple[PastAttempt, Outcome]:
-    """Return the attempt of a step in its workflow's process, and its outcome. If the step has ended an earlier
-    process, the report of that process says more than the replay knows."""
+    """Return the record and the outcome of a step's first attempt, which has run in the workflow's own process.
+
+    If the step has ended that process, for example by a crash, the details come from the stored report of that end.
+    """
     progress = state.workflows[workflow.uid]
     crash, attempt = progress.crash, progress.crashed_attempt
     if progress.crashed_step != spec.number or crash is None or attempt is None or outcome.code is Code.SUCCEEDED:

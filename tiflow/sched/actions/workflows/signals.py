@@ -115,7 +115,7 @@ def unclaimed_steps(state: State, job: Call) -> Iterator[Step]:
 def move_signal(state: State, signal: Signal, uid: int) -> None:
     """Move a signal that no step has received to a workflow that has not begun. It keeps its time of arrival.
 
-    Its first run keeps the token, because a start that is repeated finds that run by its id.
+    The old workflow keeps an empty copy, so that a repeated `start` does not deliver the signal twice.
     """
     _put_signal(state, replace(signal, value=b"", is_received=True, is_of_start=False))
     _put_signal(state, replace(signal, uid=uid))

@@ -176,7 +176,11 @@ def end_owned(state: State, workflow: Call, call: Call) -> None:
 
 
 def cancellation_of(workflow: Call, step: Step) -> Outcome:
-    """Return the outcome of a step that the function has canceled. A retry always repeats OWNER_CANCELED."""
+    """Return the outcome of a step that its workflow's function has canceled.
+
+    If an async function has abandoned the step, and the workflow itself was canceled, the code is OWNER_CANCELED, so
+    that a retry of the workflow runs the step again.
+    """
     if step.is_abandoned and workflow.cleanup_from:
         return Outcome(Code.OWNER_CANCELED)
     return Outcome(Code.FUTURE_CANCELED)

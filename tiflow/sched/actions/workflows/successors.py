@@ -82,8 +82,11 @@ def _start_next_run(state: State, run: Call, oldest: Signal) -> Call | None:
 
 
 def _has_made_progress(state: State, uid: int) -> bool:
-    """Whether a workflow has received a signal of `start`, or was sent a new one. Otherwise it gets no successor,
-    because a workflow that never reads the signals of its predecessor would run again forever."""
+    """Whether a new run may be started for the signals that an ending workflow has left unread.
+
+    Of the signals sent with `start`, the workflow must have read one, or one must have arrived after its creation.
+    Otherwise, runs that never read their signals would pass them on forever.
+    """
     for _, _, key in state.index.parts.with_prefix((uid, "signals")):
         signal = state.signals[key]
         if signal.is_of_start and (signal.is_received or signal.arrival > uid):
