@@ -68,9 +68,9 @@ class TaskEnd(Struct, frozen=True):
     log_ends: Sequence[LogEnd] = ()  #: the last output of a task that has failed or was canceled
 
     def overruled(self, cause: Cause, error: str = "") -> "TaskEnd":
-        """Return the end of a task whose own outcome does not count.
+        """Return this outcome with another cause and error, for example because the agent had stopped the task.
 
-        Only its usage is kept and, if the task was canceled, the failure of its cleanup."""
+        Only the resource usage is kept and, if the task was canceled, the failure of its cleanup."""
         exception = None
         if cause is Cause.CANCELED and self.cause in STOPS:
             error, exception = self.error, self.exception

@@ -215,7 +215,7 @@ class Replicate(Struct, frozen=True):
 
 
 def is_only_here(result: Result | None) -> TypeGuard[KeptResult]:
-    """Whether the result of a task that has just ended is neither in its report nor in a shared store."""
+    """Whether a task's result exists only on this executor's disk, and so would be lost with the machine."""
     return isinstance(result, KeptResult) and not result.url
 
 

@@ -114,7 +114,9 @@ class SharedProcess:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether a kill may be waiting for other calls. New calls would then postpone that kill forever."""
+        """Whether this process must get no new calls, because it may have to be killed to stop one of its calls.
+
+        That kill can wait for the other calls to end, so new calls could postpone it forever."""
         if self._is_killed:
             return False
         return bool(self._hung or (self.has_threads and self._ending))
@@ -247,7 +249,8 @@ class SharedProcess:
         return all(self._spared_until(call, hung_at) <= now for call in self.calls.values())
 
     def _spared_until(self, call: SentCall, hung_at: float) -> float:
-        """Return until when a call delays the kill that has been due since `hung_at`."""
+        """Return until when `call` may keep running, although its process must be killed because another call has
+        hung since `hung_at`."""
         at_most_once = call.assignment.spec.at_most_once
         if not (self.has_threads or at_most_once):
             return hung_at
@@ -287,7 +290,7 @@ class SharedProcess:
         return None
 
     def verdict_after(self, death: Death, call: SentCall, end: TaskEnd) -> TaskEnd | None:
-        """Decide how to report a call whose process has died. Return None if its `failure` applies."""
+        """Decide how to report a call whose process has died. Return None if its function had already failed."""
         if call.failure is not None:
             return None
         if call.reason:

@@ -170,7 +170,8 @@ class Agent:
         return actions + self._fill(now)
 
     def block(self, tasks: Iterable[tuple[int, int]], now: float, stalled: Container[int] = ()) -> list[Action]:
-        """Set the blocked tasks as (fence, index) pairs. The tasks of the `stalled` leases wait for storage space."""
+        """Record which tasks are waiting for other jobs, as (fence, index) pairs, so that other tasks can use their
+        slots. The tasks of the `stalled` leases wait for storage space instead."""
         actions = self._check_lease(now)
         actions += self._blocking.update(list(tasks), stalled, now)
         return actions + self._fill(now)
@@ -185,12 +186,12 @@ class Agent:
         return actions + self._fill(now)
 
     def not_prepared(self, fence: int, error: str, *, final: bool) -> None:
-        """Fail the tasks of an assignment that cannot become ready or, without an `error`, release them. The tasks
-        of a deployed version first wait for `version_tried`."""
+        """Fail the waiting tasks of a lease whose preparation has failed or, without an `error`, return them to the
+        leader. The tasks of a deployed version first wait for a trial, in case this machine is to blame."""
         self.leases.not_prepared(fence, error, final=final)
 
     def version_tried(self, fence: int, now: float, *, has_loaded: bool) -> list[Action]:
-        """Record the outcome of the trial that a lease in `Leases.untried` waits for."""
+        """Let a lease's waiting tasks start if a trial has loaded their version; else return them to the leader."""
         actions = self._check_lease(now)
         self.leases.end_trial(fence, has_loaded=has_loaded)
         return actions + self._fill(now)
@@ -214,8 +215,10 @@ class Agent:
         return actions + self._outcomes.failed(batch, end, now)
 
     def not_loaded(self, slot: int, number: int) -> bool:
-        """Record that the next task of the batch has ended before its code was loaded, and that its process begins
-        no further task. Return whether the task waits for `version_tried`. Otherwise the caller reports its end."""
+        """Handle a task whose code has failed to load, in a process that begins no further task.
+
+        Return True if the task now waits for a trial, which shows whether this machine is to blame. Otherwise the
+        caller must report the task's outcome."""
         batch = self.slots.edit(slot, number)
         return batch is not None and self._outcomes.not_loaded(batch)
 
@@ -252,7 +255,7 @@ class Agent:
         return actions + self._fill(now)
 
     def yield_slot(self, slot: int, number: int, now: float) -> list[Action]:
-        """Offer the slot of a workflow to other tasks until `answered`."""
+        """Offer a workflow's slot to other tasks while the workflow waits for a reply from the leader."""
         batch = self.slots.find(slot, number)
         has_yielded = batch is not None and self._yielding.begin(batch, now)
         if has_yielded and len(self.leases.by_fence) > 1:
@@ -260,7 +263,9 @@ class Agent:
         return []
 
     def answered(self, slot: int, now: float) -> bool:
-        """Return whether a workflow may receive its reply now. Otherwise a later action is its `Resume`."""
+        """Record that the leader has replied to a workflow, and return whether the workflow may continue now.
+
+        Otherwise other tasks have taken its slot, and the reply must wait for a `Resume` action."""
         return self._yielding.note_answer(slot, now)
 
     # ---- events of shared processes
@@ -296,7 +301,7 @@ class Agent:
             process.has_threads = True
 
     def end_start_up(self, slot: int, call: int, now: float) -> None:
-        """Let the time limits of a shared call begin now, because it has waited in `running.once_per_version`."""
+        """Restart the time limits of a call in a shared process, to exclude its app's one-time start-up."""
         self.mark_transfer(slot, call, is_active=False)
         process = self.slots.shared.get(slot)
         if process is not None and call in process.calls:
@@ -337,7 +342,7 @@ class Agent:
         self._timeouts.restart(slot, at)
 
     def mark_transfer(self, slot: int, id: int, *, is_active: bool) -> None:
-        """Record whether a call in a shared process is in `Stage.TRANSFERRING`."""
+        """Record whether a call in a shared process is storing or reading a large value, and so cannot time out."""
         self._timeouts.mark_transfer(slot, id, is_active=is_active)
 
     def end_time_limit(self, slot: int, number: int) -> None:
@@ -368,7 +373,7 @@ class Agent:
     # ---- queries
 
     def take_untried(self) -> list[Assignment]:
-        """Return the assignments that have begun to wait for `version_tried` since the last call, newest first."""
+        """Return the assignments that newly need a trial of their deployed version, the newest first."""
         untried, self.leases.untried = self.leases.untried, []
         return untried[::-1]
 

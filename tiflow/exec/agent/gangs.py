@@ -24,7 +24,7 @@ class GangReservations:
         self.by_fence[fence] = [devices[n * each : (n + 1) * each] for n in range(members)]
 
     def restore(self, fence: int, devices: tuple[str, ...]) -> None:
-        """Keep the slot of a member that has to start again, because its peers are running already."""
+        """Reserve a slot and GPUs again for a gang's requeued task, because its peers are running already."""
         self.by_fence.setdefault(fence, []).insert(0, devices)
 
     def take_ready(self) -> Iterator[tuple[Lease, list[tuple[str, ...]]]]:

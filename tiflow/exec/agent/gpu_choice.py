@@ -52,8 +52,9 @@ def choose(
 ) -> tuple[str, ...]:
     """Return the GPUs for a process that needs `need` thousandths of a GPU; () if too few are free.
 
-    A fraction joins the tasks that have the same `numbers`. Otherwise the devices of a warm process of the same
-    program are the first choice, followed by devices on which no warm process must end."""
+    `numbers` are the leader's numbers for the devices, so fractions with equal `numbers` share a GPU. Otherwise the
+    first choice is the GPUs of an idle worker of the same program, and the next is GPUs on which no idle worker must
+    be ended."""
     amount, count = min(need, DEVICE), max(1, need // DEVICE)
     load = load_of(holder.share for holder in holders)
     for holder in holders:

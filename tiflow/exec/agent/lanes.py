@@ -36,13 +36,14 @@ class Lanes(Generic[T]):
             self.open.discard(key)
 
     def items(self, key: LaneKey, most: int | None = None) -> list[T]:
-        """Return the first items of a lane."""
+        """Return the first `most` items that wait for what `key` identifies, such as an allocation."""
         return [item for _, item in self.by_key.get(key, ())[:most]]
 
     def in_order(self, skipped: set[LaneKey]) -> Iterator[T]:
-        """Yield the items of the open lanes by rank.
+        """Yield the waiting items in the order in which they get slots, omitting the closed (blocked) lanes.
 
-        Meanwhile, the caller may remove items from the lane of the last item, or add that lane to `skipped`."""
+        A lane holds the items that wait for the same thing. During the iteration, the caller may remove items from
+        the lane of the last item, or add that lane to `skipped`."""
         heads = [(*self.by_key[key][0], key) for key in self.open]
         heapify(heads)
         while heads:

@@ -20,7 +20,9 @@ LEASE_ENDED = "its lease ended while the executor had no contact with the master
 
 
 def outcome_of_stop(reason: str) -> tuple[Cause, str]:
-    """Return the cause and the error of a task that was stopped as "lost", or because of its lease's `ending`."""
+    """Return the cause and the error to report for a task that the agent has stopped for `reason`.
+
+    Unless the task was canceled, it is returned to the leader. The reason "lost" means that its lease has expired."""
     if reason == "canceled":
         return Cause.CANCELED, ""
     return Cause.RELEASED, LEASE_ENDED if reason == "lost" else ""
@@ -80,7 +82,7 @@ class LongLeases:
         self._counts = Counter[float]()  #: how many leases have each duration; only a few durations are in use
 
     def renew(self, sent_at: float) -> None:
-        """Count all leases from the time at which an acknowledged heartbeat was sent."""
+        """Extend the leases of single attempts, as the leader has acknowledged the heartbeat sent at `sent_at`."""
         self.sent_at = sent_at
         self.until = sent_at + max(self._counts, default=-math.inf)
 
@@ -102,6 +104,6 @@ class LongLeases:
                 self.renew(self.sent_at)
 
     def end_of(self, fences: Iterable[int]) -> float:
-        """Return when the last long lease of these fences ends; -inf if they have none."""
+        """Return until when any of these attempts may outlast the executor's lease; -inf if none of them may."""
         ttls_s = filter(None, map(self.ttls_s.get, fences))
         return self.sent_at + max(ttls_s, default=-math.inf)

@@ -115,8 +115,9 @@ class Leases:
         self._remove(lease)
 
     def await_trial(self, lease: Lease) -> bool:
-        """Hold the waiting tasks of a lease until it is known whether this machine can load their version. Return
-        False if the failure of a task to load is its own."""
+        """Hold the waiting tasks of a lease until a trial shows whether this machine can load their version.
+
+        Return False instead if the code is not deployed, or the lease is ending or has used up its trials."""
         if lease.awaits_trial:
             return True
         if lease.assignment.deployed_code is None or lease.trials >= TRIALS_MAX or lease.ending:
@@ -190,7 +191,9 @@ class Leases:
         self._update_lane(lease)
 
     def _update_lane(self, lease: Lease) -> None:
-        """Let a lease enter or leave its lane. A gang needs its slots before it can become ready."""
+        """Add a lease to the queue for slots if it has tasks that need a slot now, and otherwise remove it.
+
+        A gang queues even before it is prepared, because its preparation waits for the slots."""
         assignment = lease.assignment
         needs_slot = lease.waiting and not assignment.is_spare and (assignment.is_ready or assignment.spec.gang)
         if lease.awaits_trial:

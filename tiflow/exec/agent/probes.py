@@ -10,7 +10,9 @@ from tiflow.spec.data.logs import LogEnd
 
 
 class Probes:
-    """The answers of an executor without processes. `tiflow.exec.run.driver_set` gives the real answers."""
+    """The interface through which the agent asks about the executor's processes without doing I/O itself.
+
+    This base class answers as if there were no processes. `tiflow.exec.run.driver_set` gives the real answers."""
 
     def warm_for(self, assignment: Assignment) -> Warm:
         """Return the GPUs of the idle worker processes."""

@@ -176,7 +176,7 @@ class Slots:
         return slots
 
     def may_free_soon(self) -> bool:
-        """Whether a slot may become free soon, because its batch is not known to be slow. Spares do not count."""
+        """Whether a slot may become free soon, as its batch is not known to be slow. The spare process is no slot."""
         self._catch_up()
         return bool(self._quick_slots)
 
@@ -240,7 +240,9 @@ class Slots:
         return [batch.lease.assignment for batch in filter(None, self.batches)] + shared
 
     def fences_in(self, slot: int) -> Collection[int]:
-        """Return the leases that run in a slot, or none if the process may soon begin a prefetched call."""
+        """Return the fences whose leases may keep a slot's process alive after the executor's lease has ended.
+
+        There are none if the process has prefetched calls, which must not run under the lease of another call."""
         if slot in self.shared:
             return self.shared[slot].by_fence
         batch = self.batches[slot] if slot >= 0 else None

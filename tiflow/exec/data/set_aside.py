@@ -40,9 +40,9 @@ class _Record(Struct):
 
 
 class LineageStore:
-    """Sets data aside when the cluster or its history changes.
+    """Keeps old job data from being mistaken for new jobs with the same uids, after a restore or a change of cluster.
 
-    Methods block, and raise OSError and FailedPrecondition."""
+    It renames the directories of the old jobs. Methods block, and raise OSError and FailedPrecondition."""
 
     def __init__(self, data_dir: str) -> None:
         self.lineage: Lineage = ()  #: lineage of the last joined cluster, as far back as this executor knows it
@@ -51,14 +51,15 @@ class LineageStore:
         self._joined: tuple[str, Lineage] | None = None
 
     def has_joined(self, cluster_id: str, lineage: Lineage) -> bool:
-        """Whether the data in use already belongs to this cluster and these histories. Does not block."""
+        """Whether the last `join` was for this cluster and this sequence of restores. Does not block."""
         return self._joined == (cluster_id, lineage)
 
     def join(self, cluster_id: str, lineage: Lineage, replaces: str = "") -> range:
-        """Leave only the data of this cluster in use. Return the uids that now refer to other jobs than before.
+        """Rename the job directories so that only this cluster's jobs are found. Return the uids that now refer to
+        other jobs than before.
 
-        `replaces` is the id of a lost cluster whose database this one has taken over. The directories are only listed
-        if the history has changed."""
+        `lineage` lists the cluster's periods between restores. `replaces` is the id of a lost cluster whose database
+        this cluster has taken over. The directories are listed only after a change."""
         joined, record = (cluster_id, lineage), self._read()
         known = record.lineages if record else {}
         if lineage[0][0] == replaces and replaces in known:  # the database does not have the lineage
@@ -126,7 +127,7 @@ class LineageStore:
 
 
 def owner_of(lineage: Sequence[tuple[Id, int]], uid: int) -> Id:
-    """Return the id of the history in which the job with this uid was submitted."""
+    """Return the id of the cluster's period between restores in which the job with this uid was submitted."""
     for id, after in reversed(lineage):
         if after < uid:
             return id
@@ -134,7 +135,9 @@ def owner_of(lineage: Sequence[tuple[Id, int]], uid: int) -> Id:
 
 
 def _replaced_uids(old: Lineage, new: Lineage) -> range:
-    """Return the uids that belong to different histories in two lineages, which never meet again once they part."""
+    """Return the job uids that refer to other jobs after a restore or a change of cluster.
+
+    `old` and `new` list the cluster's periods between restores. The range begins where they first differ."""
     for first in sorted({0, *(after + 1 for _, after in old + new)}):
         if owner_of(old, first) != owner_of(new, first):
             return range(first, layout.UID_END)

@@ -88,8 +88,10 @@ class StoredLogs:
                 shared_store.remove(shared_store.job_url(self.url, name, job_uid))
 
     def _directories(self, job_uid: int) -> list[str]:
-        """Return the directories of the histories since a job was submitted, the newest first. In an older history,
-        the same uid may belong to another job."""
+        """Return the directories of the shared store that may hold a job's logs, the newest first.
+
+        Each restore of the cluster begins a new directory. In the directories from before the job was submitted, its
+        uid may belong to another job."""
         directories = []
         for id, after in reversed(self.lineage):
             directories.append(f"cluster-{id}")

@@ -79,7 +79,9 @@ class TaskLogs:
         self._kept_bytes = 0
 
     def output_of(self, task: Assignment, index: int) -> "AttemptOutput":
-        """Return the output of an attempt. Another process may have written to it, before the attempt has begun."""
+        """Return the object that logs an attempt's output, reusing the existing object if the attempt has one.
+
+        An earlier process may have logged output for the attempt without beginning it."""
         output = self.unended.get((task.job_uid, index, task.attempt))
         if output is None or output.fence != task.fence:
             return AttemptOutput(self, task, index)

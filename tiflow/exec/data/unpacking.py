@@ -185,8 +185,9 @@ def is_unchanged(name: str, status: os.stat_result, unpacked_ns: int | None) -> 
 
 
 def _mark(name: str) -> int:
-    """Return the nanoseconds of the modification time of an unpacked file. They depend on its name, because a file
-    keeps all its times when its directory is renamed."""
+    """Return the nanoseconds that `unpack` puts in a file's modification time, to recognize it as unchanged later.
+
+    They depend on the file's name, because a file keeps all its times when its directory is renamed."""
     return zlib.crc32(os.fsencode(name)) % _SECOND_NS
 
 
@@ -216,7 +217,7 @@ def _is_linked(pack: str, entry: PackEntry) -> bool:
 
 
 def _is_protected(blob: str) -> bool:
-    """Whether writing to a link to the blob fails. For root without a sandbox, it would change the store."""
+    """Whether this process cannot write to a blob's file, so that a task can safely get a link instead of a copy."""
     try:
         os.close(os.open(blob, os.O_WRONLY))
     except OSError as error:

@@ -71,7 +71,7 @@ def create_file(path: str) -> BinaryIO:
 
 
 def _flatten(path: str) -> None:
-    """Move all directories of a tree to its top."""
+    """Move all directories of a tree to its top and make them writable, so that `rmtree` can remove any tree."""
     make_writable(os.path.dirname(path))
     with _entered(path) as top:
         pending = _subdirectories(top)

@@ -477,9 +477,8 @@ class LeaderSession:
     def _beat_time(self) -> float:
         """Return the time from which the interval until the next heartbeat counts.
 
-        In a small cluster, heartbeats are in step with `next_round`. In a large cluster they must stay spread over
-        the interval, but all executors and containers of a machine have the same rounds.
-        """
+        In a small cluster, the time is rounded down so that heartbeats coincide with other periodic work. In a large
+        cluster it is not, because all executors of a machine would then send their heartbeats at once."""
         if self._timing.stretch_s:
             return now()
         return now() - time.monotonic() % self._timing.interval_s
@@ -498,8 +497,10 @@ class LeaderSession:
         return 0.0
 
     def _has_backlog_of_commands(self) -> bool:
-        """Whether the pending reports are all successes without results, for which no caller is waiting, and more
-        tasks wait here than have ended. The leader then still has time to send further tasks."""
+        """Whether the pending reports can be delayed longer than usual, to save commits.
+
+        They can if all are successes without results, for which no caller is waiting, and more tasks wait here than
+        have ended. The leader then still has time to send further tasks."""
         ended = 0
         for report in self._agent.report_queue.pending.values():
             if report.kind != "succeeded" or report.results is not None:

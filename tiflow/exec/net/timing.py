@@ -26,12 +26,14 @@ class SessionTiming(Struct):
         return cls(welcome.ttl_ms / 1_000, welcome.keepalive_ms / 1_000, welcome.stretch_ms / 1_000, from_leader=True)
 
     def take_grant(self, grant: pb.LeaseGrant) -> float:
-        """Adopt the heartbeat delay from a renewal of the executor's lease. Return for how long calls may begin."""
+        """Adopt the extra delay between heartbeats that the leader sends when it renews the executor's lease.
+
+        Return the duration of the renewed lease in seconds, which grows with that delay."""
         self.stretch_s = grant.stretch_ms / 1_000
         return self.ttl_s + TTL_PER_STRETCH * self.stretch_s
 
     def take_timeout(self) -> None:
-        """Lengthen the timeouts after one has passed, until a leader sets them. The masters may just be busy."""
+        """Wait longer for masters after a timeout, as they may just be busy, unless a leader has set the timeouts."""
         if not self.from_leader:
             self.stretch_s = min(self.stretch_s + GUESS_S, GUESS_S_MAX)
 

@@ -110,7 +110,7 @@ class ExecutorBlobs:
         return assignment
 
     def is_intact(self, prepared: Assignment) -> bool:
-        """Whether the attachments of a prepared assignment are still here and unchanged. False if there are many."""
+        """Whether a prepared assignment's blobs are here and unchanged; False if there are too many to check."""
         attachments = prepared.spec.attachments
         if len(attachments) > INLINE_CHECKS_MAX or not self.store.is_open:
             return False

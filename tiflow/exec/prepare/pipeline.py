@@ -165,8 +165,10 @@ class Preparer:
         return assignment, None
 
     async def _is_better_elsewhere(self, assignment: Assignment, error: Exception) -> bool:
-        """Tell the leader that there is no room here, or no environment for the check of a deploy. Return whether
-        another executor may do better."""
+        """After a failed preparation, ask the leader whether another executor could run the assignment instead.
+
+        This is for tasks that lack disk space here, and for jobs that check a deploy. If the request fails, return
+        True after a pause, so that the tasks go back to the leader instead of failing."""
         event = "no_room_for_tasks" if isinstance(error, NoSpace) else "check_not_prepared"
         log.warning(event, throttle=event, job=assignment.job_id, reason=str(error))
         try:

@@ -58,7 +58,7 @@ class TaskFiles:
 
 
 def _can_reuse_copy(assignment: Assignment, other: Assignment) -> bool:
-    """Whether an assignment can use the files unpacked for another. Only in apps can a step use its workflow's."""
+    """Whether an assignment may reuse the files unpacked for `other`, and so needs no disk space for its own copy."""
     if sharing_app(assignment.spec) and sharing_app(other.spec):
         return _common_packs(assignment) == _common_packs(other)
     if not other.packs or other.job_uid != assignment.job_uid:

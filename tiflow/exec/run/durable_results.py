@@ -101,7 +101,10 @@ class ResultCopies:
         return await masters.call(request)
 
     def _without_preview(self, file: ResultFile, result: KeptResult) -> bytes | None:
-        """Return an exception without its long preview, if it then needs no blob. Return None for a result."""
+        """Shrink a task's stored exception to fit in its report, because there is no room to store it as a blob.
+
+        This drops the preview of the call's arguments. Return None if the exception is still too large, or if
+        `result` is a return value."""
         path = layout.result_path(self._context.data_dir, file.job_uid, file.index, file.attempt, result.sha256)
         try:
             with output_files.open_kept(*os.path.split(path)) as stored:

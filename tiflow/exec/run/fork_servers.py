@@ -226,7 +226,8 @@ class ForkServers:
         return server
 
     def keep_only(self, app: str, assignments: Iterable[Assignment]) -> list[Assignment]:
-        """Keep the running servers of these assignments, and no others of the app. Return the other assignments."""
+        """Keep only the fork servers of these assignments ready for an app, so that its other servers can exit when
+        unused. Return the assignments that have no server yet."""
         own = [server for server in self.by_token.values() if app_of(server.assignment) == app]
         for server in own:
             server.is_kept = False
@@ -282,7 +283,9 @@ class ForkServers:
         return [server for server in self.by_token.values() if server.kill_at_s == math.inf and not server.has_exited]
 
     def unused(self, *, are_kept: bool) -> list[ServerProcess]:
-        """Return the servers that have no workers and are not exiting, the least recently used one first."""
+        """Return the running fork servers without workers, the least recently used one first.
+
+        `are_kept` selects either the servers that are kept ready for the current version of an app, or the others."""
         found = [server for server in self.running() if not server.workers and server.is_kept == are_kept]
         return sorted(found, key=lambda server: server.idle_until_s)
 

@@ -42,7 +42,9 @@ class JobData:
         self._asked: set[int] = set()  #: such jobs in the last `Kept` message
 
     async def join_cluster(self, welcome: pb.Welcome) -> None:
-        """Set aside the data of jobs that the cluster cannot know. Raises OSError, FailedPrecondition."""
+        """Switch to the job data of the cluster that has welcomed this executor. Raises OSError, FailedPrecondition.
+
+        Data from another cluster, or of jobs that a restore has lost, is set aside, because uids are reused."""
         context, lineages = self._context, self._lineages
         lineage = tuple((one.id, one.after) for one in welcome.histories)
         if not lineages.has_joined(welcome.cluster_id, lineage):

@@ -26,12 +26,12 @@ class OutputCollector:
         self._unlimited: dict[int, asyncio.Timeout] = {}  #: the collections that have no deadline yet, by slot
 
     def reset(self, slot: int) -> None:
-        """Forget the previous batch of a slot."""
+        """Forget that a slot's previous task was stopped, so that storing output files has no time limit again."""
         self._stopped.discard(slot)
         self._unlimited.pop(slot, None)
 
     def hurry(self, slot: int) -> None:
-        """Limit the time of the current or next collection in a slot whose task is being stopped."""
+        """Allow only COLLECT_S_MAX for storing the output files of a slot's task, which is being stopped."""
         self._stopped.add(slot)
         limit = self._unlimited.pop(slot, None)
         if limit is not None:

@@ -47,7 +47,7 @@ class ProcessLeases:
             self._update()
 
     def after_actions(self, started: set[int]) -> None:
-        """Tell the supervisor the long leases of the processes that have just `started` in these slots."""
+        """Tell the supervisor which processes just `started` in these slots may outlast the executor's lease."""
         if self._agent.executor_lease.long.ttls_s:
             self._agent.slots.unreviewed |= started
             self._update()

@@ -90,7 +90,7 @@ class PythonDriver(Driver[WorkerProcess]):
             self._perform(self._spare_an_import(worker))
 
     def _spare_an_import(self, idle: WorkerProcess) -> list[Action]:
-        """Let a batch that waits for an import start again, so that it gets the idle process."""
+        """Requeue a batch whose worker is still importing, so that the batch starts sooner in the `idle` worker."""
         run = self.workers.withdraw_for(idle)
         if run is None:
             return []

@@ -87,7 +87,7 @@ class ReadyApps:
                 await asyncio.to_thread(write_file, self._path, json.encode(self._functions))
 
     def report_all(self) -> None:
-        """Name all apps in the next heartbeat, for example in a new session."""
+        """List all recently used apps in the next heartbeat, so that the leader sends their current versions."""
         self._unreported.update(self._functions)
 
     def take_report(self) -> list[pb.AppInUse]:
@@ -116,14 +116,14 @@ class ReadyApps:
         return [one for task, assignments in self._warm_ups.values() if not task.done() for one in assignments]
 
     def cancel_with_secrets(self, secrets: Collection[str]) -> None:
-        """Ask again for the warm-ups that hold old values of these secrets."""
+        """Stop preloading the apps that use these changed secrets, and ask the leader to send those apps again."""
         for assignment in self.preparing():
             if any(name in secrets for name in assignment.spec.secrets.values()):
                 self._cancel(app_of(assignment))
                 self._unreported.add(app_of(assignment))
 
     def cancel_all(self) -> None:
-        """Ask again for all warm-ups, because all processes are being killed."""
+        """Stop preloading apps because all processes are being killed, and ask the leader to send the apps again."""
         for app in list(self._warm_ups):
             self._cancel(app)
         self.report_all()

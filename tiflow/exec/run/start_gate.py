@@ -45,7 +45,7 @@ class StartGate:
         return False
 
     def retry(self) -> list[Run]:
-        """Return the batches that were held back, for another call of `admit`."""
+        """Remove and return the batches that wait for other processes, so that the caller can retry them."""
         if self._agent.executor_lease.is_killing:
             return []
         runs = [run for runs in self.held.values() for run in runs]
@@ -71,7 +71,8 @@ class StartGate:
         return {runs[0].assignment.job_uid: "waits until an idle process has left its GPU" for runs in waiting}
 
     def _awaits_warming(self, run: Run) -> bool:
-        """Whether there is a warming process for a batch, for which no other batch waits."""
+        """Claim a warming process for a batch to wait for instead of starting another. Return False if none is free,
+        or the batch cannot use one."""
         if not isinstance(run.assignment.spec.work, Python) or run.assignment.worker:
             return False
         unclaimed = self._workers.warming_for(run.assignment) - self._claimed
@@ -89,9 +90,9 @@ class StartGate:
         return self._evict_for(share, shares)
 
     def _evict_for(self, share: Share, shares: list[Share]) -> bool:
-        """End the idle processes that occupy the space for a new share, and return whether they are all gone.
+        """End idle workers until the GPUs have room for a new task's `share`. Return whether the room is free yet.
 
-        `shares` are the shares of the other tasks."""
+        `shares` are the parts of GPUs that the other tasks hold."""
 
         def overfull(others: Iterable[Share]) -> set[str]:
             load = load_of([share, *shares, *others])

@@ -24,7 +24,9 @@ class StartUps:
         self._waiting: dict[Reply, Version] = {}
 
     def ask(self, process: Reply, assignment: Assignment) -> None:
-        """Answer a process that has sent START_UP, either now or when the start-up of its version is over."""
+        """Tell a worker whether it must run the start-up code that a deployed version runs once per executor.
+
+        The first worker to ask runs the code, and asks again when it is done. The others wait until then."""
         if process in self._running:
             self.leave(process)
             process(IS_OVER)
@@ -42,7 +44,7 @@ class StartUps:
             process(IS_OVER)
 
     def leave(self, process: Reply) -> None:
-        """Forget a process that has finished its start-up or is gone, and release the processes that wait for it."""
+        """Forget a worker that is done or gone. If it ran an app's one-time start-up, wake the waiting workers."""
         self._waiting.pop(process, None)
         ended = self._running.pop(process, None)
         for waiter, version in list(self._waiting.items()):

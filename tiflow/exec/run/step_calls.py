@@ -64,8 +64,7 @@ class StepCalls:
         return id
 
     def forget(self, id: int) -> None:
-        """Drop the request of a task that has ended. Reporting that end wakes the session, so this method does
-        not."""
+        """Drop an ended task's request to the leader. The report of that end wakes the session, so this need not."""
         self._pending.pop(id, None)
         self.unsent.pop(id, None)
         self.expected.discard(id)

@@ -97,7 +97,9 @@ class LimitEnforcer:
             self._runner.kill_for_excess(token, reason)
 
     async def _measure(self, groups: list[SandboxGroup], *, is_urgent: bool) -> None:
-        """Measure the shared directories, but only while their size can matter."""
+        """Record the disk usage of the sandbox groups, if a disk limit is set or a project may exceed its share.
+
+        Measuring is slow, so it is skipped for a while after each measurement, unless it `is_urgent`."""
         disk_space, began_s = self._context.disk_space, now()
         if began_s < self._measure_at_s and not is_urgent:
             return

@@ -151,7 +151,7 @@ class VersionTrials:
     # ---- one trial
 
     async def _try(self, release: Release, targets: tuple[str, ...], fence: int) -> str:
-        """Return why the functions cannot be loaded; "" if they can, or if the leader has no use for a trial."""
+        """Run a trial of the functions `targets`, and return its error; "" if they load or the leader declines it."""
         request = GetTrial(self._context.uid, *release, targets, fence)
         while True:
             try:

@@ -132,7 +132,9 @@ class WorkerPool:
         return None
 
     def withdraw_unrepeatable(self) -> list[Run]:
-        """Take the batches with `at_most_once` from the importing processes, and return those batches."""
+        """Take back and return the `at_most_once` batches whose workers are still importing.
+
+        These calls have not begun, so at a shutdown they can still run on another executor."""
         withdrawn = []
         for process in list(self.importing):
             run = process.run
@@ -193,7 +195,7 @@ class WorkerPool:
                 yield process
 
     def warm_for(self, assignment: Assignment) -> Warm:
-        """Return the GPUs of the processes that have no batch."""
+        """Return the GPUs that idle workers hold, and separately those whose workers could run an assignment."""
         own = []
         if isinstance(assignment.spec.work, Python):
             own = [process.gpus for process in self._idle_for(assignment, _key(assignment))]
@@ -253,7 +255,7 @@ class WorkerPool:
         return [process for process in self._clean if process.sandbox.user == self._clean_user]
 
     def refill(self) -> None:
-        """Schedule forks, so that the user who has last needed a clean process has one for each slot."""
+        """Schedule forking workers in advance, one for each slot, as the Unix user that last needed a new worker."""
         if self._refilling is None:
             self._refilling = asyncio.get_running_loop().call_later(REFILL_S, self._refill)
 
@@ -343,8 +345,9 @@ class WorkerPool:
         self._retire(lambda process, first: not names.isdisjoint(first.spec.secrets.values()))
 
     def end_version(self, release: tuple[str, str]) -> None:
-        """End the processes of a version that gets no calls for now. They may hold what a new process lacks, such as
-        memory or connections to a database."""
+        """End the workers of a deployed version that this machine has failed to load in a trial.
+
+        They may hold what a new process needs in order to load, such as memory or connections to a database."""
         self._retire(lambda process, first: (app_of(first), work_of(first).program.id) == release)
 
     def end_group(self, group: SandboxGroup) -> None:

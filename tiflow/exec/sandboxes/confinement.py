@@ -131,7 +131,9 @@ def _policy(config: ExecutorConfig, config_path: str, data_dir: str) -> Policy:
 
 
 def _is_harmless_to_hide(path: str) -> bool:
-    """Whether tasks lose nothing else if Landlock hides a path. It also forbids new files in the path's parents."""
+    """Whether Landlock can hide a path without breaking tasks, for example by hiding Python with it.
+
+    Hiding also forbids new files in the path's parents, so tasks must not have write access there."""
     needed = sys.prefix, sys.base_prefix, tiflow.__file__
     if _is_in(path, UNHIDEABLE) or any(_is_in(os.path.realpath(one), [path]) for one in needed):
         return False

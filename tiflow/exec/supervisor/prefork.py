@@ -45,7 +45,7 @@ class PreforkedChild(NamedTuple):
 
 
 class Launched(NamedTuple):
-    """A command in a preforked child, and the request and descriptors for starting the command again."""
+    """A command that was passed to a preforked child, kept to start it again if that child fails to execute it."""
 
     child: PreforkedChild
     command: StartCommand
@@ -96,7 +96,7 @@ class PreforkPool:
         return launched.command, launched.fds
 
     def forget(self, pid: int) -> None:
-        """Make sure that the command of a child is not started again."""
+        """Drop the command of a preforked child, so that it is not started again if the child fails."""
         if pid in self._launched:
             child, _, fds = self._launched.pop(pid)
             child.sock.close()

@@ -40,7 +40,9 @@ class RenewLease(SupervisorMessage, frozen=True):
 
 
 class SetLongLeases(SupervisorMessage, frozen=True):
-    """Let some children outlive the lease. The long leases of the children that it does not name are unchanged."""
+    """Let the named children run until their own deadlines, even after the executor's lease has ended.
+
+    The deadlines of other children are unchanged."""
 
     until_ns: dict[str, int]  #: by token; 0 ends a long lease
     #: For helpers and fork servers, which run no attempts themselves, but may work for the attempts that continue.

@@ -416,7 +416,7 @@ class Supervisor:
         return replace(self._settings, sandbox=own.path, work_dir=own.work_dir, shares_work_dir=own.shares_work_dir)
 
     def _with_cgroup(self, settings: Settings, token: str) -> Settings:
-        """Let a child limit its memory later, when it knows the limit."""
+        """Return a new worker's settings with a cgroup, in which it can limit its memory once it knows its job."""
         if self._cgroups is None or not self._cgroups.memory:
             return settings
         if self._isolator.changes_user:

@@ -79,7 +79,7 @@ class BatchRunner:
         return end
 
     def _begin_task(self, batch: WorkerBatch, index: int) -> bool:
-        """Give the process the identity of a task. Return False if the task must not run in this message."""
+        """Claim a task, and set its token and environment variables. Return False if this worker must skip it."""
         worker = self._worker
         if worker.workspace.sent is not None:
             worker.workspace.sent.refresh()
@@ -142,7 +142,7 @@ class BatchRunner:
 
 
 def _switch_token(batch: WorkerBatch) -> bool:
-    """Put the token of a prefetched call into the token file. Return False if only the agent can still write it."""
+    """Write a prefetched call's access token to the file from which tasks read it. Return whether that succeeded."""
     try:
         fd = os.open(batch.variables["TIFLOW_TOKEN_FILE"], os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:

@@ -41,7 +41,7 @@ class AgentConnection:
         return self._exchange(ASK + LENGTH.pack(len(request)) + request)
 
     def ask_about_start_up(self) -> bytes:
-        """Ask the agent whether this process must run its version's start-up, or report that it has done so."""
+        """Ask the agent whether this worker must run its app's one-time start-up, or report that it has run it."""
         return self._exchange(START_UP)
 
     def _exchange(self, question: bytes) -> bytes:

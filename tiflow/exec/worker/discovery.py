@@ -166,7 +166,7 @@ def _handler_warnings(functions: Mapping[str, Function]) -> list[str]:
 
 
 def _determinism_warnings(functions: Iterable[Function]) -> list[str]:
-    """Return the warnings about workflows that pass the filters which the app's modules have installed."""
+    """Return warnings about nondeterministic code in workflows, unless the app's warning filters suppress them."""
     with catch_warnings(record=True) as caught:
         for function in functions:
             if function.is_workflow:
@@ -193,7 +193,8 @@ def _check_django_paths() -> None:
 
 
 def _django_paths() -> Iterator[tuple[str, str]]:
-    """Yield the name and the path of each setting that makes Django write to the local disk."""
+    """Yield the setting's name and the path for Django's SQLite files that were not deployed with the app, and for
+    MEDIA_ROOT if the default storage is the file system."""
     from django.conf import settings
 
     for alias, database in settings.DATABASES.items():
@@ -401,8 +402,9 @@ def _line(text: str, chars_max: int) -> str:
 
 
 def _without_unused_defaults(parameters: Iterable[Parameter], options: dict[str, Any]) -> Iterator[Parameter]:
-    """Keep only the defaults that are part of a key. Other defaults must not leave this process, because they may
-    be secrets, as in ``password=settings.PASSWORD``."""
+    """Yield the parameters, keeping only the defaults that the options `limit` and `unique` need for their keys.
+
+    Other defaults must not leave this process, because they may be secrets, as in ``password=settings.PASSWORD``."""
     keys = limit_parameters(parse_limits(options.get("limit") or [], "limit"))
     for parameter in parameters:
         if parameter.name in keys or f"{{{parameter.name}}}" in options.get("unique", ""):

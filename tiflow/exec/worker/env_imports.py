@@ -31,7 +31,9 @@ _private: dict[str, ModuleType] = {}  #: by the name under which tiflow imports 
 
 
 def load_beside(present: Mapping[str, ModuleType], own_path: Sequence[str]) -> None:
-    """Load tiflow's own dependencies apart from the job's modules in `present`. `sys.path` must be `own_path`."""
+    """Import private copies of tiflow's dependencies, so that a job can use other versions of the same packages.
+
+    The job's modules in `present` stay loaded. `sys.path` must be `own_path`, the executor's import path."""
     for name in filter(_is_private, present):
         del sys.modules[name]
     import_module("tiflow.python.pickling.pickler")
@@ -40,7 +42,9 @@ def load_beside(present: Mapping[str, ModuleType], own_path: Sequence[str]) -> N
 
 
 def separate(own_path: Sequence[str], keep: Callable[[str], bool] = lambda name: False) -> None:
-    """Unload all modules except the standard library and tiflow. `own_path` is the executor's `sys.path`."""
+    """Unload the executor's third-party modules, except those to `keep`, so that a job imports its own versions.
+
+    tiflow keeps private copies of its dependencies. `own_path` is the executor's `sys.path`."""
     for name in list(sys.modules):
         package = name.partition(".")[0]
         if _is_private(name):
@@ -107,7 +111,8 @@ class _TiflowFinder:
 
 
 class _Lender:
-    """Finds a module that the job lacks in the executor's environment, if tiflow or a borrowed module imports it."""
+    """An import finder that lets tiflow and its dependencies import from the executor's environment when the job's
+    environment lacks a module."""
 
     def __init__(self, own_path: Sequence[str]) -> None:
         self._own_path = own_path

@@ -191,7 +191,8 @@ class ForkServer:
 
 
 def _private_path(settings: Settings) -> str:
-    """Return what the imports of a script have left in the server's directories, which its forks lack, or ""."""
+    """Return why a script's workers cannot be forked if its imports have used the fork server's temporary or working
+    directory, which the forks do not share. Otherwise return ""."""
     tmp_dir = layout.tmp_dir(settings.sandbox)
     for directory in (tmp_dir, settings.work_dir):
         for entry in layout.entries_in(directory):

@@ -138,7 +138,7 @@ class Worker:
         return found
 
     def _once_per_version(self, start_up: Callable[[], object]) -> None:
-        """Call `start_up` if the agent chooses this worker for its version. No time limit runs meanwhile."""
+        """Call `start_up` in only one worker of this version on this executor. The task cannot time out meanwhile."""
         self.memory.enter_stage(Stage.TRANSFERRING)
         try:
             self.start_up_if_first(start_up, self.connection.ask_about_start_up)
@@ -146,7 +146,9 @@ class Worker:
             self.memory.begin_function()
 
     def start_up_if_first(self, start_up: Callable[[], object], ask: Callable[[], bytes]) -> None:
-        """Call `start_up` if the agent chooses this worker for its version. `ask` sends START_UP to the agent."""
+        """Call `start_up` if this is the executor's first worker of its version to ask; else wait for that worker.
+
+        `ask` sends START_UP to the agent, and returns the reply."""
         if ask() != IS_FIRST:
             return
         try:

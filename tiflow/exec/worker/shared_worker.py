@@ -387,7 +387,7 @@ class _WorkerCall:
             raise
 
     def once_per_version(self, start_up: Callable[[], object]) -> None:
-        """Call `start_up` if the agent chooses this worker to run the start-up of its version."""
+        """Call `start_up` in only one call of this version on this executor. The other calls wait for it."""
         ask = partial(self._exchange, protocol.StartUp(self.id))
         self._worker.start_up_if_first(start_up, ask)
         running.notice_stop(self._key)  # the task has not begun yet

@@ -25,7 +25,9 @@ def own_modules() -> Iterator[ModuleType]:
 
 
 def startable(functions: Mapping[str, Function]) -> tuple[str, ...] | None:
-    """Return the names in `functions` that the app may start; None if no workflow could outlast a deploy."""
+    """Return the functions that the app's code may `start`, so that a later deploy can warn before it changes them.
+
+    Return None if the app has no workflows, because only those keep running old code long after a deploy."""
     if not any(function.is_workflow for function in functions.values()):
         return None
     modules = {*own_modules(), *filter(None, (sys.modules.get(one.__module__) for one in functions.values()))}
@@ -40,7 +42,9 @@ def startable(functions: Mapping[str, Function]) -> tuple[str, ...] | None:
 
 
 def mentions(source: str) -> Iterator[str]:
-    """Yield the names that a module uses in any other way than as a step or a child."""
+    """Yield the names in a module's source that could refer to a function which it starts as a separate job.
+
+    Every name and string counts, except for names that are only called, directly or with `submit` or `map`."""
     nodes = list(ast.walk(ast.parse(source)))
     called = {_callee(node) for node in nodes if isinstance(node, ast.Call)}
     for node in nodes:

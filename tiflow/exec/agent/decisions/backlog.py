@@ -30,7 +30,9 @@ class Backlog:
         self.deadlines = Deadlines()  #: by allocation, when `release_stuck` may have something to release
 
     def release_outdated(self, fences: Iterable[int]) -> list[SlotBatch]:
-        """Release the tasks of these leases that have no slot, now or later. Return their remaining batches."""
+        """Return the waiting tasks of these leases to the leader, because their app has a new version.
+
+        The same happens to tasks that lose their slot later. The result lists the batches that are still in slots."""
         in_slots = []
         for fence in fences:
             lease = self._leases.by_fence.get(fence)
@@ -41,14 +43,15 @@ class Backlog:
         return in_slots
 
     def close_lane(self, allocation: int) -> None:
-        """Let the tasks behind a busy slot wait until `Slots.vacate` opens their lane, or until they are stuck."""
+        """Skip the tasks that wait for a busy allocation until it is free, and schedule a check that returns them to
+        the leader if they wait too long."""
         lanes = self._leases.lanes
         if allocation in lanes.by_key:
             lanes.open.discard(allocation)
             self.deadlines.set(allocation, self._slots.allocations[allocation].since + ALLOCATION_WAIT_S)
 
     def release_stuck(self, allocation: int, now: float) -> None:
-        """Release the tasks that were sent ahead to a slot whose task is now slow, or waits for other jobs."""
+        """Return the tasks that wait for an allocation to the leader, if its running task is slow or blocked."""
         ahead = self._slots.allocations.get(allocation)
         if ahead is None or allocation not in self._leases.lanes.by_key:
             return

@@ -27,7 +27,7 @@ class Intake:
         return self.release_unstarted()
 
     def still_accepts(self, assignment: Assignment) -> bool:
-        """Whether the tasks of a new assignment may start although the intake is closed."""
+        """Whether a draining executor still accepts an assignment that an `at_most_once` task here may need."""
         return not self.problem and self._leases.has_origin_of(assignment)
 
     def set_problem(self, problem: str) -> bool:

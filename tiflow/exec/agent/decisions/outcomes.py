@@ -96,7 +96,8 @@ class Outcomes:
         batch.advance(1, end.run_us, now)
 
     def not_loaded(self, batch: SlotBatch) -> bool:
-        """Take back the rest of a batch whose import has failed or hung, if the machine may be to blame."""
+        """After a failed or hung import, let a batch's remaining tasks wait for a trial, which shows whether this
+        machine is to blame. Return False if there is no trial, so that the task's outcome must be reported."""
         is_stopped = bool(batch.reason) and batch.timeout is None
         if is_stopped or batch.next >= batch.stop or not self._leases.await_trial(batch.lease):
             return False

@@ -29,7 +29,9 @@ class Prefetch:
         self.probes = probes
 
     def extend(self, run: Run, now: float) -> Run:
-        """Prefetch waiting calls behind a call that has just got its slot, but leave a share for other slots."""
+        """Return `run` with waiting calls added as prefetched calls, which its worker runs next without a pause.
+
+        Calls that can use any slot are divided among the slots."""
         leases = self._leases.by_fence
         first, template = run.assignment, run.assignment.template
         if len(leases) <= 1 or template is None or not _may_lead(run):
@@ -71,7 +73,8 @@ class Prefetch:
         return batch.prefetched[-1] if batch.prefetched else batch
 
     def isolate(self, lease: Lease) -> list[SlotBatch]:
-        """Return the batches of a lease that may still run, and make sure that no other call runs after them."""
+        """Return the batches of a lease that may still run, and take back the prefetched calls behind them, so that
+        stopping these batches hits no other call."""
         found = []
         for slot in sorted(set(lease.batches.values())):
             first = self._slots.batches[slot]
@@ -101,7 +104,7 @@ def _may_lead(run: Run) -> bool:
 
 
 def _may_follow(call: Assignment, first: Assignment) -> bool:
-    """Whether a call may run after another one in its process. The leader sends only short calls as `tentative`."""
+    """Whether `call` may be prefetched behind `first`. It must be short, and have the same code and options."""
     if call.allocation != first.allocation or not (call.tentative and call.is_ready and call.stop - call.start == 1):
         return False
     if call.priority != first.priority:

@@ -21,7 +21,7 @@ class Priorities:
         self._lowest = math.inf  #: no tentative lease has a lower priority, so most arrivals need no sorting
 
     def admit(self, arrivals: list[Assignment]) -> list[Action]:
-        """Let new leases pass the prefetched tasks of lower priorities, even those that a worker already has."""
+        """Let newly assigned tasks start before prefetched tasks of lower priority, even those in a worker."""
         urgent = []
         for assignment in arrivals:
             if assignment.is_spare:

@@ -18,7 +18,9 @@ from tiflow.spec.model import Result
 
 
 class Reporting:
-    """Reports ended tasks. A method without a range begins at `batch.next`, and its caller advances the batch."""
+    """Queues the outcomes of tasks as reports for the leader.
+
+    A method that takes a batch but no range reports from task `batch.next` on, and its caller advances the batch."""
 
     def __init__(self, queue: ReportQueue, leases: Leases, probes: Probes) -> None:
         self._queue = queue

@@ -22,7 +22,7 @@ class Requeue:
         self._reporting = reporting
 
     def close(self, batch: SlotBatch) -> None:
-        """End a batch that has left its slot. Each batch is closed once."""
+        """Forget a batch that has left its slot, and requeue or report its unstarted tasks. Call this only once."""
         del batch.lease.batches[batch.number]
         if batch.next < batch.stop:
             self.put_back(batch, batch.next)

@@ -42,7 +42,9 @@ class Yielding:
         return True
 
     def resume(self, now: float) -> list[Action]:
-        """Give the free slots to the workflows that wait for them, and release those that have waited too long."""
+        """Give free slots to the workflows that gave up their slot to wait for the leader, and now have their reply.
+
+        A workflow that has waited too long for a slot is told to exit."""
         actions: list[Action] = []
         free = self._slots.free()
         for slot, answered_at in list(self.answered.items()):
@@ -61,7 +63,9 @@ class Yielding:
 
     @property
     def excess(self) -> int:
-        """How many of the yielded slots must stay empty, because too many workflows wait with a process each."""
+        """Return how many free slots must stay unused, to limit the number of processes.
+
+        A workflow that waits for the leader gives up its slot but keeps its process, so processes could pile up."""
         most = min(YIELDED_PER_SLOT * self._slots.count, YIELDED_MAX)
         return max(0, len(self._slots.yielded) - most)
 

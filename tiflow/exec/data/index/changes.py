@@ -85,8 +85,8 @@ class ChangeQueue:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether the changes must be applied soon, because the limits of the disk depend on their sizes, or because
-        they have no copy on the disk. A few short logs can wait."""
+        """Whether the queued changes must be written to the job index soon, because the disk limits depend on the
+        sizes that they record, or because a crash would lose them. A few short logs can wait."""
         batch = self._open
         if self._closed or batch.has_files or batch.size_bytes >= URGENT_BYTES:
             return True

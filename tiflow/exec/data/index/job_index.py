@@ -128,7 +128,8 @@ class JobIndex:
                 await asyncio.sleep(min(cpu_s / SCAN_CPU_SHARE, RETRY_S))
 
     async def close(self) -> None:
-        """Apply the last changes. If none is missing, the next agent need not list the directories."""
+        """Write the queued changes, and close the index. If the index knows all job directories, record that, so that
+        the next agent need not list them."""
 
         def finish(db: Connection) -> None:
             self.changes.close()

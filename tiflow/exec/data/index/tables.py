@@ -209,7 +209,9 @@ def remove_jobs(db: Connection, jobs: Sequence[tuple[int, int]], logs_max: int) 
 
 
 def listed_version(db: Connection) -> str:
-    """Return the `scan.version_of` the data directory at which the index last knew the directories of all jobs."""
+    """Return the `scan.version_of` value that was saved when the index last knew all job directories.
+
+    If the data directory still has this value, its job directories need not be listed again."""
     return str(db.execute("SELECT listed_version FROM summary").fetchone()[0])
 
 

@@ -126,7 +126,7 @@ class Build:
             raise failure(f"{self._name} cannot be built", error) from None
 
     def _relayed(self, text: bytes) -> bytes:
-        """Replace index URLs with their relays, so that a job can use an index whose password the executor holds."""
+        """Replace package index URLs in `text` with the URLs of local proxies, which add the executor's passwords."""
         for url, relay in self._relays.items():
             whole = re.escape(url.encode()) + rb"(?![\w.~%:-])"  # not the beginning of another URL
             text = re.sub(whole, relay.url.rstrip("/").encode(), text, count=FILES_MAX)
@@ -210,7 +210,9 @@ def _default_index(files: dict[str, bytes]) -> str:
 
 
 def _registries(lock: bytes, known: set[str]) -> list[str]:
-    """Return options for the indexes in a lock file, except PyPI and `known` hosts. Hashes decide between them."""
+    """Return the options that let uv use the package indexes named in a lock file, except PyPI and `known` hosts.
+
+    uv may then take a package from any of these indexes, which is safe because the lock file has hashes."""
     urls = set(re.findall(r'\nsource = \{ registry = "(https?://[^"]{1,500})"', lock.decode(errors="replace")))
     urls = {url for url in urls if url.split("/")[2] not in (*known, "pypi.org")}
     return [*(f"--index={url}" for url in sorted(urls)), "--index-strategy=unsafe-first-match"] if urls else []

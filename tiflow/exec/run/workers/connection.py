@@ -132,7 +132,8 @@ class WorkflowRequests:
         self._socket.send(_encode(EXIT) if must_exit else reply)
 
     def _log_steps(self, run: Run, request: bytes) -> bytes:
-        """Complete the output of the steps in a request, and return `StepCall.log_ends`.
+        """Log the pending output of a workflow that has sent a request to the leader. If the request reports a failed
+        step, return the encoded end of the log to send along; otherwise return b"".
 
         A step that fails in the process of its workflow has written to the workflow's log, and the workflow's attempt
         may end without a report of a failure."""

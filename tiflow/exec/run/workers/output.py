@@ -73,7 +73,7 @@ class WorkerOutput:
         output.close()
 
     def flush_ended(self) -> None:
-        """Log the text that the masks of secrets have held back, if the task that wrote it has ended."""
+        """Log the last output of a task that has ended, which was held back in case it was the start of a secret."""
         if self.logged is None:
             return
         run, index = self.logged

@@ -152,9 +152,9 @@ class WorkerProcess:
         self._socket.send(_encode((template, parts)))
 
     def withdraw(self) -> bool:
-        """Give up the batch, unless the process has loaded its first task. Return whether the batch was given up.
+        """Take the batch back from a worker that is still importing, so that the batch can run elsewhere.
 
-        The process goes on loading, and then finishes its message."""
+        Return False if it is too late. Otherwise the worker finishes its imports, and then becomes idle."""
         if self.stopping or not self.memory.withdraw_first_task():
             return False
         self.output.pipes.drain()
@@ -163,7 +163,7 @@ class WorkerProcess:
         return True
 
     def note_job(self, assignment: Assignment) -> None:
-        """Record the job of a new batch."""
+        """Record which job this worker now serves, and adopt its `keep_warm`, grace period and secrets to mask."""
         self.job_id, self.reuse.job_uid = assignment.job_id, assignment.job_uid
         self.reuse.has_job_ended, self.reuse.ends_job = False, assignment.is_whole_job
         self.reuse.keep_warm_s = assignment.spec.keep_warm_ms / 1_000

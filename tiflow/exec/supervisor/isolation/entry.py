@@ -102,7 +102,7 @@ class Isolator:
         return self._restrictions(sandbox, rules, os.getpid(), in_container=False)
 
     def give_streams(self, sandbox: SandboxSpec) -> None:
-        """Let the user of tasks open stdout and stderr, in a child that passes these on to a fork. Raises OSError."""
+        """Make the sandbox's user the owner of stdout and stderr, so that a task can reopen them. Raises OSError."""
         if sandbox.user is not None:
             for fd in (1, 2):  # see `TaskUser.switch`
                 os.fchown(fd, sandbox.user.uid, sandbox.user.gid)

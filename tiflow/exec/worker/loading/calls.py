@@ -25,7 +25,7 @@ Arguments: TypeAlias = tuple[Sequence[Any], dict[str, Any]]
 
 
 class _Pickle(NamedTuple):
-    """A part of a call that has been read, but not loaded."""
+    """A pickled function, initializer or set of arguments that has been fetched, but not unpickled yet."""
 
     what: str
     content: bytes
@@ -34,7 +34,7 @@ class _Pickle(NamedTuple):
 
 
 class _Outdated(Exception):
-    """A part of a call contradicts what the process has loaded of the script."""
+    """A call was pickled with other globals or classes of the client's script than this worker has loaded."""
 
 
 class Calls:
@@ -48,7 +48,7 @@ class Calls:
         self._is_renewed = False  #: whether the call that is being loaded has a new copy of the script
 
     def begin(self, *, renews: bool = False) -> None:
-        """Prepare for the next task. With `renews`, the task does not see what earlier tasks have changed."""
+        """Prepare the globals of the client's script for the next task. `renews` discards earlier tasks' changes."""
         if renews:
             script.renew()
         else:
@@ -74,7 +74,8 @@ class Calls:
         return self._up_to_date(self._load_call, work.functions[position] if work.functions else None, arguments)
 
     def _up_to_date(self, load: Callable[..., T], *arguments: Any) -> T:
-        """Call `load`. If the script has changed, call it again with a new copy of the script."""
+        """Call `load` to unpickle something. If the client's script has changed since this worker loaded its globals,
+        discard those globals, and call `load` again."""
         self._is_renewed = False
         try:
             return load(*arguments)
@@ -117,7 +118,10 @@ class Calls:
         return _Pickle(what, data, manifest.groups_in(data), package)
 
     def _load(self, pickled: _Pickle, loader: script.Loader, keys: set[str]) -> Any:
-        """Unpickle a part of a call. `keys` names the script's variables that it brings; its inputs add theirs."""
+        """Unpickle a function or its arguments, including the handles and futures that they refer to.
+
+        `keys` names the globals and classes of the client's script that this call has supplied so far. Those from the
+        handles and futures are added to it."""
         what, content, groups, package = pickled
         if package is None:
             value = _load(what, loader.load, content)
@@ -136,7 +140,9 @@ class Calls:
         return value
 
     def _load_input(self, keys: set[str], pickled: bytes, buffers: Iterable[Any] = ()) -> Any:
-        """Unpickle a handle or a future. It is older than its call, so it sets only the variables not in `keys`."""
+        """Unpickle the value of a handle or a future that was passed to a call.
+
+        The value was pickled before the call, so for the script's globals in `keys`, the call's versions win."""
         groups = manifest.groups_in(pickled, without=keys)
         self._check(groups)
         value = script.load_input(pickled, buffers)
@@ -196,7 +202,7 @@ class Calls:
 
 
 def _stands_alone(data: bytes) -> bool:
-    """Whether a pickle needs no blob, no object of its function and no variable of the script."""
+    """Whether pickled arguments can be loaded alone, without blobs, their function or the client script's globals."""
     return data[:1] not in (packing.PACKED, script.CONTINUED) and manifest.start_of(data) == len(data)
 
 
@@ -207,7 +213,10 @@ def _note_loaded(groups: list[dict[str, bytes]]) -> None:
 
 
 def _spend_if_shared(groups: list[dict[str, bytes]]) -> None:
-    """Make later calls load the script again if one of its variables refers to an argument of this call."""
+    """Make the next call reload the globals of the client's script, if one shares an object with an argument.
+
+    Otherwise this call could change an argument, and later calls would see the change through that global. `groups`
+    comes from the pickle's manifest, and tells which values share objects."""
     if any(manifest.VALUE in group for group in groups):
         script.current().is_spent = True
 
@@ -220,7 +229,9 @@ def _binds_data(function: Function) -> bool:
 
 
 def _rebound(warm: Any, new: Any) -> Any:
-    """Combine two copies of a partial: the function that earlier calls have used, and the new arguments."""
+    """Return the freshly unpickled partial `new`, changed to wrap the function of its cached copy `warm`.
+
+    This way, the function keeps its state between calls, but no call sees changes to the bound arguments."""
     if not isinstance(warm, partial):
         return warm
     new.__setstate__((_rebound(warm.func, new.func), new.args, new.keywords, vars(new)))

@@ -131,7 +131,7 @@ class Functions:
         self.is_reusable = self._is_set_up = True
 
     def lacks_deployed_code(self, batch: WorkerBatch) -> bool:
-        """Whether a task that could not be loaded has failed before its app's deployed code was imported."""
+        """Whether a task has failed to load in its deployed app's imports or `setup`, not in its arguments."""
         work = batch.spec.work
         assert type(work) is Python
         if not work.program.is_deployed:
@@ -224,8 +224,10 @@ class Functions:
             raise CannotRun(f"{work.deployed}: {error}") from None
 
     def _of_call_by_name(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> dict[str, Any]:
-        """Return the fields of a `WorkflowItem` for arguments that were encoded as for a task, because the caller may
-        not know it calls a workflow. A pickle may refer to jobs, so only the replay may load it."""
+        """Convert the arguments of a workflow that was started by its name to the fields of a `WorkflowItem`.
+
+        The caller may not know that it calls a workflow, so it encodes the arguments as for a task. Pickled arguments
+        may refer to jobs, so they stay pickled until the replay."""
         if item.code == EVENT:
             return {"event": item.data}
         if item.code == CALL:

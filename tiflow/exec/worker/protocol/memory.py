@@ -170,11 +170,13 @@ class SharedMemory:
         self._words[_PARKING] = _MAY_PARK if may_park else 0
 
     def is_assigned(self, fence: int, start: int) -> bool:
-        """Whether the outcomes in this memory belong to the batches that begin with this task of this lease."""
+        """Whether the work last sent to the worker begins with task `start` of this lease.
+
+        After the agent has died, this check keeps the outcomes here from being reported for the wrong tasks."""
         return self._words[_FENCE] == fence and self._words[_START] == start
 
     def charge_startup_to(self, number: int, index: int, stage: Stage) -> None:
-        """Count the startup of the worker as a part of this task, unless the worker has had a task before."""
+        """Attribute the time, output and any crash of a worker that is still starting to this task, its first."""
         if not self._words[_POSITION]:
             self._words[_STAGE] = stage
             self.reach_task(number, index)
@@ -218,7 +220,9 @@ class SharedMemory:
         self._words[_POSITION] = number << 32 | index
 
     def claim_task(self, number: int, index: int, stage: Stage = Stage.LOADING) -> bool:
-        """Move the worker to a task. Return False if the agent took it back, or its outcome might not fit."""
+        """Announce that the worker is about to run task `index` of batch `number`, and return whether it may.
+
+        It may not if the agent has taken the task back, or if this memory may lack room for the outcome."""
         with _barrier:  # rule 2
             self._words[_STAGE] = stage
             self.reach_task(number, index)
@@ -270,7 +274,7 @@ class SharedMemory:
         self._words[_PUBLISHED_AT_EXIT] = self._write_end(end)
 
     def _write_end(self, end: End) -> int:
-        """Write a task's outcome after the published ones. Return the word to store for the agent to see it."""
+        """Append a task's outcome, still invisible to the agent. Return the counter value that makes it visible."""
         data = _encode(end)
         offset = _ENDS_AT + (self._published & _LOW_HALF)
         self._data[offset : offset + len(data)] = data
@@ -350,7 +354,9 @@ class SharedMemory:
         return max(0, count - earlier)
 
     def note_exit(self) -> bool:
-        """Record that the worker and its descendants are gone. Return whether that publishes a last outcome."""
+        """Reveal the outcome that the worker has held back until it and its descendants are gone, as they now are.
+
+        Return whether there was such an outcome."""
         published = self._words[_PUBLISHED_AT_EXIT]
         if published:
             self._words[_PUBLISHED] = published
@@ -362,7 +368,8 @@ class SharedMemory:
         self._words[_HAS_STARTED] = True
 
     def become_idle(self, *, is_bound_to_job: bool, must_recycle: bool) -> None:
-        """Say which tasks the worker can take next. This precedes `finish_message`."""
+        """Tell the agent whether the worker can serve only its current job from now on, and whether it must be
+        replaced. Call this before `finish_message`."""
         self._words[_IS_BOUND_TO_JOB] = is_bound_to_job
         self._words[_MUST_RECYCLE] = must_recycle
 
@@ -432,7 +439,9 @@ class SharedMemory:
     # ---- the agent copies output to the log of the current task, and the worker waits for that; see `Streams`
 
     def begin_copying(self) -> None:
-        """Keep the worker at its task while the agent copies output to the log. Call this before reading a pipe."""
+        """Keep the worker from beginning its next task, so that output goes to the right task's log.
+
+        The agent calls this before it reads the worker's stdout or stderr."""
         self._words[_IS_COPYING] = True
 
     def end_copying(self, stream: int, size_bytes: int) -> None:

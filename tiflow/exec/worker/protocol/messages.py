@@ -67,12 +67,14 @@ class WorkerBatch(BatchTasks, frozen=True):
 
     @property
     def result_owner(self) -> int:
-        """The fence that keeps this batch's result files apart from other jobs' in a shared worker; otherwise 0."""
+        """The number that makes the names of result files unique in a shared worker: the fence. Otherwise it is 0."""
         return self.fence if self.is_shared else 0
 
     @property
     def has_texts(self) -> bool:
-        """Whether results come with a text for display. Without it, a master could show a secret in a result."""
+        """Whether the worker sends a preview text with each result, for display to users.
+
+        Large jobs omit the previews unless they have secrets, which a preview made by a master could reveal."""
         spec = self.spec
         return spec.show_values and (spec.count <= previews.TEXTS_TASKS_MAX or bool(spec.secrets))
 

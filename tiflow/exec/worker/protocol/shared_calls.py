@@ -86,7 +86,7 @@ class InThread(WorkerMessage):
 
 
 class StartUp(WorkerMessage):
-    """Asks the agent whether this worker must run its version's start-up, or reports that it has done so."""
+    """Asks the agent whether this call must run its app's one-time start-up code, or reports that it has run it."""
 
     call: int
 

@@ -47,8 +47,9 @@ class WorkDirectory:
         self._open()
 
     def go_back(self) -> bool:
-        """Return to the directory after a task. Return whether `clear` must be called. An unchanged modification time
-        avoids listing the directory, which would slow down short tasks."""
+        """Change back to the working directory after a task, and return whether the task has left files to `clear`.
+
+        An unchanged modification time avoids listing the directory, which would slow down short tasks."""
         if self._named >= 0:
             os.fchdir(self._named)
             return False

@@ -152,7 +152,7 @@ class SentDirectory:
         return is_found
 
     def _is_temporary(self, file: str) -> bool:
-        """Whether the next task may have another file under this name."""
+        """Whether a file is in this directory, but is not among the files that stay there between tasks."""
         return file.startswith(self._inside) and file.removeprefix(self._inside) not in self._state
 
     def _inputs_of(self, batch: WorkerBatch, index: int) -> list[Packed]:

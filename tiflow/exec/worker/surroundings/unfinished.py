@@ -132,8 +132,9 @@ class OpenFiles:
         self._own_count = os.stat(_DESCRIPTORS).st_size
 
     def flush(self, *, search: bool, may_have_raised: bool) -> None:
-        """Flush the files after a task. `search`: look for new ones even if nothing seems to be open, which takes
-        longer than a short task. Raises OSError."""
+        """Flush the files that tasks have left open for writing, so that their data is not lost. Raises OSError.
+
+        With `search`, look for new files even if nothing seems to be open, which takes longer than a short task."""
         if search and self._own_count and self._descriptors == self._own:
             search = os.stat(_DESCRIPTORS).st_size != self._own_count
         if search or self._count or self._watched.poll(0) != self._all_free:
@@ -158,7 +159,7 @@ class OpenFiles:
         self._descriptors, self._count = descriptors, len(self._files)
 
     def _has_closed(self) -> bool:
-        """Whether a file was closed: it may have been opened again, with the same descriptor."""
+        """Whether one of the tracked files has been closed, so that its descriptor may now belong to a new file."""
         return len(self._files) != self._count or any(_descriptor(file) < 0 for file in self._files)
 
 
