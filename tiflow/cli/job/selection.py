@@ -197,6 +197,10 @@ def check_usage(
     named = [f"--{name}" for name, value in filters.items() if value]
     if "--project" in named and not by_filter:
         raise click.UsageError(f"--project: needs --all, and no ids; {PROJECT_HINT}")
+    if "--version" in named and not by_filter:
+        raise click.UsageError(
+            "--version: does not choose a new version; with --all, it selects the jobs that used one"
+        )
     if named and not by_filter:
         raise click.UsageError(f"{named[0]}: needs --all instead of ids, to {action.verb} all jobs that match")
     if bool(ids) == by_filter:
