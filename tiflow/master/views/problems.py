@@ -119,10 +119,8 @@ def failing_delivery(state: State, info: JobInfo) -> Problem | None:
 
 
 def under_its_cause(problem: Problem, notification: JobInfo) -> Problem:
-    """Give the problem of a notification the name of the job or the schedule that it reports on.
-
-    A client can set the cause of a job too, so the name is always in the project of the notification.
-    """
+    """Return the problem of a notification job, listed under the job or schedule that has triggered it. A client can
+    forge that reference, so the name is always qualified with the notification's own project."""
     problem = replace(problem, notification=notification.id)
     project = names.project_in(notification.id)
     if notification.follows:

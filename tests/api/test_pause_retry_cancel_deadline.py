@@ -86,7 +86,7 @@ def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(clu
     assert info.error == "1 task failed (max-failures = 1): exit code 1"
 
 
-def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
+def test_a_job_that_exceeds_its_deadline_fails(cluster: Cluster, tmp_path: Path):
     (tmp_path / "job.toml").write_text('argv = ["sleep", "600"]\ncount = 5\ndeadline = "1500ms"\n')
 
     ran = cluster.cli("job", "run", str(tmp_path / "job.toml"), "--id", "late")
