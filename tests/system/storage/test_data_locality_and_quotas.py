@@ -40,7 +40,7 @@ def test_data_attracts_tasks_is_counted_and_is_reported_when_its_holders_are_dow
     size = stores.files(cluster, "e1")[0].stat().st_size
     eventually(lambda: client.projects.get("default").data_bytes == 2 * size)
     assert [one.data_bytes for one in client.admin.executors()] == [size] * 4
-    assert re.search(r"DATA +MAX DATA\n.* 4 MiB +5 MiB", cluster.cli("project", "list").stdout)
+    assert re.search(r"DATA +MAX DATA +UID\n.* 4 MiB +5 MiB", cluster.cli("project", "list").stdout)
     found = samples(cluster.get("m1"))
     assert (found['data_bytes{project="default"}'], found["data_stored_bytes"]) == (2 * size, 4 * size)
     assert found['data_blobs_at_risk{state="lost"}'] == 0
