@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import grpc
+from grpc_reflection.v1alpha import reflection_pb2
 
 import tiflow
 from tests.support.cluster import Cluster
@@ -17,8 +18,10 @@ from tiflow.rpc.metadata import FORWARDED, ON_BEHALF
 from tiflow.security import certificates
 from tiflow.security.principal import Principal
 from tiflow.security.tls import Tls, open_channel
+from tiflow.v1 import tiflow_pb2 as public
 
 SERVICES = raft_pb2.DESCRIPTOR.services_by_name["Raft"], tiflow_pb2.DESCRIPTOR.services_by_name["Sessions"]
+SERVICES += (*public.DESCRIPTOR.services_by_name.values(), *reflection_pb2.DESCRIPTOR.services_by_name.values())
 PATHS = {name: codec.path(kind) for name, kind in METHODS.items()} | {
     f"{one.name}/{method.name}": f"/{one.full_name}/{method.name}" for one in SERVICES for method in one.methods
 }

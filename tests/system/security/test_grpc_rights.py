@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from grpc_reflection.v1alpha import reflection_pb2
 
 import tiflow
 from tests.support import foreign_objects
 from tests.support.calls import start_command, start_workflow, steps_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
-from tests.system.security.rights import ALLOWED, PATHS, SERVICES, Callers, is_refused
+from tests.system.security.rights import ALLOWED, PATHS, Callers, is_refused
 from tiflow.rpc.api.access import GetCaller
 from tiflow.rpc.api.attempts import GetAttempts, ListExecutorTasks, ListTasks
 from tiflow.rpc.api.blobs import HolderRequest, KeepBlobs, RenewPins
@@ -40,7 +39,6 @@ from tiflow.v1 import tiflow_pb2 as public
 
 pytestmark = pytest.mark.tier(1)
 
-SERVICES += (*public.DESCRIPTOR.services_by_name.values(), *reflection_pb2.DESCRIPTOR.services_by_name.values())
 TASK = TaskSpec(Command(("true",)), env={"PASSWORD": "hunter2"})
 
 
