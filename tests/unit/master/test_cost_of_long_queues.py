@@ -46,7 +46,8 @@ from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import Command, RetryPolicy, TaskSpec
 from tiflow.spec.steps import SIGNAL, StepSpec
 
-CALLS, CALLS_PER_ENTRY = 500, 50
+#: With fewer calls, the fixed memory of a master would add dozens of bytes to the share of each call.
+CALLS, CALLS_PER_ENTRY = 2_000, 50
 CLIENT = "5d0e8b1c" * 4
 ERROR = "ConnectionError: the mail service is down"
 
