@@ -1,12 +1,21 @@
 """Writes files that only their owner may read, and checks that no other user has planted a file."""
 
+import errno
 import os
 import stat
 import sys
+from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tiflow.base.files import atomic_writer
 from tiflow.errors import FailedPrecondition
+
+if TYPE_CHECKING:
+    from pwd import struct_passwd
+
+SERVICE_USERS = ("tiflow-master", "tiflow-executor", "tiflow-task")
+_LINKS_MAX = 40  #: Linux refuses a path that leads through more links
 
 
 def config_dir() -> Path:
@@ -82,3 +91,34 @@ def write_output(path: Path, data: bytes) -> None:
 def is_special(path: Path) -> bool:
     """Whether the path exists and is not a regular file."""
     return path.is_symlink() or (path.exists() and not path.is_file())
+
+
+def controlling_user(path: str | Path, links: int = 0) -> "struct_passwd | None":
+    """Return the service's user who owns the first directory or link on root's way to a path, if there is one."""
+    if sys.platform != "linux" or os.getuid() != 0:
+        return None
+    import pwd
+
+    absolute = Path(path).absolute()
+    for part in (*reversed(absolute.parents), absolute):
+        with suppress(OSError, KeyError):  # the path may not exist yet, and its owner may have no account
+            owner = pwd.getpwuid(part.lstat().st_uid)
+            if owner.pw_name in SERVICE_USERS and (part.is_symlink() or part.is_dir()):
+                return owner
+        if os.path.islink(part) and links < _LINKS_MAX:
+            return controlling_user(part.parent / part.readlink() / absolute.relative_to(part), links + 1)
+    return None
+
+
+def open_own_file(path: str, flags: int) -> int:
+    """An opener for code with threads. In a service's directory, root gets only that service's own files."""
+    user = controlling_user(path)
+    if user is None:
+        return os.open(path, flags)
+    handle = os.open(path, os.O_PATH)  # this does not open the file yet
+    try:
+        if os.fstat(handle).st_uid != user.pw_uid:
+            raise PermissionError(errno.EACCES, f"{user.pw_name} controls this path, but does not own the file")
+        return os.open(f"/proc/self/fd/{handle}", flags)
+    finally:
+        os.close(handle)

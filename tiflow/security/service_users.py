@@ -4,39 +4,17 @@ Root does not look for such links, because they can appear at any moment. It tak
 a link leads only to what that user could reach anyway. For all users but root, this module changes nothing.
 """
 
-import errno
 import os
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from tiflow.errors import FailedPrecondition
+from tiflow.security.files import controlling_user
 
-if TYPE_CHECKING:
-    from pwd import struct_passwd
-
-SERVICE_USERS = ("tiflow-master", "tiflow-executor", "tiflow-task")
-_LINKS_MAX = 40  #: Linux refuses a path that leads through more links
 T = TypeVar("T")
-
-
-def controlling_user(path: str | Path, links: int = 0) -> "struct_passwd | None":
-    """Return the service's user who owns the first directory or link on root's way to a path, if there is one."""
-    if sys.platform != "linux" or os.getuid() != 0:
-        return None
-    import pwd
-
-    absolute = Path(path).absolute()
-    for part in (*reversed(absolute.parents), absolute):
-        with suppress(OSError, KeyError):  # the path may not exist yet, and its owner may have no account
-            owner = pwd.getpwuid(part.lstat().st_uid)
-            if owner.pw_name in SERVICE_USERS and (part.is_symlink() or part.is_dir()):
-                return owner
-        if os.path.islink(part) and links < _LINKS_MAX:
-            return controlling_user(part.parent / part.readlink() / absolute.relative_to(part), links + 1)
-    return None
 
 
 @contextmanager
@@ -78,20 +56,6 @@ def each_as_user_of(path: str | Path, items: Iterable[T]) -> Iterator[T]:
             except StopIteration:
                 return
         yield item
-
-
-def open_own_file(path: str, flags: int) -> int:
-    """An opener for code with threads. In a service's directory, root gets only that service's own files."""
-    user = controlling_user(path)
-    if user is None:
-        return os.open(path, flags)
-    handle = os.open(path, os.O_PATH)  # this does not open the file yet
-    try:
-        if os.fstat(handle).st_uid != user.pw_uid:
-            raise PermissionError(errno.EACCES, f"{user.pw_name} controls this path, but does not own the file")
-        return os.open(f"/proc/self/fd/{handle}", flags)
-    finally:
-        os.close(handle)
 
 
 @contextmanager

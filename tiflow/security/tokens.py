@@ -15,8 +15,7 @@ from msgspec import Struct
 
 from tiflow.base.task_variables import CALL_TOKEN, task_variables
 from tiflow.errors import InvalidArgument
-from tiflow.security.files import check_trusted, config_dir
-from tiflow.security.service_users import open_own_file
+from tiflow.security.files import check_trusted, config_dir, open_own_file
 
 ID = r"[A-Za-z0-9]{12}"
 CHARS_MAX = 512

@@ -10,7 +10,6 @@ import pytest
 
 from tiflow.errors import TiflowError
 from tiflow.master.archive.backup import BackupReader, read_keys
-from tiflow.security import service_users
 from tiflow.security.files import write_file
 from tiflow.security.service_users import as_user_of, each_as_user_of
 from tiflow.security.tokens import read_token
@@ -23,7 +22,7 @@ TOKEN = f"tf_{'a' * 12}_{'b' * 43}"
 @pytest.fixture
 def top(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A directory with the data directories `master` and `executor`, and with root's file `private/key`."""
-    monkeypatch.setattr(service_users, "SERVICE_USERS", ("nobody", "daemon"))
+    monkeypatch.setattr("tiflow.security.files.SERVICE_USERS", ("nobody", "daemon"))
     with TemporaryDirectory(dir="/tmp") as scratch:
         top = Path(scratch)
         top.chmod(0o755)

@@ -17,8 +17,8 @@ from tiflow.cli.admin.backup import disk_errors, facts, keys_option, local_file,
 from tiflow.cli.common.command import command, only_on_linux
 from tiflow.cli.common.output import echo, note, print_data
 from tiflow.errors import AlreadyExists, FailedPrecondition
-from tiflow.security.files import write_file
-from tiflow.security.service_users import as_user_of, controlling_user
+from tiflow.security.files import controlling_user, write_file
+from tiflow.security.service_users import as_user_of
 
 if TYPE_CHECKING:
     from tiflow.raft.backup import Backup

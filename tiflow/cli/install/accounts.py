@@ -10,7 +10,8 @@ from pathlib import Path
 from tiflow.cli.install import settings
 from tiflow.cli.install.host import EXECUTOR, MASTER, TASK_USER, Host
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.security.service_users import SERVICE_USERS, as_user_of
+from tiflow.security.files import SERVICE_USERS
+from tiflow.security.service_users import as_user_of
 
 
 def create(host: Host, users: Sequence[str]) -> None:

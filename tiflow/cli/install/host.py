@@ -12,7 +12,8 @@ from pathlib import Path
 
 from tiflow.errors import FailedPrecondition
 from tiflow.raft.storage.identity import Identity, read_identity
-from tiflow.security.service_users import SERVICE_USERS, as_user_of
+from tiflow.security.files import SERVICE_USERS
+from tiflow.security.service_users import as_user_of
 
 MASTER, EXECUTOR, TASK_USER = SERVICE_USERS  #: each also names a group, and the first two name their services
 SHUTDOWN = "tiflow-shutdown"  #: the unit that makes a machine stop its executor before its other services

@@ -29,7 +29,8 @@ from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.linux import task_user
 from tiflow.master.archive.backup import SECRET_KEYS
-from tiflow.security.service_users import as_user_of, controlling_user
+from tiflow.security.files import controlling_user
+from tiflow.security.service_users import as_user_of
 
 SINGLE, MASTERS, JOIN, EXECUTOR_ONLY, UPGRADE = "--single", "--masters", "--join", "--executor", "--upgrade"
 
