@@ -81,8 +81,10 @@ part_celery() { # the oldest and the newest supported Celery, with our tests and
     scripts/celery-versions.sh "$@"
 }
 
-part_pythons() { # `make engine` and `make demo` with each Python from 3.11 to the newest
-    scripts/other-pythons.sh demo
+part_pythons() { # programs that mix versions of Python, and without ARGS also `make demo` with each version
+    $python -m tests.support.pythons
+    $python "${pytest[@]}" -o faulthandler_timeout=0 -o 'python_files=with_*.py' tests/system/pythons "$@"
+    [ $# -gt 0 ] || scripts/other-pythons.sh demo
 }
 
 part_newest() { # the first tier with the newest Python, and the newest release of each dependency
