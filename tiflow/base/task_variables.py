@@ -17,6 +17,8 @@ MASTERS_FILE = "TIFLOW_MASTERS_FILE"
 CLUSTER_FORMAT = "TIFLOW_CLUSTER_FORMAT"
 #: Set under `tiflow dev`; see `tiflow.exec.dev.protocol.DevSettings`.
 DEV_DEBUGGER, DEV_VENV = "TIFLOW_DEV_DEBUGGER", "TIFLOW_DEV_VENV"
+#: Set if the task's worker starts as a new interpreter: the Python of its environment, or "" for the executor's.
+INTERPRETER = "TIFLOW_INTERPRETER"
 
 call_variables: ContextVar[Mapping[str, str] | None] = ContextVar("call_variables", default=None)
 

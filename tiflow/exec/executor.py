@@ -55,7 +55,7 @@ from tiflow.security.principal import EXECUTOR
 from tiflow.security.task_tokens_and_tickets import KEY_BYTES
 from tiflow.security.tls import Credentials, Tls, add_port
 from tiflow.spec.data.blobs import PART_BYTES
-from tiflow.spec.model import AMOUNT_MAX, BLOCKED_MAX, CONTAINERS_LABEL
+from tiflow.spec.model import AMOUNT_MAX, BLOCKED_MAX, CONTAINERS_LABEL, INTERPRETERS_LABEL
 from tiflow.store.holder import machine
 
 if TYPE_CHECKING:  # only executors that join with a token need the libraries that this imports
@@ -402,7 +402,8 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
 
 def _identity(startup: Startup) -> pb.Hello:
     config = startup.config
-    labels = {versions.LABEL: versions.PYTHON} | startup.confinement.labels | startup.gpus.labels
+    labels = {versions.LABEL: versions.PYTHON, INTERPRETERS_LABEL: "yes"}
+    labels |= startup.confinement.labels | startup.gpus.labels
     return pb.Hello(
         uid=startup.uid,
         name=config.name,

@@ -210,6 +210,7 @@ fork_warning: Callable[[], str] | None = None
 task_spec: TaskSpec | None = None  #: in a worker process: the spec of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
+has_other_python = False  #: in a worker process: whether it runs on another installation of Python than its executor
 working_dir = ""  #: in a worker process with `working_dir`: the copy, inherited by jobs that its tasks start
 _at_end = ExitStack()  #: see `at_end_of_task`
 _context = Context()  #: see `keep_context`

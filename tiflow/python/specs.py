@@ -12,7 +12,7 @@ from tiflow.python.pickling import versions
 from tiflow.spec.deployed.apps import inherited_env
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.images import with_inherited_image, with_selector
-from tiflow.spec.model import Command, Files, Python, TaskSpec, Work
+from tiflow.spec.model import Command, Files, Program, Python, TaskSpec, Work
 from tiflow.spec.option_kinds import INHERITED_FIELDS, MERGED
 from tiflow.spec.options import COMMAND, with_call_options
 
@@ -39,7 +39,14 @@ def build_task_spec(work: Work, given: Mapping[str, Any], **fields: Any) -> Task
             packages, files = running.inherited
             task = replace(task, packages=packages, attachments=(*task.attachments, *files))
     task = with_call_options(task, given, directory)
+    if isinstance(work, Python) and brings_python(work.program):
+        return task
     return replace(task, selectors=(*task.selectors, *versions.fitting(work)))
+
+
+def brings_python(program: Program) -> bool:
+    """Whether the calls that this process submits in a program run on its app's Python, and not on the executors'."""
+    return running.has_other_python and not program.python
 
 
 def current_directory() -> str:

@@ -236,11 +236,13 @@ CONTAINERS_LABEL = "containers"  #: set on executors that can run tasks with an 
 IMAGES_LABEL = "images.allowed"  #: the patterns of the setting with this name, separated by spaces
 IMAGES_LABEL_CHARS_MAX = 4_096
 USERS_LABEL = "sandbox.users"  #: "per-project", or "shared" if all tasks run as the user of their executor
+INTERPRETERS_LABEL = "python.of-apps"  #: set on executors that can start the interpreter of an app's environment
 
 
 def is_automatic(label: str) -> bool:
     """Whether executors set this label automatically."""
-    return label in ("python", "sandbox", "sandbox.kernel", USERS_LABEL, CONTAINERS_LABEL, IMAGES_LABEL)
+    of_sandbox = "sandbox", "sandbox.kernel", USERS_LABEL
+    return label in ("python", INTERPRETERS_LABEL, *of_sandbox, CONTAINERS_LABEL, IMAGES_LABEL)
 
 
 class Dedication(Record, frozen=True):

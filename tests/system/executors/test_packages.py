@@ -8,7 +8,6 @@ import subprocess
 import sys
 import tarfile
 import threading
-import zipfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -22,28 +21,12 @@ from tests.support import production
 from tests.support.apps import write_workspace
 from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
+from tests.support.wheels import make_wheel
 from tiflow.client.shipping import program
 from tiflow.exec.prepare.envs.cache import BUILDS_MAX
 from tiflow.exec.prepare.envs.index_proxy import IndexProxy
 
 SITE = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
-
-
-def make_wheel(directory: Path, name: str, version: str, *, needs: str = "", size_bytes: int = 0) -> None:
-    """Write a wheel with a module, and a program of the same name that prints its version."""
-    info = f"{name}-{version}.dist-info"
-    files = {
-        f"{name}/__init__.py": f"VERSION = {version!r}\ndef main(): print(VERSION)",
-        f"{name}/data": "x" * size_bytes,
-        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
-        + f"Requires-Dist: {needs}\n" * bool(needs),
-        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
-        f"{info}/entry_points.txt": f"[console_scripts]\n{name} = {name}:main\n",
-    }
-    files[f"{info}/RECORD"] = "".join(f"{path},,\n" for path in (*files, f"{info}/RECORD"))
-    with zipfile.ZipFile(directory / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
-        for path, text in files.items():
-            wheel.writestr(path, text)
 
 
 def make_source(directory: Path, name: str, code: str) -> None:
@@ -199,7 +182,8 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
 
 
 @pytest.mark.parametrize("env", ["uv.lock", pytest.param("pyproject.toml", marks=pytest.mark.tier(3))])
-def test_a_member_of_a_workspace_is_deployed(cluster: Cluster, wheels: Path, tmp_path: Path, env: str):
+def test_a_member_of_a_workspace_is_deployed(new_cluster, wheels: Path, tmp_path: Path, env: str):
+    cluster = new_cluster(masters=1, executors=1, slots=2, executor_config={"packages": {"wheels": str(wheels)}})
     client, app = cluster.client(), write_workspace(tmp_path / "top", env)
     lock = [find_uv_bin(), "lock", "-qn", "--no-index", "-f", wheels, "-p", sys.executable]
     subprocess.run(lock, cwd=app, check=True)

@@ -73,16 +73,8 @@ def _edited_ns(path: Path) -> int:
 
 
 def _other_venv() -> str:
-    """Return the active virtual environment if tiflow is installed elsewhere, as with pipx, and can use it."""
+    """Return the active virtual environment if tiflow is installed elsewhere, as with pipx."""
     venv = os.environ.get("VIRTUAL_ENV", "")
     if not venv or Path(venv).resolve() == Path(sys.prefix).resolve():
-        return ""
-    python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    if not Path(venv, f"lib/python{python}/site-packages").is_dir():
-        echo(
-            f"warning: VIRTUAL_ENV = {venv}: tasks cannot use it, because this tiflow runs on Python {python}; "
-            "start a tiflow that is installed with the Python of that environment, either there or separately",
-            err=True,
-        )
         return ""
     return os.path.abspath(venv)

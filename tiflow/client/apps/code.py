@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from tiflow.client.apps.celery_settings import CELERY_VARIABLE
 from tiflow.client.apps.files import explaining_errors
+from tiflow.client.apps.interpreter import InterpreterChoice
 from tiflow.client.apps.settings import MODULES_MAX, AppSettings
 from tiflow.client.apps.workspace_members import copied_members
 from tiflow.client.shipping.package_files import read_package_files
@@ -68,7 +69,9 @@ def _has_src(sources: Sequence[SentFile]) -> bool:
     return "src" in names and "src/__init__.py" not in names
 
 
-def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload) -> AppVersion:
+def ship_code(
+    settings: AppSettings, sources: Sequence[SentFile], upload: Upload, choice: InterpreterChoice
+) -> AppVersion:
     """Add the files of an app to an upload. Return its version, still without functions. Raises TiflowError."""
     options = {key: value for key, value in settings.options.items() if key != "inputs"}
     env = {**options.get("env", {}), APP_VARIABLE: settings.name}
@@ -91,6 +94,7 @@ def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload
     rules = upload.blobs.rules_for_code(refresh=True)
     work = Python("", (".", "src") if has_src else (".",), rules=rules, fork=_FORK_MODES.get(settings.fork, "auto"))
     task = with_call_options(TaskSpec(work), options, str(settings.root))
+    task = choice.record(task)
     task = replace(
         with_packages(task, settings, upload, copied_members(settings)),
         files=Files(_ROOT, _ROOT, is_sent=True, has_src=has_src),

@@ -110,6 +110,7 @@ class Apps:
                 or a concurrent deploy finished first.
         """
         from tiflow.client.apps import code, files, functions, import_check, origin, settings, workspace_members
+        from tiflow.client.apps.interpreter import InterpreterChoice
 
         check_type("environment", environment, str)
         check_type("project", project, str)
@@ -125,7 +126,8 @@ class Apps:
         sources = files.list_files(app, project)
         with client.services.new_upload(project) as upload:
             modules = code.find_modules(app, sources)
-            version = code.ship_code(app, sources, upload)
+            choice = InterpreterChoice(client, app)
+            version = code.ship_code(app, sources, upload, choice)
             upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
                 if not dry_run:
@@ -134,7 +136,9 @@ class Apps:
             commit = origin.read_commit(app.root, sources, workspace_members.copied_members(app))
             checksums = origin.checksums(sources)
             old_names = {one.target: one.name for one in known.functions} if known else {}
-            found = import_check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
+            with choice.explaining_errors():
+                found = import_check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
+            version = choice.after_check(version, found)
             built = functions.build_functions(app, sources, found.functions, upload)
             version = replace(code.with_findings(version, found), functions=built, classes=found.classes)
             upload.flush()
@@ -144,7 +148,7 @@ class Apps:
             done = client.services.masters.call(request)
         if not dry_run:
             import_check.forget_refused(client, done.name)
-        return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
+        return replace(done, warnings=done.warnings + found.warnings + choice.warnings, variables=found.variables)
 
     def get(
         self, name: str, *, last: Last = "hour", version: str = "", deploy: int = 0, against: str = ""

@@ -37,6 +37,12 @@ class AppSettings:
     celery: CelerySettings | None = None
 
     @property
+    def requires_python(self) -> str:
+        """The value of `requires-python` in the table `[project]`, or ""."""
+        project = read_toml(str(self.root / FILE_NAME), "path").get("project")
+        return str(project.get("requires-python", "")) if isinstance(project, dict) else ""
+
+    @property
     def always_forks(self) -> bool:
         """Whether the app is written for forks, as each application for Celery's default pool is.
 

@@ -16,7 +16,7 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.packed_calls import Attachments, CallPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.python import calls, previews
+from tiflow.python import calls, previews, running
 from tiflow.python.encoding import call_item, encode_plain, plain_arguments
 from tiflow.python.pickling import culprits, pickler, versions
 from tiflow.python.specs import current_directory
@@ -221,6 +221,8 @@ def usable_slots(
     listed = masters.call(ListExecutors(), stop=stop, wait=wait)
     others = tuple(selector for selector in selectors if selector.key != versions.LABEL and can_match(selector))
     matching = [each for each in listed if each.state == "alive" and matches(others, each.labels)]
+    if running.has_other_python and all(selector.key != versions.LABEL for selector in selectors):
+        return sum(each.slots for each in matching)  # see `specs.brings_python`
     found = {each.labels[versions.LABEL] for each in matching}
     if found and versions.PYTHON not in found:
         remote = ", ".join(sorted(found))

@@ -31,6 +31,12 @@ def grant(assignment: Assignment) -> None:
         _give(assignment.variables["VIRTUAL_ENV"], assignment.user.gid)
 
 
+def grant_directory(directory: str, assignment: Assignment) -> None:
+    """Let the user of an assignment read a directory that its preparation already needs. Raises OSError."""
+    if assignment.user is not None:
+        _give(directory, assignment.user.gid)
+
+
 def _give(directory: str, gid: int) -> None:
     status = os.lstat(directory)
     if stat.S_ISDIR(status.st_mode) and (status.st_gid != gid or status.st_mode & stat.S_IRWXO):

@@ -8,7 +8,8 @@ from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import structlog
 
-from tiflow.exec.agent.actions import Action, Perform, Run, Stage
+from tiflow.base.task_variables import INTERPRETER
+from tiflow.exec.agent.actions import Action, Assignment, Perform, Run, Stage
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
 from tiflow.exec.data.results import ResultTooLarge
@@ -19,6 +20,7 @@ from tiflow.exec.supervisor.protocol import (
     Exited,
     StartFailed,
 )
+from tiflow.exec.worker.surroundings import task_paths
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import BROKER_VARIABLE, DEFAULT_BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE
 from tiflow.spec.failures import cut
@@ -203,7 +205,25 @@ def batch_variables(context: ExecutorContext, run: Run, env: dict[str, str] | No
             variables[USES_DEFAULT_BROKER_VARIABLE] = "1"
     if env:
         variables |= env
+        if INTERPRETER in env:  # it was copied from another task
+            variables[INTERPRETER] = assignment.variables.get(INTERPRETER, "")
     return variables | context.gpus.variables(run.devices) | identity_variables(run)
+
+
+def needs_new_interpreter(assignment: Assignment) -> bool:
+    """Whether the worker process of an assignment cannot be a plain fork of the supervisor."""
+    return assignment.container is not None or INTERPRETER in assignment.variables
+
+
+def interpreter_variables(context: ExecutorContext, run: Run, sandbox: Sandbox) -> dict[str, str] | None:
+    """Return the variables with which a batch's new interpreter starts, or None if it needs no new interpreter."""
+    assignment = run.assignment
+    if INTERPRETER not in assignment.variables:
+        return None
+    variables = batch_variables(context, run, assignment.spec.env) | sandbox.variables | assignment.secrets
+    paths = task_paths.completed(assignment.spec, sandbox.work_dir, variables, assignment.variables)
+    paths.pop("PYTHONPATH", None)  # the app's modules must not shadow the imports of tiflow
+    return variables | paths
 
 
 def identity_variables(run: Run) -> dict[str, str]:

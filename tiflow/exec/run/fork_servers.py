@@ -27,7 +27,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import now
-from tiflow.exec.run.driver import batch_variables, identity_variables
+from tiflow.exec.run.driver import batch_variables, identity_variables, interpreter_variables
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.run.workers.process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.sandboxes.pool import Sandbox, SandboxGroup, SandboxPool
@@ -95,7 +95,8 @@ class ServerProcess:
             file.write(msgpack.encode(batch))
             file.flush()
             fds = [*sockets, file.fileno(), *self._pipes.write_ends]
-            self._context.supervisor.start_worker(StartForkServer(self.token, self.sandbox.spec), fds)
+            order = StartForkServer(self.token, self.sandbox.spec)
+            self._context.supervisor.start_worker(order, fds, interpreter_variables(self._context, run, self.sandbox))
         for fd in self._pipes.write_ends:
             os.close(fd)
 

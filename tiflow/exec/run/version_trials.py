@@ -25,7 +25,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.reports import convert
-from tiflow.exec.run.driver import batch_variables
+from tiflow.exec.run.driver import batch_variables, interpreter_variables
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.supervisor.protocol import ChildEnded, StartFailed, StartWorker
@@ -203,10 +203,10 @@ class VersionTrials:
         )
         process.batches.is_trial = True
         order = StartWorker(token, sandbox.spec, assignment.container, assignment.spec.ulimits)
-        context.supervisor.start_worker(order, process.child_fds)
+        run = Run(0, 1, assignment, assignment.start, assignment.stop, assignment.items)
+        context.supervisor.start_worker(order, process.child_fds, interpreter_variables(context, run, sandbox))
         for fd in process.child_fds:
             os.close(fd)
-        run = Run(0, 1, assignment, assignment.start, assignment.stop, assignment.items)
         process.start(run, batch_variables(context, run, assignment.spec.env))
         return process
 

@@ -33,6 +33,7 @@ from tiflow.exec.agent.gpu_choice import Share, Warm
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux import capacity, task_user
 from tiflow.exec.linux.procs import now
+from tiflow.exec.run.driver import interpreter_variables, needs_new_interpreter
 from tiflow.exec.run.fork_servers import (
     ForkServers,
     ServerProcess,
@@ -230,24 +231,24 @@ class WorkerPool:
             self.on_use(assignment, is_first_fork=server is not None and not server.has_had_workers)
         sandbox = sandboxes.take_for_fork(server.sandbox) if server else shared_sandbox(sandboxes, assignment)
         if sandbox is None:
-            process = self._take_clean(assignment)
+            process = self._take_clean(run)
             self.refill()
         else:
             if self._clean:  # an executor that only runs apps does not need them
                 self._end(self._clean.pop())
-            process = self._fork(assignment, sandbox, server)
+            process = self._fork(run, sandbox, server)
         # A process keeps its GPUs, and the leader names the process of calls that run side by side.
         if not (run.devices or assignment.worker or (server is not None and server.is_ready)):
             self.importing[process] = None
         return process
 
-    def _take_clean(self, assignment: Assignment) -> WorkerProcess:
+    def _take_clean(self, run: Run) -> WorkerProcess:
         while self._clean and not self._clean[0].sandbox.exists:  # it was forked while the disk was full
             self._end(self._clean.pop(0))
-        self._clean_user = assignment.user
+        self._clean_user = run.assignment.user
         own = self._clean_of_user()
-        if assignment.container is not None or not own:  # clean processes can no longer enter a container
-            return self._fork(assignment)
+        if needs_new_interpreter(run.assignment) or not own:
+            return self._fork(run)
         self._clean.remove(own[0])
         return own[0]
 
@@ -268,7 +269,7 @@ class WorkerPool:
 
     def _fork(
         self,
-        assignment: Assignment | None = None,
+        run: Run | None = None,
         sandbox: Sandbox | None = None,
         server: ServerProcess | None = None,
     ) -> WorkerProcess:
@@ -280,15 +281,17 @@ class WorkerPool:
         )
         self.processes[token] = process
         start, fds = self._supervisor.start_worker, process.child_fds
+        variables = None if run is None else interpreter_variables(self._context, run, sandbox)
         if server is not None:
             process.server = server.token
             server.workers[process] = now()
             server.has_had_workers = True
-            start(StartFork(token, sandbox.spec, server.token), [*fds, server.orders.fileno()])
-        elif assignment is None:
+            start(StartFork(token, sandbox.spec, server.token), [*fds, server.orders.fileno()], variables)
+        elif run is None:
             start(StartWorker(token, sandbox.spec), fds)
         else:
-            start(StartWorker(token, sandbox.spec, assignment.container, assignment.spec.ulimits), fds)
+            assignment = run.assignment
+            start(StartWorker(token, sandbox.spec, assignment.container, assignment.spec.ulimits), fds, variables)
         for fd in process.child_fds:
             os.close(fd)
         return process

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 import structlog
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
@@ -128,10 +129,20 @@ class SupervisorClient:
         self._send(protocol.SetUpWorkers(settings))
 
     def start_worker(
-        self, worker: protocol.StartWorker | protocol.StartFork | protocol.StartForkServer, fds: Sequence[int]
+        self,
+        worker: protocol.StartWorker | protocol.StartFork | protocol.StartForkServer,
+        fds: Sequence[int],
+        variables: dict[str, str] | None = None,
     ) -> None:
-        """Start a worker process or a fork server; see `Supervisor._start` in `tiflow.exec.supervisor.server`."""
-        self._send(worker, fds)
+        """Start a worker process or a fork server; see `Supervisor._start` in `tiflow.exec.supervisor.server`.
+
+        With `variables`, the process is a new interpreter that starts with these environment variables."""
+        if variables is None:
+            self._send(worker, fds)
+            return
+        with open(memory_file("tiflow-variables"), "wb", buffering=0) as file:
+            file.write(msgpack.encode(variables))
+            self._send(replace(worker, has_interpreter=True), [*fds, file.fileno()])
 
     def start_command(self, command: protocol.StartCommand, fds: Sequence[int], secrets: Mapping[str, str]) -> None:
         """Start a program; see `Supervisor._start_command` in `tiflow.exec.supervisor.server`. `secrets` are further

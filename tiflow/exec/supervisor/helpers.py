@@ -30,8 +30,8 @@ def _call(call: protocol.HelperCall) -> list[str]:
             return lines
         case protocol.ReadItems(pattern, file):
             return read_items(pattern, file, SEARCH_ITEMS_S_MAX, open_regular)
-        case protocol.CheckEnvironment(directory, for_python):
-            return env_entry.check(directory, for_python)
+        case protocol.CheckEnvironment(directory, for_python, obstacle):
+            return env_entry.check(directory, for_python, obstacle)
 
 
 def run(call: protocol.HelperCall, fd: int) -> None:

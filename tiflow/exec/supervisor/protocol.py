@@ -63,6 +63,9 @@ class StartWorker(SupervisorMessage, frozen=True):
     container: Container | None = None
     #: only for a container; other worker processes receive their limits with the first batch
     ulimits: Ulimits = Ulimits()
+    #: Whether the child executes a new interpreter. A further descriptor is then a file with its environment
+    #: variables, which the supervisor passes on unread, like the secrets of `StartCommand`.
+    has_interpreter: bool = False
 
 
 class StartForkServer(SupervisorMessage, frozen=True):
@@ -71,6 +74,7 @@ class StartForkServer(SupervisorMessage, frozen=True):
 
     token: str
     sandbox: SandboxSpec
+    has_interpreter: bool = False  #: see `StartWorker`
 
 
 class StartFork(SupervisorMessage, frozen=True):
@@ -81,6 +85,7 @@ class StartFork(SupervisorMessage, frozen=True):
     token: str
     sandbox: SandboxSpec
     server: str  #: its token
+    has_interpreter: bool = False  #: see `StartWorker`; for the case that the server provides no fork
 
 
 class Unpack(Struct, frozen=True):
@@ -136,7 +141,8 @@ class CheckEnvironment(SupervisorMessage, frozen=True):
     """Check that tasks can use a prebuilt environment."""
 
     directory: str
-    for_python: bool
+    for_python: bool  #: whether the executor's Python must be able to import its packages
+    obstacle: str = ""  #: why its own Python cannot run tasks, if an app has asked for that
 
 
 HelperCall: TypeAlias = CollectOutputs | ReadItems | CheckEnvironment
@@ -290,7 +296,7 @@ M = TypeVar("M", bound=SupervisorMessage)
 _CLASSES = {kind.__name__: kind for kind in SupervisorMessage.__subclasses__()}  #: by tag
 _HEADER = struct.Struct("!IB")  #: the size of the message, and the number of its descriptors
 _FD = struct.Struct("i")
-_ANCILLARY_BYTES = socket.CMSG_SPACE(64 * _FD.size)  #: for at most 64 descriptors per read; a message has up to five
+_ANCILLARY_BYTES = socket.CMSG_SPACE(64 * _FD.size)  #: for at most 64 descriptors per read; a message has up to six
 _READ_BYTES = 1 << 16
 _FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 

@@ -39,7 +39,7 @@ from tiflow.exec.supervisor import forks, helpers, program, protocol
 from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
 from tiflow.exec.supervisor.isolation.policy import Policy
 from tiflow.exec.supervisor.prefork import PreforkPool
-from tiflow.exec.worker import image_entry
+from tiflow.exec.worker import image_entry, interpreter_entry
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.protocol.forks import ADOPTED
 from tiflow.exec.worker.protocol.settings import Settings
@@ -235,7 +235,7 @@ class Supervisor:
                 case protocol.StartFork():
                     pid = self._start_stand_in(request, fds)
                 case protocol.StartForkServer():
-                    self._keep_output_open(token, fds[-2:])
+                    self._keep_output_open(token, fds[3:5])
                     pid = self._fork(os.fork, partial(self._run_fork_server, request, fds))
                     self._forks.servers.add(pid)
                 case protocol.StartCommand():
@@ -432,9 +432,11 @@ class Supervisor:
     def _run_fork_server(self, request: protocol.StartForkServer, fds: list[int]) -> None:
         from tiflow.exec.worker.fork_server import ForkServer  # late, because it needs asyncio
 
-        settings = self._prepare_python(request, fds[3:])
+        settings = self._prepare_python(request, fds[3:5])
         settings = self._with_cgroup(settings, request.token)
         self._enter_sandbox(request.sandbox)
+        if request.has_interpreter:
+            interpreter_entry.execute(fds[-1], fds[:3], settings)
         fork = ForkServer(fds, settings).serve()
         worker.serve(*fork)
 
@@ -445,6 +447,8 @@ class Supervisor:
         fork = forks.order(fds[4], pipe[1])
         if fork is None:
             self._enter_sandbox(request.sandbox)
+            if request.has_interpreter:
+                interpreter_entry.execute(fds[-1], fds[:2], settings)
             worker.serve(fds[0], fds[1], settings)
         recipe = []
         if self._cgroups is not None and settings.lent:  # the fork must leave the cgroup of its server
@@ -454,13 +458,15 @@ class Supervisor:
         forks.hand_over(fork, recipe, fds[:2], settings)
 
     def _run_worker(self, request: protocol.StartWorker, fds: list[int]) -> None:
-        settings = self._prepare_python(request, fds[2:])
+        settings = self._prepare_python(request, fds[2:4])
         bounded = False
         if request.container is None:
             settings = self._with_cgroup(settings, request.token)
         elif self._cgroups is not None and self._cgroups.memory:
             bounded = self._cgroups.enter(request.token, request.ulimits.memory_bytes)
         self._enter_sandbox(request.sandbox, request.container)
+        if request.has_interpreter:
+            interpreter_entry.execute(fds[-1], fds[:2], settings)
         if request.container is not None:
             argv = image_entry.command(fds[0], fds[1], replace(settings, is_limited=True))
             recipes.follow(program.limits(request.ulimits, self._usual_files, bounded=bounded))

@@ -1,16 +1,19 @@
 """Switches a worker process to an environment, as if that environment's Python had started the process.
 
-A new interpreter would need about 100 ms to import what the worker process already has.
+This is for scripts, where a new interpreter would need about 200 ms to import what the worker process already has,
+and for the apps that cannot start their own interpreter (`interpreter_entry`).
 """
 
+import glob
 import os
 import site
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
 
 import tiflow
-from tiflow.base.task_variables import DEV_VENV
+from tiflow.base.task_variables import DEV_VENV, INTERPRETER
 from tiflow.errors import InvalidArgument
 from tiflow.exec.worker import env_imports
 from tiflow.exec.worker.protocol.messages import WorkerBatch
@@ -21,6 +24,7 @@ from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.model import TaskSpec
 
 STUB = f"{os.path.dirname(__file__)}/stub"
+APP_STUB = f"{os.path.dirname(__file__)}/app_stub"
 _STANDARD = os.path.dirname(os.__file__)
 
 
@@ -30,23 +34,26 @@ def variables(directory: str, search_path: str) -> dict[str, str]:
         "VIRTUAL_ENV": directory,
         "PATH": f"{directory}/bin:{search_path}",
         "PYTHONPATH": STUB,
-        "TIFLOW_OWN_PATH": ":".join([PYTHON, *_own_path()]),
+        "TIFLOW_OWN_PATH": ":".join([PYTHON, *own_path()]),
     }
 
 
-def check(directory: str, for_python: bool) -> list[str]:
-    """Check a prebuilt environment, in a helper process. Raises InvalidArgument."""
+def check(directory: str, for_python: bool, obstacle: str) -> list[str]:
+    """Check a prebuilt environment, in a helper process; see `CheckEnvironment`. Raises InvalidArgument."""
     if not os.access(f"{directory}/bin/python", os.X_OK):
         raise InvalidArgument(
             f"packages = {directory}: tasks on this executor cannot run its bin/python; create the environment "
             "there, let the user of the tasks read it, or choose executors that have it with selectors"
         )
-    if for_python and not os.path.isdir(_site_packages(directory)):
+    if for_python and not can_enter(directory):
+        if obstacle:
+            raise InvalidArgument(f"packages = {directory}: {obstacle}")
         raise InvalidArgument(
             f"packages = {directory}: has no lib/python{PYTHON}/site-packages; create it with Python {PYTHON}, "
             "which this executor runs"
         )
-    for path in (f"{directory}/pyvenv.cfg", _site_packages(directory)):  # Python would silently skip them
+    libraries = [f"{one}/site-packages" for one in glob.glob(f"{glob.escape(directory)}/lib/python3.*/")]
+    for path in (f"{directory}/pyvenv.cfg", _site_packages(directory), *libraries):  # Python would silently skip them
         try:
             os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
         except FileNotFoundError:  # conda's environments have no pyvenv.cfg
@@ -56,6 +63,11 @@ def check(directory: str, for_python: bool) -> list[str]:
     return []
 
 
+def can_enter(directory: str) -> bool:
+    """Whether an environment has the executor's minor version of Python."""
+    return os.path.isdir(_site_packages(directory))
+
+
 def enter_for_batch(batch: WorkerBatch, work_dir: str, *, has_packages: bool = False) -> dict[str, str]:
     """Set the variables of a batch, and switch to its packages unless the process has them already.
 
@@ -63,19 +75,27 @@ def enter_for_batch(batch: WorkerBatch, work_dir: str, *, has_packages: bool = F
     os.environ.update(batch.variables)
     paths = task_paths.completed(batch.spec, work_dir, os.environ, batch.variables)
     os.environ.update(paths)  # .pth files need them
-    if batch.spec.packages is not None and not has_packages:
-        enter(batch.variables["VIRTUAL_ENV"], batch.spec)
-    elif DEV_VENV in os.environ and not has_packages:
-        enter_for_app(os.environ[DEV_VENV], batch.spec)
+    spec = batch.spec
+    if has_packages:
+        return paths
+    if spec.packages is not None:
+        running.inherited = spec.packages, tuple(one for one in spec.attachments if one.role == "packages")
+    if batch.variables.get(INTERPRETER):  # the environment's Python has started this process
+        sys.path_importer_cache.clear()
+    elif spec.packages is not None or uses_dev_venv(spec, os.environ):
+        _enter(batch.variables["VIRTUAL_ENV"])
     return paths
 
 
-def enter(directory: str, spec: TaskSpec) -> None:
+def uses_dev_venv(spec: TaskSpec, of_executor: Mapping[str, str]) -> bool:
+    """Whether a task runs in the developer's environment under `tiflow dev`. Scripts bring their own packages."""
+    return DEV_VENV in of_executor and APP_VARIABLE in spec.env and spec.packages is None and not spec.image
+
+
+def _enter(directory: str) -> None:
     """Make the packages of an environment the only ones that this process can import, besides tiflow."""
-    files = tuple(one for one in spec.attachments if one.role == "packages")
-    running.inherited = spec.packages, files
     sys.meta_path[:] = [BuiltinImporter, FrozenImporter, PathFinder]
-    env_imports.separate(_own_path(), keep=lambda name: name.startswith("_sysconfigdata"))
+    env_imports.separate(own_path(), keep=lambda name: name.startswith("_sysconfigdata"))
     sys.path[:] = [STUB, *filter(_is_standard, sys.path)]
     sys.prefix = sys.exec_prefix = directory
     sys.executable = f"{directory}/bin/python"
@@ -92,15 +112,7 @@ def enter(directory: str, spec: TaskSpec) -> None:
     sys.path_importer_cache.clear()  # the code of local projects has not been unpacked yet
 
 
-def enter_for_app(directory: str, spec: TaskSpec) -> None:
-    """Enter the developer's environment under `tiflow dev`. Scripts and images bring their own packages."""
-    if APP_VARIABLE in spec.env and not spec.image:
-        os.environ["TIFLOW_OWN_PATH"] = variables(directory, "")["TIFLOW_OWN_PATH"]
-        enter(directory, spec)
-        running.inherited = None  # the environment is not an option that other jobs could inherit
-
-
-def _own_path() -> list[str]:
+def own_path() -> list[str]:
     """Return the directories from which the executor imports. The first has tiflow."""
     return list(dict.fromkeys([os.path.dirname(os.path.dirname(tiflow.__file__)), *filter(os.path.isabs, sys.path)]))
 

@@ -22,6 +22,7 @@ from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
 from tiflow.spec import names
+from tiflow.spec.deployed.interpreters import PYTHON_VARIABLE
 from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import CheckedRun, JobSpec, Python, TaskSpec
 from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, RecordedStep, Verdict
@@ -147,8 +148,15 @@ def _change_of_child(state: State, move: Move, parent: WorkflowRepair) -> Workfl
             f"--same-version, or choose step {path_text(state, parent.move.job, move.job.position)} or an earlier "
             "step with --from"
         )
+    # The new packages come with their Python, and with the executors that the app needs for them.
+    env = {name: value for name, value in change.task_spec.env.items() if name != PYTHON_VARIABLE}
+    if PYTHON_VARIABLE in parent.task_spec.env:
+        env[PYTHON_VARIABLE] = parent.task_spec.env[PYTHON_VARIABLE]
+    own_selectors = [one for one in change.task_spec.selectors if one not in own.program.selectors]
     task = replace(
         change.task_spec,
+        env=env,
+        selectors=(*inherited.program.selectors, *own_selectors),
         work=replace(own, path=inherited.path, program=inherited.program, fork=inherited.fork),
         files=parent.task_spec.files,
         attachments=parent.task_spec.attachments,

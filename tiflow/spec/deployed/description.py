@@ -50,3 +50,4 @@ class Description(Struct, frozen=True):
     catalog: bytes = b""  #: see `AppVersion.catalog`
     signals: tuple[Parameter, ...] = ()  #: see `AppVersion.signals`
     startable: tuple[str, ...] | None = None  #: see `STARTABLE_VARIABLE`; None if it is unknown or of no use
+    has_other_python: bool = False  #: whether the check has run on another installation of Python than its executor

@@ -11,6 +11,8 @@ environments are removed.
     index_proxy   a separate process through which a build reads an index without learning its password
     backend       the build backend of local projects, which installs only their metadata
     trees         moves a finished environment out of its sandbox
+    client_packages   checks or adds the dependencies of tiflow, in the interpreter of an app's environment
 
-A worker process switches to its environment in `tiflow.exec.worker.env_entry`.
+An app starts its environment's interpreter in `tiflow.exec.worker.interpreter_entry`. The worker process of a script
+switches to its environment in `tiflow.exec.worker.env_entry`.
 """

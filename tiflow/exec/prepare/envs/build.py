@@ -6,6 +6,7 @@ import errno
 import os
 import platform
 import re
+import signal
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
@@ -17,12 +18,13 @@ from msgspec import MsgspecError, msgpack
 from tiflow.daemon.tasks import first
 from tiflow.errors import NoSpace, redact
 from tiflow.exec.linux import task_user
-from tiflow.exec.prepare.envs import backend
+from tiflow.exec.prepare.envs import backend, client_packages
 from tiflow.exec.prepare.envs.index import Opened, PackageIndex
 from tiflow.exec.prepare.envs.index_proxy import IndexProxy
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
-from tiflow.python.pickling.versions import LABEL
+from tiflow.exec.worker import env_entry
+from tiflow.python.pickling.versions import LABEL, PYTHON
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Packages
 from tiflow.spec.packages import (
@@ -64,32 +66,94 @@ class Build:
         self._variables |= sandbox.variables | {
             "UV_CACHE_DIR": f"{sandbox.path}/cache",
             "UV_PYTHON_DOWNLOADS": "never",
+            "UV_PYTHON_INSTALL_DIR": f"{sandbox.path}/cache/pythons",  # so uv finds only the Pythons on PATH
         }
         self._variables["UV_NO_WRAP"] = "1"  # `_reason` chooses whole lines
         self._name = ""
         self._relays: Mapping[str, IndexProxy] = {}
+        with suppress(OSError), task_user.file_access(sandbox.uid):  # a later step reports a full disk
+            os.mkdir(sandbox.work_dir)
 
-    async def run(self, packages: Packages, blob: str) -> None:
-        """Build `self.directory`. `blob`: path of the files of `packages`. Raises CannotRun, NoSpace, OSError."""
+    async def run(self, packages: Packages, blob: str, of_app: str | None) -> None:
+        """Build `self.directory`. Raises CannotRun, NoSpace, OSError.
+
+        Args:
+            blob: The path of the files of `packages`.
+            of_app: For an app that starts the environment's own interpreter, its `requires-python` or "".
+        """
         self._name = f"packages = {describe(packages)}"
         files = {REQUIREMENTS: "\n".join(packages.requirements).encode()}
         if packages.file:
             files = await asyncio.to_thread(_read_files, blob)
-            wanted = files.get(PYTHONS, b"")[:LINE_CHARS_MAX].decode(errors="replace")
-            await asyncio.to_thread(_check_python_version, self._name, wanted)
+        base = await self._choose_python(files.get(PYTHONS, b"").decode(errors="replace"), of_app)
         python = f"{self.directory}/bin/python"
         with self._index.opened(_default_index(files)) as opened:
             self._relays = opened.relays
             await asyncio.to_thread(self._write_files, files)
-            options = "--config-file", SETTINGS, "--no-project", "--relocatable", "--python", sys.executable
+            options = "--config-file", SETTINGS, "--no-project", "--relocatable", "--python", base
             unknown = _UNKNOWN.search(await self._uv("venv", *options, self.directory))
             if unknown:
                 raise CannotRun(f"{self._name}: the uv of this executor does not know the setting {unknown[1]}")
             await self._install(files, python, opened)
+            if of_app is not None:
+                await self._add_client_packages(python, opened)
         # Tasks cannot write bytecode, so each worker process would compile what it imports. Errors do not matter
         compilers = str(min(len(os.sched_getaffinity(0)), COMPILERS_MAX))
         skipped = "site-packages/.*/tests/"  # half of pandas
         await self._run(python, "-IS", "-m", "compileall", "-qq", "-j", compilers, "-x", skipped, "../env/lib")
+
+    async def obstacle(self, directory: str, variables: Mapping[str, str]) -> str:
+        """Return why an environment's interpreter cannot run tasks with these variables, or "". Raises OSError."""
+        # `env` reports a missing interpreter by its exit code, so an OSError always means a fault of this machine.
+        argv = "/usr/bin/env", f"{directory}/bin/python", "-I", client_packages.__file__
+        exit_code, output = await self._run(*argv, secrets=variables)
+        if exit_code == -signal.SIGKILL:
+            raise OSError(f"packages = {directory}: the check of its Python was killed")
+        if exit_code == 0:
+            return ""
+        last_line = output.strip().rpartition("\n")[2][:LINE_CHARS_MAX]
+        return f"its Python cannot run tasks: {last_line or f'it exited with code {exit_code}'}"
+
+    async def _choose_python(self, of_packages: str, of_app: str | None) -> str:
+        """Return the interpreter that meets both values of `requires-python`. Raises CannotRun.
+
+        uv does not always check `requires-python`, and never names the remedy."""
+        wanted = ",".join(dict.fromkeys(filter(None, (of_packages, of_app))))[:LINE_CHARS_MAX]
+        own = platform.python_version().rstrip("+")
+        if await asyncio.to_thread(_fits, own, wanted):
+            return sys.executable
+        problem = (
+            f'{self._name}: pyproject.toml has requires-python = "{wanted}", but this executor runs Python {own}'
+        )
+        if of_app is None:
+            raise CannotRun(
+                f"{problem}; change the requirement, or choose other executors with a selector on the label `{LABEL}`"
+            )
+        try:
+            found = await self._uv("python", "find", "--system", "--no-project", "--no-config", f"{wanted},>=3.11")
+        except CannotRun:
+            raise CannotRun(
+                f"{problem}, and has no such Python on its PATH; install one outside /root and /home, for example "
+                "with `uv python install --install-dir /opt/python VERSION`, and link it into /usr/local/bin"
+            ) from None
+        # A link such as python3 could later lead to a version that does not fit the installed packages.
+        return await asyncio.to_thread(os.path.realpath, found.strip().rpartition("\n")[2])
+
+    async def _add_client_packages(self, python: str, opened: Opened) -> None:
+        """Add the dependencies of tiflow that the app does not list, in the versions that this executor has."""
+        exit_code, output = await self._run(python, "-I", client_packages.__file__, PYTHON, *env_entry.own_path())
+        if exit_code != 0 and (exit_code < 0 or _FULL.search(output)):
+            raise OSError(f"{self._name} cannot be built: the copying of tiflow's dependencies was interrupted")
+        pinned = re.findall(rf"^{client_packages.TO_INSTALL}(\w\S+)$", output, re.MULTILINE)
+        if pinned:
+            options = ["--quiet", "--python", python, "--config-file", SETTINGS, "--link-mode", "copy", "--no-deps"]
+            if self._index.is_offline:
+                options.append("--no-index")
+            try:
+                await self._uv("pip", "install", *options, *pinned, secrets=opened.variables)
+            except CannotRun as error:
+                needed = f"tiflow needs {' and '.join(pinned)}; provide it, or list another version in your packages"
+                raise CannotRun(f"{needed}: {error}") from None
 
     async def _install(self, files: dict[str, bytes], python: str, opened: Opened) -> None:
         top = self._sandbox.work_dir
@@ -234,18 +298,10 @@ def _reason(output: str) -> str:
     return " … ".join([" ".join(own.split()).replace(" cause: ", ": "), *chosen])
 
 
-def _check_python_version(name: str, wanted: str) -> None:
-    """Raise CannotRun if `wanted` excludes the Python of this executor. uv does not always check `requires-python`,
-    and never names the remedy."""
+def _fits(version: str, wanted: str) -> bool:
     from packaging.specifiers import SpecifierSet
 
-    own = platform.python_version().rstrip("+")
     try:
-        fits = SpecifierSet(wanted).contains(own, prereleases=True)
+        return SpecifierSet(wanted).contains(version, prereleases=True)
     except ValueError:  # uv reports it
-        return
-    if not fits:
-        raise CannotRun(
-            f'{name}: pyproject.toml has requires-python = "{wanted}", but this executor runs Python {own}; change '
-            f"the requirement, or choose other executors with a selector on the label `{LABEL}`"
-        )
+        return True

@@ -3,7 +3,7 @@
     public/envs/<key>.<size>.<random>/   complete; its modification time records its last use
     public/envs/<random>/                being moved or removed
 
-Tasks cannot list the directory, and know only the name of their own environment.
+Only the user of its project can read an environment; see `tiflow.exec.prepare.project_groups`.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.files import sync_directory
+from tiflow.base.task_variables import DEV_VENV, INTERPRETER
 from tiflow.base.values import show_bytes
 from tiflow.daemon.tasks import first
 from tiflow.errors import InvalidArgument, NoSpace
@@ -31,6 +32,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk_monitor, layout
 from tiflow.exec.data.disk_space import Cache, Cached
 from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.prepare import project_groups
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
 from tiflow.exec.prepare.envs.index import PackageIndex
@@ -38,6 +40,8 @@ from tiflow.exec.prepare.step import SharedWork, doing
 from tiflow.exec.sandboxes.pool import REMOVER, Sandbox
 from tiflow.exec.supervisor.protocol import CheckEnvironment
 from tiflow.exec.worker import env_entry
+from tiflow.spec.deployed.apps import is_check
+from tiflow.spec.deployed.interpreters import PYTHON_VARIABLE, read_at_start
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command, Packages
 from tiflow.spec.packages import BUILDING, describe, files_of
@@ -45,7 +49,8 @@ from tiflow.spec.packages import BUILDING, describe, files_of
 BUILDS_MAX = 4  #: concurrent builds; beyond this limit, each project can still run one
 REMEMBERED_S = 60.0  #: how long a failed build or a successful check is reused for later tasks of its job
 DISK_CHECK_S, SIZE_CHECK_S = 0.1, 2.0
-PREBUILT_CHECK_S_MAX = 30.0
+CHECK_S_MAX = 60.0
+OBSTACLES_MAX = 1_000
 
 T = TypeVar("T")
 
@@ -75,6 +80,9 @@ class Environments:
         self._building: Counter[str] = Counter()  #: by project
         self._permit_released = asyncio.Event()
         self._outcomes: dict[tuple[str, int, int], Exception | None] = {}  #: by key, job uid and attempt
+        #: By environment, user and start-up variables: why the environment's interpreter cannot run tasks, or "".
+        self._obstacles: dict[str, str] = {}
+        self._probes = SharedWork(context.tasks)
         with suppress(OSError):  # the directory does not exist yet
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
                 match found.name.split("."):
@@ -86,15 +94,62 @@ class Environments:
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """Return the assignment with its environment. Raises CannotRun, NoSpace, OSError."""
-        packages = assignment.spec.packages
-        if packages is None:
-            return assignment
-        if packages.prebuilt:
-            directory = await self._prebuilt(packages.prebuilt, assignment)
+        spec = assignment.spec
+        if spec.packages is not None and not spec.packages.prebuilt:
+            variables = await self._use_built(spec.packages, assignment)
+        elif spec.packages is not None:
+            variables = await self._use_prebuilt(spec.packages.prebuilt, assignment)
+        elif env_entry.uses_dev_venv(spec, self._variables):
+            variables = await self._use_prebuilt(self._variables[DEV_VENV], assignment)
+            variables["PYTHONPATH"] = f"{variables['PYTHONPATH']}:{self._variables.get('PYTHONPATH', '')}".rstrip(":")
         else:
-            directory = await self._cached(packages, assignment)
-        variables = env_entry.variables(directory, self._variables.get("PATH", os.defpath))
+            variables = {}
+        if PYTHON_VARIABLE in spec.env and read_at_start(spec.env) and not spec.image:
+            variables.setdefault(INTERPRETER, "")
         return replace(assignment, variables=assignment.variables | variables)
+
+    def _variables_in(self, directory: str, assignment: Assignment, obstacle: str | None) -> dict[str, str]:
+        """Return the variables of tasks in an environment, given the result of `_obstacle`."""
+        variables = env_entry.variables(directory, self._variables.get("PATH", os.defpath))
+        if obstacle == "":
+            variables |= {INTERPRETER: f"{directory}/bin/python", "PYTHONPATH": env_entry.APP_STUB}
+            if assignment.user is not None:  # not $HOME, which an app may set to a directory such as /tmp
+                variables["TIFLOW_BYTECODE_DIR"] = f"{assignment.user.home}/.cache/tiflow/bytecode"
+        return variables
+
+    async def _obstacle(self, directory: str, assignment: Assignment) -> str | None:
+        """Return why an environment's interpreter cannot run tasks: "" if it can, and None if it is not wanted.
+
+        Finding that out starts the interpreter, so only deploys, warm-ups and trials look again. Raises OSError."""
+        if PYTHON_VARIABLE not in assignment.spec.env:
+            return None
+        key = _probe_key(directory, assignment)
+        if key not in self._obstacles or is_check(assignment.spec) or not assignment.job_uid:
+            if len(self._obstacles) >= OBSTACLES_MAX:
+                self._obstacles.clear()
+            self._obstacles[key] = await self._probes.run(key, partial(self._probe, directory, assignment))
+        return self._obstacles[key]
+
+    async def _probe(self, directory: str, assignment: Assignment) -> str:
+        async with self._checking(directory, assignment) as sandbox:
+            build = Build(self._supervisor, sandbox, self._index, self._variables | assignment.variables)
+            return await build.obstacle(directory, read_at_start(assignment.spec.env))
+
+    @asynccontextmanager
+    async def _checking(self, directory: str, assignment: Assignment) -> AsyncIterator[Sandbox]:
+        """Provide a sandbox and a time limit for a process that looks at an environment."""
+        await self._supervisor.wait_for_lease()
+        sandbox, may_run = self._sandboxes.take("check", assignment.user), True
+        try:
+            async with asyncio.timeout(CHECK_S_MAX):
+                yield sandbox
+            may_run = False
+        except InvalidArgument as error:
+            raise CannotRun(sandbox.explain(str(error))) from None
+        except TimeoutError:
+            raise OSError(f"packages = {directory}: its file system does not respond") from None
+        finally:
+            self._sandboxes.release(sandbox, may_run=may_run)
 
     def is_intact(self, prepared: Assignment) -> bool:
         """Whether the environment that was built for an assignment still exists. This counts as a use."""
@@ -106,7 +161,7 @@ class Environments:
             self._outcomes[key] = outcome
             asyncio.get_running_loop().call_later(REMEMBERED_S, self._outcomes.pop, key)
 
-    async def _prebuilt(self, name: str, assignment: Assignment) -> str:
+    async def _use_prebuilt(self, name: str, assignment: Assignment) -> dict[str, str]:
         named = self._config.packages.prebuilt
         directory = name if name.startswith("/") else named.get(name)
         if not directory:
@@ -114,23 +169,28 @@ class Environments:
                 f"packages = {name}: this executor has no prebuilt environment of this name (packages.prebuilt has: "
                 f'{", ".join(named) or "none"}); to install a package, use a list: ["{name}"]'
             )
-        for_python = not isinstance(assignment.spec.work, Command)
+        obstacle = await self._obstacle(directory, assignment)
+        for_python = obstacle != "" and not isinstance(assignment.spec.work, Command)
         checked = (f"{for_python}{directory}", assignment.job_uid, 0)
         if checked not in self._outcomes:
-            await self._supervisor.wait_for_lease()
-            sandbox, may_run = self._sandboxes.take("check", assignment.user), True
             try:
-                async with asyncio.timeout(PREBUILT_CHECK_S_MAX):
-                    await self._supervisor.run_helper(sandbox, CheckEnvironment(directory, for_python))
-                may_run = False
-            except InvalidArgument as error:
-                raise CannotRun(sandbox.explain(str(error))) from None
-            except TimeoutError:
-                raise OSError(f"packages = {directory}: its file system does not respond") from None
-            finally:
-                self._sandboxes.release(sandbox, may_run=may_run)
+                async with self._checking(directory, assignment) as sandbox:
+                    await self._supervisor.run_helper(
+                        sandbox, CheckEnvironment(directory, for_python, obstacle or "")
+                    )
+            except CannotRun:  # the environment may be different once it is repaired
+                self._obstacles.pop(_probe_key(directory, assignment), None)
+                raise
             self._remember(checked, None)
-        return directory
+        return self._variables_in(directory, assignment, obstacle)
+
+    async def _use_built(self, packages: Packages, assignment: Assignment) -> dict[str, str]:
+        directory = await self._cached(packages, assignment)
+        project_groups.grant_directory(directory, assignment)
+        obstacle = await self._obstacle(directory, assignment)
+        if not obstacle or env_entry.can_enter(directory):
+            return self._variables_in(directory, assignment, obstacle)
+        raise CannotRun(f"packages = {describe(packages)}: {obstacle}")
 
     async def _cached(self, packages: Packages, assignment: Assignment) -> str:
         key = _key(assignment)
@@ -155,6 +215,9 @@ class Environments:
             os.utime(built.path)
         except FileNotFoundError:  # an operator has removed it to free space
             return None
+        if _has_lost_python(built.path):
+            REMOVER.submit(self._remove, built.path)
+            return None
         self._built[key] = built._replace(used_ms=time.time_ns() // 1_000_000)
         return built.path
 
@@ -178,8 +241,12 @@ class Environments:
             build = Build(self._supervisor, sandbox, self._index, self._variables | assignment.variables)
             blob = f"{assignment.blob_dir}/{files and files.sha256}"
             try:
-                await first(build.run(packages, blob), self._enforce_limits(sandbox, name))
+                building = build.run(packages, blob, assignment.spec.env.get(PYTHON_VARIABLE))
+                await first(building, self._enforce_limits(sandbox, name))
                 built = await _in_thread(self._publish, key, build.directory, name)
+                if _has_lost_python(built.path):  # it would be built again and again
+                    REMOVER.submit(self._remove, built.path)
+                    raise CannotRun(f"{name}: the build has removed the environment's bin/python")
                 if self._built.setdefault(key, built) is not built:  # a canceled build has finished meanwhile
                     REMOVER.submit(self._remove, built.path)
             except (CannotRun, NoSpace, OSError) as error:
@@ -267,12 +334,27 @@ class Environments:
 def _key(assignment: Assignment) -> str:
     spec = assignment.spec
     assert spec.packages is not None
-    python = sys.base_prefix, sys.version  # environments link to it
+    python = [sys.base_prefix, sys.version]  # environments link to it, unless `requires-python` excludes it
+    if PYTHON_VARIABLE in spec.env:
+        python.append(spec.env[PYTHON_VARIABLE])
     owner = assignment.project
     if assignment.user is not None and not assignment.user.has_account:  # a deleted project may have had this name
         owner += f".{assignment.user.uid}"
     parts = owner, sorted(spec.packages.requirements), spec.packages.prebuilt, files_of(spec), python
     return hashlib.sha256(msgpack.encode(parts)).hexdigest()[:32]
+
+
+def _has_lost_python(directory: str) -> bool:
+    """Whether the interpreter of a built environment was removed. `Build` links to it by its real path."""
+    try:
+        os.stat(f"{directory}/bin/python")
+    except OSError as error:  # perhaps only the user of tasks may read it
+        return isinstance(error, FileNotFoundError)
+    return False
+
+
+def _probe_key(directory: str, assignment: Assignment) -> str:
+    return repr((directory, assignment.user, read_at_start(assignment.spec.env)))
 
 
 async def _in_thread(function: Callable[..., T], *arguments: object) -> T:

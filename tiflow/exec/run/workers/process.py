@@ -15,7 +15,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
-from tiflow.exec.run.driver import identity_variables
+from tiflow.exec.run.driver import identity_variables, needs_new_interpreter
 from tiflow.exec.run.start_ups import StartUps
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.workers.batches import SentBatches
@@ -135,11 +135,11 @@ class WorkerProcess:
         self.note_job(assignment)
         self.sandbox.write_token(run)
         self.memory.assign(run.number, assignment.fence, run.start, may_park=self.reuse.may_park)
-        if self.server or assignment.container is not None:
-            # The interpreter is code from the image, so its startup is part of the first task. The startup uses that
-            # task's time limit and log, and the task fails if the interpreter exits. The wait for a fork server
-            # counts as loading.
-            self.memory.charge_startup_to(run.number, run.start, Stage.LOADING if self.server else Stage.STARTING)
+        if template is not None and (self.server or needs_new_interpreter(assignment)):
+            # The interpreter is the user's code, so its startup is part of the first task, which gets its output and
+            # its crash. For an image, the startup also uses that task's time limit. Otherwise it counts as loading.
+            stage = Stage.LOADING if assignment.container is None else Stage.STARTING
+            self.memory.charge_startup_to(run.number, run.start, stage)
         try:
             if self._batch_fd < 0:
                 self._batch_fd = os.open(layout.batch_path(self.sandbox.path), os.O_WRONLY | os.O_CREAT, 0o600)

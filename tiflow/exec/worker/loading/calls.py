@@ -153,8 +153,8 @@ class Calls:
 
     def _prepare(self, work: Python) -> None:
         versions = (work.python, work.cloudpickle)
-        is_from_client = work.python and not (work.deployed or work.checks)  # otherwise, an app has the code
-        if is_from_client and versions != self._checked_versions:
+        is_of_app = work.deployed or work.checks or work.program.is_deployed
+        if work.python and not is_of_app and versions != self._checked_versions:
             reason = calls.misfit(*versions)
             if reason:
                 raise CannotRun(reason)

@@ -19,6 +19,7 @@ from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
 from tiflow.spec import packages
 from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, schedule_name
+from tiflow.spec.deployed.interpreters import STARTS_INTERPRETERS
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.names import bare
@@ -188,12 +189,13 @@ def _parts(admitted: AdmittedVersion, *, names_files: bool) -> Iterator[tuple[tu
     elif files:
         yield ("app", "files"), _Part(terminal.size(_size_bytes(version)), files)
     env = {name: value for name, value in code.env.items() if not name.startswith(APP_VARIABLE)}
+    selectors = [selector for selector in code.selectors if selector != STARTS_INTERPRETERS]
     settings = {
         "env": _Part(", ".join(env), env),
         "secrets": _Part(", ".join(code.secrets), code.secrets),
         "image": _Part(code.image, code.image),
         "setup": _Part(code.setup, code.setup),
-        "selectors": _Part(", ".join(selector.key for selector in code.selectors), code.selectors),
+        "selectors": _Part(", ".join(selector.key for selector in selectors), selectors),
     }
     if code.packages is not None:
         settings["packages"] = _Part(packages.describe(code.packages), (code.packages, packages.files_of(code)))
