@@ -1,6 +1,7 @@
 """What an app's `setup` and imports start belongs to the worker process, and not to the call that came first."""
 
 import itertools
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -205,3 +206,67 @@ def flow():
 
 def test_steps_do_not_occupy_the_default_executor_of_the_user(deploy: Deploy):
     assert deploy(main=OWN_THREADS)("flow").start().result(timeout=100) == [1, 2]
+
+
+@pytest.mark.parametrize("head", ["def", "async def", "@contextmanager\ndef", "@asynccontextmanager\nasync def"])
+@pytest.mark.parametrize("name", ["set_up", "own"])
+def test_a_deploy_refuses_a_setup_with_yield(deploy: Deploy, head: str, name: str):
+    code = f"from contextlib import *\n{head} {name}(): yield\n@tiflow.task(setup='main:{name}')\ndef work(): pass"
+
+    with pytest.raises(tiflow.errors.InvalidArgument, match=f"setup: main:{name} has `yield`.*atexit"):
+        deploy(main=code)
+
+
+YIELDS_LATER = """
+import contextlib
+
+if (MARKS / "deployed").exists():
+    @contextlib.contextmanager
+    def set_up():
+        yield
+
+@tiflow.task(recycle_after=1, env={"NEW": "process"})
+def work():
+    return hasattr(set_up, "__wrapped__")
+"""
+
+
+def test_a_deployed_version_still_runs_with_a_context_manager_as_its_setup(deploy: Deploy, tmp_path: Path):
+    work = deploy(main=YIELDS_LATER)("work")
+    (tmp_path / "deployed").touch()
+
+    assert work.start().result(100)
+
+
+BURST = """
+import sqlite3, django.conf, django.db
+from tiflow.exec.worker import shared_worker, thread_pool
+
+thread_pool.IDLE_S_MAX = shared_worker.COLLECT_S = 0.5
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": MARKS / "db", "CONN_MAX_AGE": None}
+django.conf.settings.configure(DATABASES={"default": database})
+together, own, kept = threading.Barrier(5), threading.local(), []
+
+@tiflow.task(calls_per_worker=5, keep_warm="5m")
+def plain():
+    kept.append(django.db.connection.cursor())  # so the garbage collector cannot close this connection
+    own.connection = sqlite3.connect(MARKS / "db")
+    together.wait(60)
+    return os.getpid()
+
+@tiflow.task(calls_per_worker=5, keep_warm="5m")
+async def awaiting():
+    return await asyncio.to_thread(plain)
+"""
+
+
+@pytest.mark.parametrize("name", ["plain", "awaiting"])
+def test_an_idle_worker_closes_the_connections_of_its_threads(deploy: Deploy, tmp_path: Path, name: str):
+    query = deploy(main=BURST)(name)
+
+    def burst() -> set[int]:
+        return set(tiflow.gather([query.start() for _ in range(5)], timeout=100))
+
+    (pid,) = burst()
+    eventually(lambda: str(tmp_path / "db") not in subprocess.getoutput(f"ls -l /proc/{pid}/fd"), within_s=30)
+    assert burst() == {pid}

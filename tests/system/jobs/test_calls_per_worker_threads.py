@@ -1,7 +1,9 @@
 """Plain functions whose calls run in the threads of one worker process (`calls_per_worker`)."""
 
+import asyncio
 import fcntl
 import os
+import subprocess
 import sys
 import threading
 import time
@@ -11,6 +13,7 @@ import pytest
 import tiflow
 from tests.support.cluster import eventually
 from tiflow.exec.agent.calls_per_worker import GRACE_S_MIN
+from tiflow.exec.run.workers.output import SHARED_BYTES_MAX
 
 pytestmark = pytest.mark.production
 
@@ -141,3 +144,47 @@ def test_new_calls_avoid_a_process_whose_kill_waits_for_another_call(new_cluster
 
         (tmp_path / "end").touch()
         assert neighbor.result(60) != other_pid
+
+
+def convert(how, directory):
+    if how == "neighbour":
+        (directory / "begun").touch()
+        wait_until((directory / "over").exists)
+        return
+    if how == "quiet":
+        raise ValueError
+    script = 'printf "%099999d\\n" 0; echo "$KEY: unknown codec"; printf %.6s "$KEY"; exit 1'
+    subprocess.run(["sh", "-c", script], stdout=2, check=how == "fails")
+    wait_until(lambda: tiflow.current().stop_reason)
+    if how == "hangs":
+        (directory / "over").touch()
+        threading.Event().wait()
+
+
+async def convert_async(how, directory):
+    await asyncio.to_thread(convert, how, directory)
+
+
+@pytest.mark.tier(2)
+@pytest.mark.parametrize(
+    ("function", "how"), [(convert, "fails"), (convert, "hangs"), (convert_async, "fails"), (convert_async, "waits")]
+)
+def test_a_failed_call_shows_the_shared_output_of_its_run(client, function, how, tmp_path):
+    def log_of(job):
+        job.wait(WAIT_S)
+        return b"".join(chunk.data for chunk in job.logs())
+
+    client.secrets.put("default/codec-key", "opensesame")
+    task = tiflow.task(function, calls_per_worker=5, secrets={"KEY": "default/codec-key"}, grace=0)
+    neighbour = task.start("neighbour", tmp_path)
+    eventually((tmp_path / "begun").exists, within_s=WAIT_S)
+
+    log = log_of(task.options(timeout=WAIT_S if how == "fails" else 1).start(how, tmp_path))
+    later_log = log_of(task.start("quiet", tmp_path))
+    (tmp_path / "over").touch()
+
+    assert log.count(b"[shared] [secret default/codec-key]: unknown codec\n") == 1
+    assert len(log) < 2 * SHARED_BYTES_MAX
+    assert how == "hangs" or b"opense" not in log  # the neighbour could still complete the secret
+    assert b"[shared]" not in later_log
+    assert log_of(neighbour) == b""

@@ -23,6 +23,7 @@ from tiflow.exec.linux.procs import boot_ns, now
 from tiflow.exec.run.driver import Driver, RunningTasks, batch_variables, identity_variables
 from tiflow.exec.run.start_ups import Reply
 from tiflow.exec.run.worker_pool import WorkerPool
+from tiflow.exec.run.workers.output import SharedTail
 from tiflow.exec.run.workers.process import WorkerProcess, tasks_of, template_of
 from tiflow.exec.supervisor.protocol import ChildEnded
 from tiflow.exec.worker.protocol import shared_calls as protocol
@@ -46,6 +47,7 @@ log = structlog.get_logger()
 class _RunningCall:
     run: Run
     index: int
+    shared_from: dict[str, int]  #: by stream, the position in the `SharedTail` at which its unlogged part begins
     output: AttemptOutput | None = None  #: set by the first write
     masks: dict[str, Mask] = field(default_factory=dict)  #: by stream, added on the first write
     request_id: int = 0  #: id of the call's last request to the leader
@@ -178,6 +180,7 @@ class _Channel:
         self._ends: list[tuple[int, TaskEnd]] = []
         self._refused: list[int] = []
         self._failures: list[tuple[int, TaskEnd]] = []
+        self._tails: dict[str, SharedTail] = {}  #: by stream; all calls have the same project and secrets
         self._is_damaged = False
         self._newest = 0  #: number of the newest batch
         self._token_call = 0  #: the call whose token is in the sandbox, for threads that have no call
@@ -191,7 +194,9 @@ class _Channel:
         self.process.note_job(run.assignment)
         self._newest = run.number
         for index in range(run.start, run.stop):
-            self.calls[call_id(run.number, index)] = _RunningCall(run, index)
+            call = self.calls[call_id(run.number, index)] = _RunningCall(run, index, {})
+            for stream, tail in self._tails.items():
+                call.shared_from[stream] = tail.position
         self._renew_token()
         own = own | {CALL_TOKEN: sandbox.token_of(run)}
         template = template_of(run.assignment, common | sandbox.variables)
@@ -300,6 +305,8 @@ class _Channel:
 
     def _end_of(self, call: _RunningCall, ended: protocol.Ended | protocol.Failed) -> TaskEnd:
         """Return how a call has ended, after moving its result out of the sandbox and logging its traceback."""
+        if self._tails:
+            self._end_output(call, has_failed=ended.end.result is None and not ended.end.is_snooze)
         if call.failure is not None:  # its exception has been moved already
             return replace(call.failure, cpu_us=ended.end.cpu_us, memory_bytes=ended.end.memory_bytes)
         spec, sandbox, result = call.run.assignment.spec, self.process.sandbox, ended.end.result
@@ -316,13 +323,34 @@ class _Channel:
         return replace(end, error=error, step=0).to_task_end()  # workflows share no process, so no step can fail here
 
     def _on_output(self, stream: str, data: bytes) -> bool:
-        """Log what was written to a descriptor, if there is only one call that can have written it.
+        """Log what was written to a descriptor, if there is only one call that can have written it, or else keep it.
 
         The output of a fork server goes to the first call."""
-        if not self.calls or (len(self.calls) > 1 and self.process.memory.has_started):
+        if not self.calls:
             return False
-        self._log(next(iter(self.calls.values())), stream, data)
-        return True
+        first = next(iter(self.calls.values()))
+        if stream not in self._tails:
+            self._tails[stream] = SharedTail(first.run.assignment.mask())
+        tail = self._tails[stream]
+        tail.is_shared = len(self.calls) > 1 and self.process.memory.has_started
+        self._route(first, stream, tail.mask.feed(data))
+        return not tail.is_shared
+
+    def _route(self, call: _RunningCall, stream: str, masked: bytes) -> None:
+        if self._tails[stream].is_shared:
+            self._tails[stream].add(masked)
+        else:
+            self._log(call, stream, masked)
+
+    def _end_output(self, call: _RunningCall, *, has_failed: bool) -> None:
+        """Complete the log of a call. If it has failed, add the shared output of its run, which may say why."""
+        for stream, tail in self._tails.items():
+            if len(self.calls) == 1:  # otherwise, another call may be in the middle of a secret
+                self._route(call, stream, tail.mask.flush())
+            start = call.shared_from.get(stream, 0)
+            if has_failed and start < tail.position:
+                self._log(call, stream, tail.since(start))
+                call.shared_from[stream] = tail.position
 
     def _log(
         self, call: _RunningCall, stream: str, data: bytes, *, is_last: bool = False, is_traceback: bool = False
@@ -349,6 +377,7 @@ class _Channel:
     def close(self) -> None:
         """Give the socket back to the process."""
         for call in self.calls.values():
+            self._end_output(call, has_failed=True)
             self._finish(call)  # this may send messages
         if self._pause is not None:
             self._pause.cancel()

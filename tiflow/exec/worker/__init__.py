@@ -14,6 +14,7 @@ exchange. A call takes this path:
    shared memory, where it survives a crash. `recycling` decides whether the process is replaced.
 
 If calls run side by side (`calls_per_worker`), `shared_worker.SharedWorker` takes the place of both runners.
+It runs plain functions in a `thread_pool`.
 
 `forking/` decides whether a program can use a fork server, `breakpoints` opens the debugger of `tiflow dev`, and
 `webhook` is the built-in task that delivers notifications. `discovery` is the built-in task that checks a new version

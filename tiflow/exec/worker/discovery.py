@@ -326,6 +326,8 @@ def _describe(function: Function, names: Mapping[str, str]) -> Found:
             raise InvalidArgument(f"{target}: {key}: {FOLLOW_UP_RULE}")
     for key, other in follow_ups_of(function).items():
         _check_takes_event(other, f"{target}: {key}")
+    module, _, name = (options.get("setup") or "").partition(":")
+    check_setup(f"{module}:{name}", if_imported(module, name))  # an import might need the function's own packages
     if "retry_on" in options:
         options["retry_on"] = without_retry_functions(options["retry_on"])
     if function._caller_options.get("unique"):  # a key from `.options()` is literal
@@ -363,6 +365,16 @@ def source_checksum(function: Any) -> int:
     first_row = next((one.start[0] for one in tokens if (one.type, one.string) == (tokenize.NAME, "def")), 1)
     code = filter(None, map(str.rstrip, lines[first_row - 1 :]))
     return crc32("\n".join(code).encode(errors="replace"))
+
+
+def check_setup(name: str, setup: Any) -> None:
+    """Raise InvalidArgument if a `setup` function has `yield`, even below a decorator such as `contextmanager`."""
+    function = inspect.unwrap(setup)
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidArgument(
+            f"setup: {name} has `yield`, so calling it would not run its code; write a function without `yield` "
+            "that keeps its objects in global variables, and pass any cleanup to `atexit.register`"
+        )
 
 
 def _check_takes_event(follow_up: Function, key: str) -> None:

@@ -13,6 +13,7 @@ wait.
 
 import asyncio
 import decimal
+import gc
 import io
 import os
 import sys
@@ -27,6 +28,7 @@ from typing import Any, Never, TypeVar
 
 from msgspec import msgpack
 
+from tiflow.base.startup import if_imported
 from tiflow.base.task_variables import CALL_TOKEN, call_variables
 from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
@@ -37,6 +39,7 @@ from tiflow.exec.worker.outcomes import end_of_leaving
 from tiflow.exec.worker.process import Worker
 from tiflow.exec.worker.protocol import shared_calls as protocol
 from tiflow.exec.worker.surroundings import streams
+from tiflow.exec.worker.thread_pool import ThreadPool
 from tiflow.python import event_loop, loop_state, middleware, progress, running
 from tiflow.python.exiting import exit_process, is_successful_exit
 from tiflow.python.pickling import script
@@ -49,6 +52,7 @@ from tiflow.spec.steps import StepSpec
 
 T = TypeVar("T")
 
+COLLECT_S = 2.0  #: garbage is collected once no further thread has ended for this long
 MEASURE_NS = 50_000_000  #: the usage of calls that end within this interval is measured once
 RECEIVE_BYTES = 1 << 18
 WAITS = "tiflow: this call waits for the work that it has left running in asyncio.to_thread"
@@ -68,16 +72,17 @@ class SharedWorker:
         self.loop = loop_state.loop = loop_state.loop or Loop()  # a fork server has one for `setup`
         event_loop.stop_tracking_tasks(self.loop)
         asyncio.set_event_loop(self.loop)
-        self.pool = pool = ThreadPoolExecutor(2 * CALLS_PER_WORKER_MAX, thread_name_prefix="asyncio")
-        if not (isinstance(self.loop, Loop) and self.loop.has_executor):  # `setup` may have chosen a pool
-            self.loop.set_default_executor(pool)
+        self.pool = pool = ThreadPool(2 * CALLS_PER_WORKER_MAX, self._close_thread)
         self.threads = _Threads(pool)
+        if not (isinstance(self.loop, Loop) and self.loop.has_executor):  # `setup` may have chosen a pool
+            self.loop.set_default_executor(self.threads)
         self.calls: dict[int, _WorkerCall] = {}  #: by id
         self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by fence and index
         self._received = bytearray(worker.connection.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
         self._is_closed = False
         self._measure_ns = 0  #: when the usage is measured next
+        self._collection: asyncio.TimerHandle | None = None
 
     def serve(self) -> Never:
         """Run calls until the agent closes the socket, and exit."""
@@ -90,7 +95,23 @@ class SharedWorker:
             for body in protocol.take_frames(self._received):
                 self._handle(_decode(body))
             self._run_until_message()
+        self.pool.close()
         exit_process()
+
+    def _close_thread(self) -> None:
+        """Close the connections of the current thread, which is about to end."""
+        try:
+            connections = if_imported("django.db", "connections")
+            if connections is not None and running.has_django():
+                connections.close_all()
+        finally:
+            self.loop.call_soon_threadsafe(self._collect_soon)
+
+    def _collect_soon(self) -> None:
+        """Free the thread-local objects that have reference cycles, because an idle process never collects them."""
+        if self._collection is not None:
+            self._collection.cancel()
+        self._collection = self.loop.call_later(COLLECT_S, gc.collect)
 
     def _run_until_message(self) -> None:
         """Run the event loop until the agent sends a message. No message may stop the loop while `setup` runs it."""
@@ -349,29 +370,24 @@ class _WorkerCall:
     # ---- plain functions and steps
 
     async def _outcome_of_thread(self) -> End:
-        outcome: Future[End] = Future()
         try:
-            self._shared.pool.submit(copy_context().run, self._run_thread, outcome)
-        except RuntimeError as error:  # the system refuses another thread, but the pool has queued the call
-            if outcome.cancel():
-                error.add_note("tiflow: lower calls_per_worker, or allow the executor's tasks more threads")
-                return self._failure(error, is_calling=True)
+            outcome: Future[End] = self._shared.pool.submit(copy_context().run, self._run_thread)
+        except RuntimeError as error:  # the system refuses another thread
+            error.add_note("tiflow: lower calls_per_worker, or allow the executor's tasks more threads")
+            return self._failure(error, is_calling=True)
         return await asyncio.wrap_future(outcome)
 
-    def _run_thread(self, outcome: Future[End]) -> None:
-        """Run the call in this thread, and set `outcome`. Failures are handled here, as `retry_on` may block."""
-        if not outcome.set_running_or_notify_cancel():
-            return
+    def _run_thread(self) -> End:
+        """Run the call in this thread. Failures are handled here, as `retry_on` may block."""
         is_calling = True
         try:
             data = self._call_in_thread()
             is_calling = False
             if self.stopped:  # its return value does not count
                 raise TaskStopped
-            end = End(self._worker.outcomes.result_of(self.batch, self._index, data), self._run_us())
+            return End(self._worker.outcomes.result_of(self.batch, self._index, data), self._run_us())
         except BaseException as error:  # noqa: BLE001  the outcome of the call
-            end = self._failure(error, is_calling=is_calling)
-        outcome.set_result(end)
+            return self._failure(error, is_calling=is_calling)
 
     def _call_in_thread(self) -> bytes:
         entry, arguments = self._take_loaded()
@@ -518,7 +534,7 @@ class Loop(asyncio.SelectorEventLoop):
 
     def set_default_executor(self, executor: Executor) -> None:
         self.has_executor = True
-        super().set_default_executor(_Threads(executor))
+        super().set_default_executor(executor if isinstance(executor, _Threads) else _Threads(executor))
 
 
 class _Stream(io.RawIOBase):

@@ -17,10 +17,31 @@ from tiflow.exec.worker.protocol.messages import STACK_SIGNAL
 from tiflow.exec.worker.surroundings import streams
 from tiflow.views.attempts import STACK_S_MAX
 
+SHARED_BYTES_MAX = 16 << 10
+SHARED_TITLE = b"tiflow: [shared] lines may belong to other calls; the executor's logs/workers.log has all of them\n"
 STACK_BYTES_MAX = 256 << 10
 STACK_QUIET_S = 0.2  #: `faulthandler` does not mark the end of its output, so a pause of this length does
 _STACK_TITLE = b" (most recent call first):\n"
 _STACK_LINE = re.compile(rb'^(?:Thread 0x|Current thread 0x|  File "|  \.\.\.).*\n', re.MULTILINE)
+
+
+class SharedTail:
+    """The end of what a process has written to one descriptor while it was running several calls."""
+
+    def __init__(self, mask: Mask) -> None:
+        self.mask = mask  #: sees the whole stream, because a call may begin or end in the middle of a secret
+        self.is_shared = False  #: whether several calls were running during the last write
+        self.position = 0  #: the number of bytes that were ever added
+        self._data = b""
+
+    def add(self, masked: bytes) -> None:
+        self.position += len(masked)
+        self._data = (self._data + masked)[-SHARED_BYTES_MAX:]
+
+    def since(self, position: int) -> bytes:
+        """Return the lines after an earlier position. Each is marked, because a reader may see only the last ones."""
+        lines = self._data[position - self.position :].splitlines()
+        return SHARED_TITLE + b"".join(b"[shared] %s\n" % line for line in lines if line)
 
 
 class WorkerOutput:

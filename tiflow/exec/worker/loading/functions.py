@@ -120,6 +120,10 @@ class Functions:
         self._checked_for = batch.job_uid, work.runs_as
         if batch.spec.setup:
             setup = self._find(batch.spec.setup)
+            if work.function == DESCRIBE_APP:  # versions that are already deployed must keep running
+                from tiflow.exec.worker.discovery import check_setup  # imported late: only a deploy needs it
+
+                check_setup(batch.spec.setup, setup)
             with importing():
                 run(setup)
             from tiflow.python import event_loop  # imported late: few processes need asyncio
