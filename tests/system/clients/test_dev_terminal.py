@@ -4,6 +4,7 @@ import os
 import pty
 import re
 import select
+import shutil
 import subprocess
 import sys
 import venv
@@ -14,6 +15,7 @@ import click
 import pytest
 
 import tiflow
+from tests.support import pythons
 from tests.support.calls import start_command
 from tests.support.cluster import eventually
 
@@ -97,10 +99,14 @@ class Terminal:
         return self.client.function(f"shop/{function}").start(*args)
 
 
-@pytest.fixture(scope="module")
-def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
+@pytest.fixture(scope="module", params=["bare", pytest.param("newest", marks=pytest.mark.tier(3))])
+def dev(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
+    """The developer's environment has either this Python and no packages, or the newest Python and the client."""
     root, packages = tmp_path_factory.mktemp("app"), tmp_path_factory.mktemp("venv")
-    venv.create(packages, symlinks=True)
+    if request.param == "bare":
+        venv.create(packages, symlinks=True)
+    else:
+        shutil.copytree(pythons.with_client(pythons.NEWEST).parents[1], packages, symlinks=True, dirs_exist_ok=True)
     (next(packages.glob("lib/*/site-packages")) / "only_in_venv.py").touch()
     (root / "pyproject.toml").write_text('[tool.tiflow]\napp = "shop"\nmodules = ["shop"]\n')
     (root / "shop.py").write_text(APP)

@@ -83,12 +83,12 @@ class Server:
     def __exit__(self, *error: Any) -> None:
         self.cluster.__exit__(*error)
 
-    def deploy(self, project: str, secret: str) -> None:
+    def deploy(self, project: str, secret: str, settings: str = "") -> None:
         self.client.projects.set(project)
         self.client.secrets.put(f"{project}/db", secret)
         directory = Path(tempfile.mkdtemp(dir=self.top))
         shutil.copy(Path(__file__).with_name("hostile_project.py"), directory)
-        (directory / "pyproject.toml").write_text(APP.format(project=project))
+        (directory / "pyproject.toml").write_text(APP.format(project=project) + settings)
         self.client.apps.deploy(directory, project=project)
         eventually(lambda: self.call(project, "identity")["is_forked"], WAIT_S)
 
@@ -156,6 +156,25 @@ def test_a_hostile_task_reaches_nothing_of_another_project(top: Path, victim: st
         assert {f"read {path}" for path in (*paths[:4], f"{environment}/pyvenv.cfg")} <= set(own)
         assert any(one.startswith("open environ") for one in own)
         server.cluster.cli("job", "cancel", "--all", "--project", victim, "--yes", check=True)
+
+
+def test_a_hostile_task_reaches_neither_the_interpreter_nor_the_bytecode_of_another_project(top: Path):
+    # With PYTHONOPTIMIZE, as with another version of Python, the executor's files have no fitting bytecode.
+    settings = f'packages = []\nenv = {{ PYTHONOPTIMIZE = "1", HOME = "{top}/drop" }}'
+    with Server(top, landlock=0) as server:
+        data = server.cluster.data_dir("e1")
+        server.deploy("shop", SECRET, settings)
+        bytecode = list(data.glob("homes/project-shop.*/.cache/tiflow/**/*.pyc"))
+        files = [*map(str, bytecode), *map(str, data.glob("public/envs/*/**/msgspec/*.py"))]
+        directories = [os.path.dirname(file) for file in files]
+        pids = [pid for pid, directory in server.processes().items() if Path(directory, "pyproject.toml").exists()]
+        server.deploy("blog", "harmless", settings)
+
+        assert server.call("blog", "attack", [*files, *directories], pids) == []
+        assert {f"read {file}" for file in files} <= set(server.call("shop", "attack", files, []))
+        assert len(files) > len(bytecode) > 100
+        assert pids
+        assert not list(top.glob("drop/**/*.pyc"))
 
 
 def test_a_later_project_gets_nothing_of_a_deleted_project_with_its_name(top: Path):

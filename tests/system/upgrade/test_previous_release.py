@@ -14,9 +14,19 @@ from msgspec.structs import fields
 
 import tiflow
 from tests.support import stores
+from tests.support.apps import write_app
 from tests.support.calls import start_command
-from tests.support.cluster import REPOSITORY, Cluster
-from tests.system.upgrade.releases import PREVIOUS, RELEASES, extract, patch, roll_executors, roll_masters, versions
+from tests.support.cluster import REPOSITORY, Cluster, eventually
+from tests.system.upgrade.releases import (
+    PREVIOUS,
+    RELEASES,
+    extract,
+    patch,
+    restart,
+    roll_executors,
+    roll_masters,
+    versions,
+)
 from tiflow.errors import InvalidArgument
 from tiflow.python.pickling import pickler
 from tiflow.sched.state.cluster import FORMAT_MIN
@@ -68,6 +78,39 @@ def test_a_master_of_the_previous_release_refuses_a_new_filter(new_cluster: Call
         with pytest.raises(InvalidArgument, match="unknown field `version`"):
             method(state="canceled", version="3ae1cee0fb1b")
     assert [deleted.id for deleted in client.delete_jobs(state="canceled").jobs] == [job.id]
+
+
+def test_an_app_starts_its_own_interpreter_only_after_the_upgrade_and_on_new_executors(
+    new_cluster: Callable[..., Cluster], old: Path, tmp_path: Path
+):
+    cluster = new_cluster(masters=1, executors=0, patches={"m1": patch(old)})
+    for name in ("old", "new"):
+        cluster.add_executor(name, slots=1, labels={"machine": name})
+    cluster.wait_executors(2, within_s=60)
+    restart(cluster, "old", patch(old))
+    restart(cluster, "m1", "")
+    eventually(lambda: PREVIOUS in versions(cluster)[1], within_s=60)
+    client = cluster.client()
+    code = "import sys\n@tiflow.task\ndef look(): return sys.flags.optimize, '/envs/' in sys.orig_argv[0]"
+    optimized = 'packages = []\nenv = { PYTHONOPTIMIZE = "1" }'
+
+    def deploy(settings: str) -> str:
+        return " ".join(client.apps.deploy(write_app(tmp_path, code, settings=settings), force=True).warnings)
+
+    def look(machine: str) -> tiflow.Job:
+        return client.function("shop/look").options(selectors=[f"machine={machine}"]).start()
+
+    assert "finalize-upgrade" in deploy(optimized)
+    cluster.cli("cluster", "finalize-upgrade", check=True)
+    assert [look(name).result(120) for name in ("old", "new")] == [(0, False), (0, False)]
+
+    assert deploy(optimized) == ""
+    waiting = look("old")
+    assert look("new").result(120) == (1, True)
+    assert "python.of-apps" in str(waiting.info().explanations)
+
+    deploy("packages = []")
+    assert [job.result(120) for job in (waiting, look("new"))] == [(0, False), (0, True)]
 
 
 def check_large_values(cluster: Cluster) -> None:

@@ -11,6 +11,7 @@ from itertools import islice
 import structlog
 from msgspec.structs import replace
 
+from tiflow.base.task_variables import INTERPRETER
 from tiflow.errors import NoSpace, TiflowError
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Perform
 from tiflow.exec.context import ExecutorContext
@@ -26,7 +27,7 @@ from tiflow.rpc.api.executors import RefuseLease
 from tiflow.spec import placeholders
 from tiflow.spec.deployed.apps import is_check
 from tiflow.spec.failures import CannotRun, cut
-from tiflow.spec.model import Command, Python, TaskSpec
+from tiflow.spec.model import Command, Python
 
 ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
 
@@ -126,7 +127,7 @@ class Preparer:
         del self._running[assignment.fence]
         agent = self._context.agent
         if error is None:
-            if assignment.template is not None and _is_reusable(assignment.spec):
+            if assignment.template is not None and _is_reusable(prepared):
                 assignment.template.prepared = replace(prepared, template=None, items=(), secrets={})
             self._perform(agent.prepared(replace(prepared, is_ready=True), now()))
             return
@@ -190,9 +191,12 @@ def _prepared_like(assignment: Assignment, prepared: Assignment) -> Assignment:
     )
 
 
-def _is_reusable(spec: TaskSpec) -> bool:
+def _is_reusable(prepared: Assignment) -> bool:
     """Whether the preparation of a template is the same for all its assignments."""
+    spec = prepared.spec
     if spec.gang or (isinstance(spec.work, Command) and spec.has_pages):
         return False
+    if prepared.variables.get(INTERPRETER):  # `Environments.is_intact` decides when to look again
+        return True
     # each job looks up again what the name of an image or of a prebuilt environment refers to
     return not (spec.image or (spec.packages is not None and spec.packages.prebuilt))

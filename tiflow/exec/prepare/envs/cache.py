@@ -50,6 +50,8 @@ BUILDS_MAX = 4  #: concurrent builds; beyond this limit, each project can still 
 REMEMBERED_S = 60.0  #: how long a failed build or a successful check is reused for later tasks of its job
 DISK_CHECK_S, SIZE_CHECK_S = 0.1, 2.0
 CHECK_S_MAX = 60.0
+#: How long an app's calls share the check of its prebuilt environment, which costs as much as ten short calls.
+TRUSTED_S = 2.0
 OBSTACLES_MAX = 1_000
 
 T = TypeVar("T")
@@ -82,6 +84,7 @@ class Environments:
         self._outcomes: dict[tuple[str, int, int], Exception | None] = {}  #: by key, job uid and attempt
         #: By environment, user and start-up variables: why the environment's interpreter cannot run tasks, or "".
         self._obstacles: dict[str, str] = {}
+        self._just_checked: set[str] = set()  #: with the same keys, the prebuilt environments that need no check now
         self._probes = SharedWork(context.tasks)
         with suppress(OSError):  # the directory does not exist yet
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
@@ -152,7 +155,10 @@ class Environments:
             self._sandboxes.release(sandbox, may_run=may_run)
 
     def is_intact(self, prepared: Assignment) -> bool:
-        """Whether the environment that was built for an assignment still exists. This counts as a use."""
+        """Whether the environment of a prepared assignment still exists. This counts as a use."""
+        assert prepared.spec.packages is not None
+        if prepared.spec.packages.prebuilt:
+            return _probe_key(prepared.variables["VIRTUAL_ENV"], prepared) in self._just_checked
         return self._use(_key(prepared)) == prepared.variables["VIRTUAL_ENV"]
 
     def _remember(self, key: tuple[str, int, int], outcome: Exception | None) -> None:
@@ -173,15 +179,19 @@ class Environments:
         for_python = obstacle != "" and not isinstance(assignment.spec.work, Command)
         checked = (f"{for_python}{directory}", assignment.job_uid, 0)
         if checked not in self._outcomes:
+            key = _probe_key(directory, assignment)
             try:
                 async with self._checking(directory, assignment) as sandbox:
                     await self._supervisor.run_helper(
                         sandbox, CheckEnvironment(directory, for_python, obstacle or "")
                     )
             except CannotRun:  # the environment may be different once it is repaired
-                self._obstacles.pop(_probe_key(directory, assignment), None)
+                self._obstacles.pop(key, None)
                 raise
             self._remember(checked, None)
+            if obstacle == "":
+                self._just_checked.add(key)
+                asyncio.get_running_loop().call_later(TRUSTED_S, self._just_checked.discard, key)
         return self._variables_in(directory, assignment, obstacle)
 
     async def _use_built(self, packages: Packages, assignment: Assignment) -> dict[str, str]:
