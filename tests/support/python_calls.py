@@ -29,7 +29,7 @@ from types import FrameType
 from typing import Any
 from unittest.mock import patch
 
-from tests.support.cluster import REPOSITORY, Cluster, descendants, eventually
+from tests.support.cluster import REPOSITORY, Cluster, descendants
 from tiflow.client.futures import conversation
 
 #: The budgets are fixed ceilings that do not follow the measured counts, so the remaining margin can be small.
@@ -221,8 +221,7 @@ def counted_cluster() -> Iterator[CountedCluster]:
             try:
                 with patch.object(conversation, "LATER_S", BATCH_PERIOD_S), cluster.client() as client:
                     client.apps.deploy(app)
-                    # the process that has checked the deploy takes the first calls
-                    eventually(lambda: client.function("shop/is_forked").start().result(), within_s=60)
+                    assert client.function("shop/is_forked").start().result()
                     deployed, limited = client.function("shop/handle"), client.function("shop/limited")
                     operations: dict[str, Callable[[], object]] = {
                         "submit": lambda: script.handle.submit(ORDER).result(),

@@ -32,7 +32,7 @@ def tiflow_describe() -> Integration:
     refusals = list(deploy_checks.refusals(_worker.app, _settings))
     if refusals:
         raise InvalidArgument(". ".join(refusals))
-    if signals.worker_ready.receivers:  # their threads would end with this process, as soon as a fork server is ready
+    if signals.worker_ready.receivers:  # their threads would end with this process, if a fork server became ready
         running.retire_process()
     catalog = build_catalog(_worker.app_name, _worker.app, _settings)
     warnings = (

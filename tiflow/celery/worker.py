@@ -60,6 +60,8 @@ class CeleryWorker:
         self._set_up_logging()
         self.bootsteps = Bootsteps(app, self)
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
+        pool = str(app.conf.worker_pool)  # an alias, a class, or the name of a class
+        running.has_prefork_pool = "prefork" in pool or pool == "processes"
         # A fork server runs none of the application's code between its forks, so this precedes all of them.
         signals.worker_before_create_process.send(sender=self)
         if broker_for.cache_info().currsize:  # a check at start-up has connected, which would prevent forks

@@ -205,8 +205,9 @@ once_per_version: Callable[[Callable[[], object]], object] = operator.call
 retire_process: Callable[[], object] = object
 attempt_pid = 0  #: the process that has called the function of the newest attempt, as opposed to its children
 is_importing = False  #: whether this is a worker process that is importing a user's modules
-#: in the process that checks a new version: returns a warning about the forks of its workers, or ""
-fork_warning: Callable[[], str] | None = None
+#: in the process that checks a new version: returns the warnings about the forks of its workers
+check_forks: Callable[[], list[str]] = list
+has_prefork_pool = False  #: whether this process has loaded a Celery app whose `worker_pool` forks
 task_spec: TaskSpec | None = None  #: in a worker process: the spec of the current task
 #: in a worker process with `packages`: the packages and their attachment, inherited by jobs that its tasks start
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None

@@ -149,7 +149,7 @@ class Neighbor(NamedTuple):
         return json.loads(self._tiflow("job", "run", f"neighbor/{function}", *arguments, "--output=-"))["value"]
 
     def settle_in_fork(self) -> Any:
-        """Call `settle`. Raises Failed unless a fork ran it. The check of a deploy may take the first calls."""
+        """Call `settle`. Raises Failed unless a fork ran it."""
         worker = self.call("settle")
         if not worker["is_fork"]:
             raise Failed(f"a worker of the project {self.project} has imported the app itself")

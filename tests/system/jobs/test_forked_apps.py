@@ -180,6 +180,32 @@ def work():
     assert app.call("work") == 7
 
 
+THREAD = "import threading\nthreading.Thread(target=threading.Event().wait, name='poll', daemon=True).start()\n"
+CONNECTION = "import socket\nS = socket.socket(type=socket.SOCK_DGRAM)\nS.connect(('127.0.0.1', 9))\n"
+NATIVE = "from ctypes import *\nC = CDLL(None)\nC.pthread_create(byref(c_ulong()), None, C.pause, None)\n"
+
+
+@pytest.mark.parametrize(
+    ("pool", "settings", "code", "is_forked", "named"),
+    [
+        ("solo", "", THREAD, False, ["the thread poll"]),
+        ("prefork", "", NATIVE, False, ["native library"]),
+        ("prefork", "", THREAD + CONNECTION, True, ["the thread poll", "port 9"]),
+        ("solo", 'fork = "always"', THREAD + NATIVE, True, ["the thread poll", "native library"]),
+    ],
+    ids=["solo", "native", "prefork", "always"],
+)
+def test_a_celery_app_is_forked_only_if_it_is_written_for_that(app: App, pool, settings, code, is_forked, named):
+    code += f"import celery\napp = celery.Celery()\napp.conf.worker_pool = {pool!r}"
+
+    warnings = app.deploy(code, f'celery = "main:app"\n{settings}').warnings
+
+    born, pid = app.call("pids")
+    assert (born != pid) == is_forked
+    for name in named:
+        assert any(name in warning and "fork = false" in warning for warning in warnings)
+
+
 def test_waits_inside_a_finally_block_do_not_import_the_app_again(app: App):
     app.deploy(
         """

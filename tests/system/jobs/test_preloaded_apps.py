@@ -119,6 +119,7 @@ def test_no_call_waits_for_the_import_of_an_app(cluster: Cluster, app: App):
     assert len(list(cluster.data_dir("e1").glob("work/*/w*/main.py"))) == 1
 
 
+UNFORKABLE = "import select\nEVENTS = select.epoll()\n"
 SLOW_SERVER = """
 import time
 from celery import Celery
@@ -128,24 +129,33 @@ while open(IMPORTS).read().count("\\n") > 1 and not os.path.exists(IMPORTS + ".g
 """
 
 
-def test_the_process_that_has_checked_a_deploy_takes_calls_until_the_fork_server_is_ready(app: App):
+def test_the_first_call_after_a_deploy_waits_for_a_fork(app: App):
     app.deploy(SLOW_SERVER, 'celery = "main:app"')
+
+    job = app.client.function(f"{app.name}/pids").start()
+    eventually(lambda: not alive(app.imports()[0]))
+    Path(f"{app.imports_file}.go").touch()
+
+    born, worker = job.result(timeout=60)
+    assert app.imports()[1:] == [born] != [worker]
+
+
+def test_the_process_that_has_checked_a_deploy_takes_calls_if_the_app_cannot_be_forked(app: App):
+    app.deploy(SLOW_SERVER + UNFORKABLE, 'celery = "main:app"')
 
     _, worker = app.call("append")
 
     assert worker == app.imports()[0]
     Path(f"{app.imports_file}.go").touch()
-    app.wait_for_server(2)
 
 
 def test_the_process_that_has_checked_a_deploy_does_not_receive_worker_ready(app: App):
     receiver = "from celery import signals\nsignals.worker_ready.connect(lambda **_: None, weak=False)"
-    app.deploy(SLOW_SERVER + receiver, 'celery = "main:app"')
+    app.deploy(SLOW_SERVER + UNFORKABLE + receiver, 'celery = "main:app"')
 
     eventually(lambda: not alive(app.imports()[0]))  # although the fork server is still importing
 
     Path(f"{app.imports_file}.go").touch()
-    app.wait_for_server(2)
 
 
 def test_only_the_first_deploy_that_shares_directories_says_so(app: App):

@@ -24,6 +24,7 @@ from tiflow.spec.deployed.apps import (
     APP_VARIABLE,
     DEFAULT_BROKER_VARIABLE,
     DEFAULTS_VARIABLE,
+    IF_PREFORK,
     MIDDLEWARE_VARIABLE,
     MODULES_VARIABLE,
     QUALIFIED_VARIABLE,
@@ -81,7 +82,7 @@ def ship_code(
         env[CELERY_VARIABLE] = _as_variable(settings.celery)
         env[DEFAULT_BROKER_VARIABLE] = f"tiflow://{settings.name}"
     if settings.always_forks:
-        env[ALWAYS_FORK_VARIABLE] = "1"
+        env[ALWAYS_FORK_VARIABLE] = "1" if settings.fork == "always" else IF_PREFORK
     if settings.fork is not False:
         env[SHARING_VARIABLE] = settings.name
         modules = " ".join(chain(*find_modules(settings, sources).values()))

@@ -105,7 +105,7 @@ def _start(
     client: AnyClient, app: str, project: str, version: AppVersion, args: list[Any], timeout_ms: Millis
 ) -> Job[bytes]:
     assert isinstance(version.code.work, Python)
-    # With the program of the version, the process takes the first calls, until a fork server is ready.
+    # With the program of the version, the process can go on as a worker of an app that is not forked.
     work = Python(DESCRIBE_APP, version.code.work.path, program=version.program, fork=version.code.work.fork)
     items = items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([args, {}]))])
     # With a preview, a worker would pickle a result that contains a secret, in order to attach a masked text.

@@ -44,7 +44,7 @@ class AppSettings:
 
     @property
     def always_forks(self) -> bool:
-        """Whether the app is written for forks, as each application for Celery's default pool is.
+        """Whether the app may be written for forks, as each application for Celery's default pool is.
 
         A queue with threads replaces a pool that never forks, so its tasks may need the threads of the imports."""
         if self.celery is None or self.fork in ("always", False):

@@ -82,7 +82,7 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         functions = {name: _describe(found[target], names) for target, name in names.items()}
         typed_signals = _describe_signals()
         integration = _describe_integration(chain(*modules.values()))
-        warnings = [*integration.warnings, *_fork_warnings(), *_determinism_warnings(found.values())]
+        warnings = [*integration.warnings, *running.check_forks(), *_determinism_warnings(found.values())]
     except (InvalidArgument, TypeError, RuntimeWarning) as error:  # a filter may turn warnings into errors
         return msgpack.encode(Description(error=str(error)))
     warnings += _handler_warnings(found)
@@ -136,11 +136,6 @@ def _describe_integration(modules: Iterable[str]) -> Integration:
         if describe is not None:
             return describe()
     return Integration()
-
-
-def _fork_warnings() -> list[str]:
-    warning = running.fork_warning and running.fork_warning()
-    return [warning] if warning else []
 
 
 def _handler_warnings(functions: Mapping[str, Function]) -> list[str]:

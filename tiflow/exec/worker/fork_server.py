@@ -64,7 +64,7 @@ class ForkServer:
         self._directory: SharedDirectory | None = None
         self._files: unfinished.OpenFiles
         self._check: ForkCheck
-        self._temporary_paths: set[str] = set()  #: those that have appeared during the imports
+        self._temporary_paths: exit_functions.TemporaryPaths
         self._order: socket.socket | None = None  #: set during the fork of a worker, and not during other forks
         self._fork: Fork | None = None  #: set in a new worker
         # The handlers of libraries run after this one. They may open connections, which must stay open.
@@ -130,9 +130,8 @@ class ForkServer:
         self._check = ForkCheck(batch.spec, self._functions)
 
     def _import(self) -> None:
-        earlier_paths = exit_functions.temporary_paths()
         self._functions.preload(self._batch)
-        self._temporary_paths = exit_functions.temporary_paths() - earlier_paths
+        self._temporary_paths = exit_functions.TemporaryPaths()
         integrations.install_for_libraries()
         self._files.flush(search=True, may_have_raised=False)  # or every fork would write the buffers again
         if self._directory is not None:

@@ -100,7 +100,7 @@ class Worker:
         self.workspace.open_files.watch()
         self.lifetime = Lifetime(spec.recycle_after)
         if spec.work.function == DESCRIBE_APP and settings.shares_work_dir and not spec.image:
-            running.fork_warning = ForkCheck(spec, self.functions).warning
+            running.check_forks = ForkCheck(spec, self.functions).check_deploy
 
     def load(
         self, batch: WorkerBatch, index: int, host: running.WorkflowHost

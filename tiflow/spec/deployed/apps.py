@@ -40,7 +40,8 @@ MODULES_VARIABLE = "TIFLOW_APP_MODULES"  #: the modules with the functions of an
 #: The name of the app whose directories the workers share. Versions with `fork = false` lack it, and so do those that
 #: release 0.2 has deployed.
 SHARING_VARIABLE = "TIFLOW_APP_SHARING"
-ALWAYS_FORK_VARIABLE = "TIFLOW_APP_ALWAYS_FORK"  #: set for `fork = "always"`
+#: "1" for `fork = "always"`, and IF_PREFORK for the default of Celery apps. Release 0.3 has set "1" for both.
+ALWAYS_FORK_VARIABLE, IF_PREFORK = "TIFLOW_APP_ALWAYS_FORK", "prefork"
 #: The functions that the code of a version with workflows may start, separated by spaces. If the variable is missing,
 #: the code may start any function.
 STARTABLE_VARIABLE = "TIFLOW_APP_STARTABLE"

@@ -326,7 +326,15 @@ async def test_an_app_that_always_forks_inherits_no_connection(start, leader, ta
 
 
 @pytest.mark.parametrize(
-    "line", ["import asyncio; LOOP = asyncio.new_event_loop()", "import sqlite3; DB = sqlite3.connect('db')"]
+    "line",
+    [
+        "import asyncio; LOOP = asyncio.new_event_loop()",
+        "import sqlite3; DB = sqlite3.connect('db.lock')",
+        "import tempfile; FILE = tempfile.NamedTemporaryFile(suffix='.lock')",
+        "FILE = open('a.lock', 'w+'); os.remove('a.lock')",
+        "FILE = open('a.lock', 'w+'); FILE.write('data')",
+        "FILE = open('block', 'w+')",
+    ],
 )
 async def test_not_even_an_app_that_always_forks_shares_an_event_loop_or_a_database(start, leader, tasks, line):
     await start(leader)
@@ -338,6 +346,65 @@ async def test_not_even_an_app_that_always_forks_shares_an_event_loop_or_a_datab
 
     born, pid = await app.result(1)
     assert born == pid
+
+
+LOCKING = """
+import fcntl
+LOCK = open(".__shop.lock", "w+")
+
+def hold(i):
+    fcntl.flock(LOCK, fcntl.LOCK_EX)
+    wait_at("call")
+
+def probe(i):
+    try:
+        fcntl.flock(LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return "excluded", BORN != os.getpid()
+"""
+
+
+async def test_an_empty_lock_file_allows_forks_and_excludes_between_them(start, leader, tasks):
+    await start(leader, slots=2)
+    app = App(leader, tasks, LOCKING)
+    app.open("import")
+    app.call(1, "hold")
+    await app.arrivals("call")
+
+    app.call(2, "probe")
+
+    assert await app.result(2) == ("excluded", True)
+    app.open("call")
+
+
+CLEANUP = """
+import atexit, shutil, tempfile
+CACHE = pathlib.Path(tempfile.mkdtemp(), "cache")
+(CACHE / "tree").mkdir(parents=True)
+for name in ("absolute", "relative", "by_fd"):
+    (CACHE / name).touch()
+atexit.register(lambda: os.remove(CACHE / "absolute"))
+atexit.register(lambda: os.remove(os.path.relpath(CACHE / "relative")))
+atexit.register(lambda: os.remove("by_fd", dir_fd=os.open(CACHE, os.O_RDONLY)))
+atexit.register(lambda: shutil.rmtree(f"{CACHE}/tree/"))
+atexit.register(lambda: os.remove(CACHE / "own"))
+
+def use(i):
+    (CACHE / "own").touch()
+    return str(CACHE), os.getpid()
+"""
+
+
+async def test_the_exit_of_a_fork_removes_only_its_own_temporary_files(start, leader, tasks):
+    await start(leader)
+    app = App(leader, tasks, CLEANUP)
+    app.open("import")
+
+    app.call(1, "use", recycle_after=1, grace_ms=30_000, keep_warm_ms=600_000)
+    cache, worker = await app.result(1)
+    await eventually(lambda: not alive(worker))
+
+    assert sorted(os.listdir(cache)) == ["absolute", "by_fd", "relative", "tree"]
 
 
 COUNTED = """

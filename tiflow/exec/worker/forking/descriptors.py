@@ -2,11 +2,14 @@
 
 import fcntl
 import os
+import re
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from tiflow.exec.linux import procs
+
+_LOCK_NAME = r"(?i)[/._-](lock|lockfile|lck)$"  #: the path of an unlinked file ends in "(deleted)" instead
 
 
 def all_open() -> dict[int, str]:
@@ -20,6 +23,15 @@ def all_open() -> dict[int, str]:
 
 def is_locked(fd: int) -> bool:
     return "\nlock:" in procs.text(f"/proc/self/fdinfo/{fd}")
+
+
+def is_free_lock_file(fd: int, path: str) -> bool:
+    """Whether a file exists only to be locked, and this process does not hold the lock.
+
+    Only its name tells it from an empty file that is about to get data, which forks would overwrite."""
+    if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_NOFOLLOW:  # as `tempfile` and SQLite open their files, by any name
+        return False
+    return bool(re.search(_LOCK_NAME, path)) and not os.fstat(fd).st_size and not is_locked(fd)
 
 
 def overwrites(fd: int) -> bool:

@@ -10,11 +10,13 @@ import os
 import shutil
 import sys
 import weakref
+from collections import deque
 from typing import Any
 
 from tiflow.base.startup import if_imported
 from tiflow.exec.data import layout
 
+LISTED_MAX = 10_000  #: no further directory is listed after this many paths, which would delay the first call
 _REMOVALS = frozenset({"os.remove", "os.rmdir", "shutil.rmtree"})  #: Python's audit events
 
 
@@ -22,12 +24,31 @@ class _LeftToServer(PermissionError):
     pass
 
 
-def temporary_paths() -> set[str]:
-    """Return the entries of the temporary directory. Unlike `tempfile`, this does not remember that directory."""
-    return {entry.path for entry in layout.entries_in(os.environ.get("TMPDIR") or "/tmp")}
+class TemporaryPaths:
+    """The present contents of the temporary directory, at any depth. Create it right after the imports.
+
+    Older files count too, because the imports may have found what an earlier import of the app has created."""
+
+    def __init__(self) -> None:
+        self.listed: set[str] = set()
+        pending = deque([os.path.realpath(os.environ.get("TMPDIR") or "/tmp")])  # `tempfile` would remember it
+        while pending and len(self.listed) < LISTED_MAX:
+            for entry in layout.entries_in(pending.popleft()):
+                self.listed.add(entry.path)
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+        self._unlisted = tuple(directory + os.sep for directory in pending)
+
+    def includes(self, path: Any, dir_fd: int | None) -> bool:
+        """Whether the arguments of `os.remove` name one of these paths, or anything in an unlisted directory."""
+        directory, name = os.path.split(os.fsdecode(path).rstrip(os.sep))
+        if dir_fd is not None and dir_fd >= 0:
+            directory = os.path.join(f"/proc/self/fd/{dir_fd}", directory)
+        resolved = os.path.join(os.path.realpath(directory), name)
+        return resolved in self.listed or resolved.startswith(self._unlisted)
 
 
-def leave_cleanup_to_server(shared_paths: set[str]) -> None:
+def leave_cleanup_to_server(shared_paths: TemporaryPaths) -> None:
     """Keep a forked worker's exit functions from removing `shared_paths`, the temporary files of the imports."""
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False
@@ -36,15 +57,15 @@ def leave_cleanup_to_server(shared_paths: set[str]) -> None:
     children = if_imported("multiprocessing.process", "_children")
     if children:  # multiprocessing would terminate them
         children.clear()
-    if shared_paths:
+    if shared_paths.listed:
         atexit.register(_protect, shared_paths)  # only at the exit, because an audit hook slows all calls down
 
 
-def _protect(paths: set[str]) -> None:
+def _protect(paths: TemporaryPaths) -> None:
     report = sys.unraisablehook
 
     def refuse(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _REMOVALS and os.fsdecode(arguments[0]) in paths:
+        if event in _REMOVALS and paths.includes(*arguments):
             raise _LeftToServer("other workers may need this file, so only their fork server removes it")
 
     def report_others(failure: Any) -> None:
