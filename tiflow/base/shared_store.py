@@ -75,12 +75,17 @@ def owner_of(url: str) -> int | None:
     return None
 
 
+def needs_fsspec(url: str) -> bool:
+    """Whether there is a store, and `put` cannot write to it with the standard library alone."""
+    return bool(url) and not url.startswith("file:///")
+
+
 def put(url: str, data: bytes) -> None:
     """Write the result at a `result_url` atomically and durably. Raises OSError."""
-    files, path = _open(url)
+    files, path = _open(url) if needs_fsspec(url) else (None, url.removeprefix("file://"))
     try:
-        if "file" in files.protocol:
-            files.makedirs(path.rpartition("/")[0], exist_ok=True)
+        if files is None or "file" in files.protocol:
+            os.makedirs(path.rpartition("/")[0], exist_ok=True)
             with atomic_writer(path, mode=0o666) as file:
                 file.write(data)
             # The directories of the job and the cluster may be new, or another process may have just

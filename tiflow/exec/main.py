@@ -78,6 +78,7 @@ def _run(config: ExecutorConfig, config_path: str, dev: DevSettings | None) -> i
             log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
         confined = confinement.set_up(config, config_path, data_dir)
         settings = _task_settings(config, data_dir, user, dev)  # first: tasks must not inherit gRPC's variables
+        _adopt_store_credentials(config)
         # the name includes the location, so that a copy of the data directory cannot clear the original's cgroup
         groups = _cgroups(config, f"{uid}-{location(data_dir)}")
         supervisor = SupervisorClient.start(lock_fd, groups, confined.policy, settings.env)
@@ -244,6 +245,12 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
     return config.address_name
 
 
+def _adopt_store_credentials(config: ExecutorConfig) -> None:
+    """Use the store's credentials in `[env]` unless this process has its own. It reads for tasks that lack s3fs."""
+    if config.results.store.startswith("s3") and not os.environ.keys() & {"AWS_ACCESS_KEY_ID", "AWS_PROFILE"}:
+        os.environ |= {name: value for name, value in config.env.items() if name.startswith("AWS_")} | os.environ
+
+
 def _task_settings(config: ExecutorConfig, data_dir: str, user: TaskUser | None, dev: DevSettings | None) -> Settings:
     return Settings(
         data_dir=data_dir,
@@ -251,4 +258,5 @@ def _task_settings(config: ExecutorConfig, data_dir: str, user: TaskUser | None,
         result_bytes_max=config.result_size_max.bytes,
         env=inherited_by_tasks(config, user, dev),
         results_url=config.results.store,
+        uploader=procs.tiflow_program("worker.uploader"),
     )

@@ -5,6 +5,7 @@ Worker processes import this.
 
 import errno
 import hashlib
+from collections.abc import Callable
 
 from msgspec import Struct
 
@@ -39,6 +40,7 @@ class ResultWriter(Struct, frozen=True):
     #: The URL of the shared store. Without it, large results stay in the sandbox until the agent moves them.
     results_url: str = ""
     durable_inline_bytes_max: int = DURABLE_INLINE_BYTES_MAX
+    put: Callable[[str, bytes], None] = shared_store.put
 
     def for_task(self, task: TaskSpec, *, is_exception: bool = False) -> "ResultWriter":
         """Return the writer for the result or the exception of a task. It bypasses the shared store if the data must
@@ -77,7 +79,7 @@ class ResultWriter(Struct, frozen=True):
         if self.results_url:
             directory = layout.store_dir(layout.data_dir_of(self.sandbox))
             place = directory, job_uid, index, attempt
-            shared_store.put(shared_store.result_url(self.results_url, *place), data)
+            self.put(shared_store.result_url(self.results_url, *place), data)
             return KeptResult(len(data), digest, shared_store.result_url(redact(self.results_url), *place))
         try:
             with create_file(path) as file:

@@ -11,7 +11,8 @@ exchange. A call takes this path:
 4. `tasks.TaskRunner` calls the function, which `stops` may interrupt. A workflow reaches the leader through
    `workflow_host`, and may continue as a later attempt (`current`).
 5. `outcomes` turns the result or the exception into an End. `BatchRunner` cleans up, and publishes the End in the
-   shared memory, where it survives a crash. `recycling` decides whether the process is replaced.
+   shared memory, where it survives a crash. `recycling` decides whether the process is replaced. An app's own
+   interpreter writes to an object store through `uploader`.
 
 If calls run side by side (`calls_per_worker`), `shared_worker.SharedWorker` takes the place of both runners.
 It runs plain functions in a `thread_pool`.

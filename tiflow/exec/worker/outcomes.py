@@ -1,11 +1,14 @@
 """Turns the return value or the exception of a task into its End, and stores what is too large for an End."""
 
 import time
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
-from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, is_out_of_room
+from tiflow.base.shared_store import needs_fsspec
+from tiflow.base.task_variables import INTERPRETER
+from tiflow.exec.agent.actions import Stage
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.ends import End
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.protocol.memory import SharedMemory
@@ -13,7 +16,7 @@ from tiflow.exec.worker.protocol.messages import WorkerBatch
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.exec.worker.surroundings.streams import Streams
 from tiflow.exec.worker.surroundings.workspace import CannotCopyFiles
-from tiflow.python import middleware, previews
+from tiflow.python import middleware, previews, running
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup, user_traceback
 from tiflow.spec.failures import TIMEOUT_NOTE, CannotRun, cut
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX, KeptResult, Result, TaskSpec
@@ -33,9 +36,33 @@ class NotLoaded(Exception):
 class Outcomes:
     def __init__(self, settings: Settings, memory: SharedMemory, streams: Streams) -> None:
         self._result_writer = settings.result_writer(settings.sandbox)
+        self._settings = settings
         self._memory = memory
         self._streams = streams
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
+
+    def uses_uploader(self, batch: WorkerBatch) -> bool:
+        return bool(batch.variables.get(INTERPRETER)) and needs_fsspec(self._settings.results_url)
+
+    def _writer(self, batch: WorkerBatch) -> ResultWriter:
+        return replace(self._result_writer, put=self._upload) if self.uses_uploader(batch) else self._result_writer
+
+    def _upload(self, url: str, data: bytes) -> None:
+        """Write to the shared store through `uploader`. The function has ended, so no time limit may expire."""
+        self._mark_transfer(is_active=True)
+        try:
+            from tiflow.exec.worker import uploader  # imported late: few processes need subprocess
+
+            uploader.put(self._settings, url, data)
+        finally:
+            self._mark_transfer(is_active=False)
+
+    def _mark_transfer(self, *, is_active: bool) -> None:
+        call = cast("running.WorkflowHost | None", running.shared_call.get())
+        if call is not None:
+            call.mark_transfer(is_active=is_active)
+        else:
+            self._memory.enter_stage(Stage.TRANSFERRING if is_active else Stage.RUNNING)
 
     def result_of(self, batch: WorkerBatch, index: int, value: bytes) -> Result:
         """Store a result if it is large.
@@ -45,7 +72,7 @@ class Outcomes:
         if len(value) <= RESULT_INLINE_BYTES_MAX:
             return value
         task, is_durable = (batch.job_uid, index, batch.attempt), batch.spec.has_durable_result
-        writer = self._result_writer.for_task(batch.spec)
+        writer = self._writer(batch).for_task(batch.spec)
         while True:
             try:
                 kept = writer.write(*task, value, is_durable=is_durable, fence=batch.result_owner)
@@ -138,7 +165,7 @@ class Outcomes:
         if len(data) <= COLLECTED_INLINE_BYTES_MAX and may_log:
             self._logged = batch.job_uid, logged_bytes + len(data)
             return data
-        writer = self._result_writer.for_task(batch.spec, is_exception=True)
+        writer = self._writer(batch).for_task(batch.spec, is_exception=True)
         try:
             kept = writer.write(batch.job_uid, index, batch.attempt, data, fence=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:

@@ -47,7 +47,7 @@ from tiflow.python.raised import is_failed_cleanup
 from tiflow.python.runner import is_async, resolved
 from tiflow.spec.failures import CLEARING_STOPS, CannotRun, cut
 from tiflow.spec.idempotency_keys import item_key
-from tiflow.spec.model import CALLS_PER_WORKER_MAX, COLLECTED_INLINE_BYTES_MAX
+from tiflow.spec.model import CALLS_PER_WORKER_MAX, COLLECTED_INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX
 from tiflow.spec.steps import StepSpec
 
 T = TypeVar("T")
@@ -289,7 +289,9 @@ class _WorkerCall:
             is_calling = False
             if self.stopped:  # the function has ignored the cancellation; its return value does not count
                 raise TaskStopped
-            if len(data) > COLLECTED_INLINE_BYTES_MAX:  # it may have to wait for room
+            is_stored = len(data) > RESULT_INLINE_BYTES_MAX and not self.task_spec.has_durable_result
+            may_upload = is_stored and self._worker.outcomes.uses_uploader(self.batch)
+            if may_upload or len(data) > COLLECTED_INLINE_BYTES_MAX:  # it may have to wait for the store or for room
                 result = await self._in_thread(self._worker.outcomes.result_of, self.batch, self._index, data)
             else:
                 result = self._worker.outcomes.result_of(self.batch, self._index, data)

@@ -15,6 +15,7 @@ class Settings(Struct, frozen=True):
     result_bytes_max: int
     env: dict[str, str] = {}
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
+    uploader: list[str] = []  #: the command of `worker.uploader`, with the executor's Python
     # set by the supervisor
     sandbox: str = ""
     work_dir: str = ""  #: the directory in which tasks start

@@ -28,6 +28,7 @@ _DESCRIPTORS = "/proc/self/fd"  #: its size is the number of its entries
 threads: dict[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
 #: modules whose threads also wait for further work; joblib uses the second one
 _PROCESS_POOLS = ("concurrent.futures.process", "loky.process_executor")
+uploader_pid = 0  #: see `worker.uploader`; this child belongs to no task
 
 
 def new_threads(older: Collection[threading.Thread]) -> set[threading.Thread]:
@@ -83,7 +84,7 @@ def running_children(since_ns: int = 0) -> set[int]:
 
 def children() -> set[int]:
     """Return the pids of the child processes, including the orphans that this process has adopted."""
-    return set(procs.children()) if has_children() else set()
+    return set(procs.children()) - {uploader_pid} if has_children() else set()
 
 
 def children_of_this_thread() -> set[int]:
