@@ -248,14 +248,17 @@ def test_a_worker_cleans_up_only_after_itself(run_script, tmp_path: Path):
         import atexit, multiprocessing, os, time, weakref
         from tiflow.exec.worker.forking import exit_functions
 
-        for name in "finalized", "shared", "own", "lock":
+        os.environ["TMPDIR"] = "files"
+        os.makedirs("files/shared")
+        shared_paths = exit_functions.TemporaryPaths()
+        for name in "finalized", "own", "lock":
             os.makedirs(f"files/{name}")
         weakref.finalize(os, os.rmdir, "files/finalized")
         atexit.register(lambda: os.rmdir("files/lock"))
         atexit.register(lambda: os.rmdir("files/shared"))
         child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[60], daemon=True)
         child.start()
-        exit_functions.leave_cleanup_to_server({"files/shared"})
+        exit_functions.leave_cleanup_to_server(shared_paths)
         weakref.finalize(os, os.rmdir, "files/own")
         print(multiprocessing.active_children())
         child.kill()

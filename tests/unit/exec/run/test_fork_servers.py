@@ -379,7 +379,8 @@ async def test_an_empty_lock_file_allows_forks_and_excludes_between_them(start, 
 
 CLEANUP = """
 import atexit, shutil, tempfile
-CACHE = pathlib.Path(tempfile.mkdtemp(), "cache")
+os.environ["TMPDIR"] = tempfile.mkdtemp(dir=HERE)
+CACHE = pathlib.Path(os.environ["TMPDIR"], "cache")
 (CACHE / "tree").mkdir(parents=True)
 for name in ("absolute", "relative", "by_fd"):
     (CACHE / name).touch()

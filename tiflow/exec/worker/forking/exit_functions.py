@@ -11,10 +11,10 @@ import shutil
 import sys
 import weakref
 from collections import deque
+from contextlib import suppress
 from typing import Any
 
 from tiflow.base.startup import if_imported
-from tiflow.exec.data import layout
 
 LISTED_MAX = 10_000  #: no further directory is listed after this many paths, which would delay the first call
 _REMOVALS = frozenset({"os.remove", "os.rmdir", "shutil.rmtree"})  #: Python's audit events
@@ -33,10 +33,11 @@ class TemporaryPaths:
         self.listed: set[str] = set()
         pending = deque([os.path.realpath(os.environ.get("TMPDIR") or "/tmp")])  # `tempfile` would remember it
         while pending and len(self.listed) < LISTED_MAX:
-            for entry in layout.entries_in(pending.popleft()):
-                self.listed.add(entry.path)
-                if entry.is_dir(follow_symlinks=False):
-                    pending.append(entry.path)
+            with suppress(OSError), os.scandir(pending.popleft()) as entries:  # anyone may put anything into /tmp
+                for entry in entries:
+                    self.listed.add(entry.path)
+                    if entry.is_dir(follow_symlinks=False):
+                        pending.append(entry.path)
         self._unlisted = tuple(directory + os.sep for directory in pending)
 
     def includes(self, path: Any, dir_fd: int | None) -> bool:
