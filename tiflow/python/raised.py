@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 from msgspec import Struct, msgpack
 
 from tiflow.base.startup import if_imported
-from tiflow.errors import RemoteError, TaskStopped, redact
+from tiflow.errors import FailedPrecondition, RemoteError, TaskStopped, redact
 from tiflow.python import error_hints
 from tiflow.python.encoding import RAISED
 from tiflow.python.snooze import snoozes_in
@@ -110,14 +110,19 @@ class Raised(Struct, array_like=True, frozen=True):
     def load(self) -> BaseException:
         """Return the exception with its own type or, if that cannot be loaded here, as a RemoteError."""
         chain: list[BaseException] = []
+        description = self.description
         with suppress(Exception):  # a missing module, or whatever a constructor raises
             for pickled in self.pickles:
-                loaded = pickle.loads(pickled)
+                try:
+                    loaded = pickle.loads(pickled)
+                except FailedPrecondition as error:  # the code of another Python
+                    description += f" ({error})"
+                    break
                 if not isinstance(loaded, BaseException):
                     break
                 chain.append(loaded)
         if not chain:
-            chain.append(RemoteError(self.description))
+            chain.append(RemoteError(description))
         if self.trace:
             chain.append(RemoteTraceback(self.trace))
         for effect, cause in pairwise(chain):

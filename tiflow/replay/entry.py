@@ -25,7 +25,7 @@ from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import events, handlers
 from tiflow.replay.data import WorkerStore, read_input_job, transferring
 from tiflow.replay.history import WorkflowHistory, ask
-from tiflow.replay.perform import attempt_of_job, perform, run
+from tiflow.replay.perform import attempt_of_job, foreign_code_in, perform, run
 from tiflow.replay.replay import Replay
 from tiflow.replay.upgrade_check import CheckedHistory
 from tiflow.spec import names
@@ -182,6 +182,9 @@ def _run_check(
         ask(process, StepRequest(report=StepOutcome(msgpack.encode(verdict))))
 
     history = CheckedHistory(process, WorkflowHistory(process, is_first_attempt=False).steps.values(), report)
+    for step in history.steps.values():  # also the small outcomes that the function has yet to read
+        if foreign := foreign_code_in(step, store, bytes_max=1 << 20):
+            history.conclude(Verdict(foreign))
     identity = {
         "TIFLOW_JOB_ID": names.bare(checked.id),
         "TIFLOW_JOB_UID": str(checked.uid),

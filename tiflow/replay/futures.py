@@ -9,7 +9,7 @@ from weakref import WeakSet, WeakValueDictionary
 
 from msgspec.structs import replace
 
-from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument
+from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument, RemoteError
 from tiflow.python import calls
 from tiflow.python.future import Future, HasFuture, timed_out
 from tiflow.python.pickling.digests import scalars_digest
@@ -21,7 +21,7 @@ from tiflow.python.workflows import StepInput
 from tiflow.replay import refusals
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.history import WorkflowHistory
-from tiflow.replay.perform import value_of
+from tiflow.replay.perform import foreign_code_in, value_of
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import (
     ANY,
@@ -587,4 +587,8 @@ class Waiter:
             return None, CancelledError(*error.args)
         except BaseException as error:  # noqa: BLE001  what the step has raised
             self._history.check_caller()  # the store may have told the process to leave
+            if isinstance(error, FailedPrecondition | RemoteError):
+                foreign = foreign_code_in(self._history.steps[number], self._store)
+                if foreign:  # the function must not take this error for the outcome of the step
+                    self._history.fail(foreign)
             return None, error

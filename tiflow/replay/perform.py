@@ -1,5 +1,6 @@
 """Runs a call as a step, either in the workflow's process or in a separate task."""
 
+import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError
 from typing import Any
@@ -8,6 +9,7 @@ from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, middleware, progress, running, workflows
 from tiflow.python.exiting import is_successful_exit
+from tiflow.python.pickling.reducers import foreign_code
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup
 from tiflow.python.runner import Arguments, name_of
 from tiflow.python.running import AttemptRecord, WorkflowAttempt, WorkflowHost
@@ -17,7 +19,7 @@ from tiflow.replay.lost_changes import ChangeCheck
 from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, RetryPolicy
 from tiflow.spec.names import key_of
-from tiflow.spec.steps import RecordedStep, StepOutcome, outcome_if_skipped
+from tiflow.spec.steps import CALL, JOB, RecordedStep, StepOutcome, outcome_if_skipped
 
 
 def attempt_of_job(attempt: WorkflowAttempt) -> AttemptRecord:
@@ -109,6 +111,18 @@ def run(process: WorkflowHost, function: Callable[..., Any], args: Any, kwargs: 
         if is_successful_exit(error, is_stopped=process.stopped):
             return None
         raise
+
+
+def foreign_code_in(step: RecordedStep, store: data.WorkerStore, bytes_max: float = math.inf) -> str:
+    """Return an error if the outcome of a call or a child contains the code of another Python, and otherwise ""."""
+    if (
+        step.outcome is None
+        or step.spec.kind not in (CALL, JOB)
+        or getattr(step.outcome.data, "size_bytes", 0) > bytes_max
+    ):
+        return ""
+    error = foreign_code(store.read(step.outcome.data))
+    return error and f"step {step.spec.number} ({step.spec.name}): {error}"
 
 
 def value_of(step: RecordedStep, store: data.WorkerStore) -> Any:

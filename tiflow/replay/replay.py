@@ -7,6 +7,7 @@ import time
 from _thread import _count as _count_threads  # of the threads other than the main thread
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import Any, Never
 
 from msgspec import Raw
@@ -19,7 +20,7 @@ from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits
 from tiflow.python.pickling.closures import SCALARS, bound_values
-from tiflow.python.pickling.digests import Digest, scalars_digest
+from tiflow.python.pickling.digests import Digest, DigestOfPython, scalars_digest
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, user_traceback
 from tiflow.python.runner import (
     Arguments,
@@ -360,8 +361,11 @@ class Replay:
                 _, inputs = workflows.dump(given)
         known = history.steps.get(history.count + 1)
         digest = Digest.reliable(values) if known is None else Digest(values, known.spec.uncompared)
-        if history.local_root and known is not None and digest.number != known.spec.digest:
-            digest = Digest(values, known.spec.uncompared, history.local_root)
+        if known is not None and digest.number != known.spec.digest:
+            for minor, root in product(DigestOfPython.MINORS, {history.local_root, ""}):
+                digest = DigestOfPython(minor, values, known.spec.uncompared, root)
+                if digest.number == known.spec.digest:
+                    break
         spec = history.next(kind, name, digest.number)
         waiter.add_receiver(spec.number, inputs)
         if digest.uncompared:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.base import ids
 from tiflow.base.counting import has_more_values
@@ -28,6 +29,7 @@ from tiflow.errors import (
 )
 from tiflow.python import running
 from tiflow.python.many import raise_partly_started
+from tiflow.python.pickling.exact_digests import earlier_digests
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.starts import STARTS_MAX, Start, StartAnswer, StartJobs
@@ -52,6 +54,7 @@ class NewJob(Struct):
     request: Callable[[str, str, int], Start]  #: takes the id, the token and the time
     #: receives each answer, and returns whether `request` must be called and sent again
     on_answer: Callable[[StartAnswer], bool] | None = None
+    digested: object = None  #: the value from which `EncodedArguments.digest` was computed
 
 
 class _Sending(Struct):
@@ -60,6 +63,20 @@ class _Sending(Struct):
     id: str
     token: str
     request: Start
+    digests: list[int] | None = None  #: see `try_next_digest`
+
+    def try_next_digest(self) -> bool:
+        """After AlreadyExists, give the request another digest that release 0.3 may have recorded for the same
+        arguments. Return False if none is left. The original digest comes last, so the caller sees its refusal."""
+        if self.job.digested is None or self.job.on_answer is not None:
+            return False
+        request: Any = self.request
+        if self.digests is None:
+            self.digests = [request.arguments.digest, *earlier_digests(self.job.digested, request.arguments.digest)]
+        if not self.digests:
+            return False
+        self.request = replace(request, arguments=replace(request.arguments, digest=self.digests.pop()))
+        return True
 
 
 class StartBatch:
@@ -117,9 +134,10 @@ class StartBatch:
             if answer.refusal is None or not self._is_repeat:  # a refusal says nothing about an earlier attempt
                 del self.uncertain[one.position]
 
-            if job.on_answer is not None and job.on_answer(answer):
+            is_taken = answer.refusal is not None and answer.refusal.kind == AlreadyExists.__name__
+            if (job.on_answer is not None and job.on_answer(answer)) or (is_taken and one.try_next_digest()):
                 again.append(one)
-            elif answer.refusal is not None and answer.refusal.kind == AlreadyExists.__name__ and not job.own_id:
+            elif is_taken and not job.own_id:
                 one.id = ids.new_id(id_prefix(job.name), self.client.services.rng, at_ms)
                 again.append(one)
             elif refusal is None:
@@ -127,7 +145,8 @@ class StartBatch:
         if refusal is not None:
             raise CLASSES.get(refusal.kind, Internal)(refusal.text)
         for one in again:
-            one.request = one.job.request(one.id, one.token, at_ms)
+            if one.digests is None:
+                one.request = one.job.request(one.id, one.token, at_ms)
         return again
 
     def _ask(self, sent: list[_Sending]) -> tuple[StartAnswer, ...]:

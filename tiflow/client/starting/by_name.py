@@ -124,7 +124,7 @@ class NamedFunction:
         plain = plain_arguments(args, kwargs)
         if plain is not None and memoryview(plain.data).nbytes <= INLINE_BYTES_MAX:
             check_imported()
-            self._add_encoded(batch, _of_one_call(plain, args, kwargs, digest))
+            self._add_encoded(batch, _of_one_call(plain, args, kwargs, digest), None, (args, kwargs))
             return
         if self._sends_only_data():
             self._add_data(batch, args, kwargs, digest)
@@ -137,7 +137,8 @@ class NamedFunction:
             pickled = encoding.pickle_item(item, None, self._local, None, packer)
         arguments = _of_one_call(call_item(0, attachments.encode(pickled, 0)), args, kwargs, digest)
         arguments = replace(arguments, attachments=attachments.result(), input_jobs=attachments.input_jobs())
-        self._add_encoded(batch, replace(arguments, classes=app_classes.describe_classes(classes)), upload)
+        arguments = replace(arguments, classes=app_classes.describe_classes(classes))
+        self._add_encoded(batch, arguments, upload, (args, kwargs))
 
     def _sends_only_data(self) -> bool:
         check_imported()
@@ -149,7 +150,7 @@ class NamedFunction:
         if item.code == JSON:
             self._add_encoded(batch, JsonArguments(data.text_of(item)))
         else:
-            self._add_encoded(batch, _of_one_call(item, args, kwargs, digest))
+            self._add_encoded(batch, _of_one_call(item, args, kwargs, digest), None, (args, kwargs))
 
     def _start_data_map(self, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Job[list[Any]]:
         """The masters must read all items, so they are part of the request, and not an upload."""
@@ -212,7 +213,7 @@ class NamedFunction:
             )
             described = app_classes.describe_classes(classes)
             arguments = replace(arguments, input_jobs=attachments.input_jobs(), classes=described)
-            return start_one(self._client, self._add_encoded, arguments, upload)
+            return start_one(self._client, self._add_encoded, arguments, upload, ("map", iterables, kwargs))
 
     def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
         """Like `start`, with the words of a command line; see `json_arguments.Word`."""
@@ -257,7 +258,11 @@ class NamedFunction:
         return dataclasses.replace(self, _options=options, _is_prepared=True)
 
     def _add_encoded(
-        self, batch: StartBatch, arguments: EncodedArguments | JsonArguments, upload: "Upload | None" = None
+        self,
+        batch: StartBatch,
+        arguments: EncodedArguments | JsonArguments,
+        upload: "Upload | None" = None,
+        digested: object = None,
     ) -> None:
         if upload is not None:
             upload.flush()
@@ -276,7 +281,9 @@ class NamedFunction:
                 name, arguments, id, token, at_ms, options, not own_id, target, starter, 0, data_only, inherits
             )
 
-        batch.waiting.append(NewJob(own_id, names.function_name(self.name), request))
+        batch.waiting.append(
+            NewJob(own_id, names.function_name(self.name), request, None, digested if own_id else None)
+        )
 
     def _with_allowed_signal(self, options: dict[str, Any]) -> dict[str, Any]:
         """`options` has encoded the value before the client was known."""

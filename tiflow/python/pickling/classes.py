@@ -13,7 +13,7 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
-from tiflow.python.pickling.reducers import MAIN_NAMES
+from tiflow.python.pickling.reducers import CODE_MARK, MAIN_NAMES, check_mark
 
 State: TypeAlias = tuple[dict[str, Any], dict[str, Any]]
 
@@ -33,7 +33,7 @@ _own_ids: WeakKeyDictionary[type, str] = WeakKeyDictionary()  #: the ids of thos
 
 def prepare(cls: type, args: tuple[Any, ...], state: State) -> tuple[Any, ...]:
     """Add what cloudpickle leaves out of the pickle of a class, and return the new `args`."""
-    args = _with_id(args, id_of(cls, args))
+    args = (*args[:_ID], id_of(cls, args), CODE_MARK)  # cloudpickle ignores its last argument
     _known()[args[_ID]] = cls
     attributes, more = state
     attributes["__qualname__"] = cls.__qualname__
@@ -90,6 +90,7 @@ def without_ids(pickled: bytes) -> bytes:
 
 
 def rebuild(make: Callable[..., type], args: tuple[Any, ...]) -> type:
+    check_mark(args[-1])
     own = own_classes.get()
     if own is not None:
         with _without_hooks(own.values()):

@@ -39,6 +39,12 @@ _WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/(?:\d+\.forks/)?\d+/w\d
 #: names of attributes that are caches, or that only say which release of a library has pickled the object
 _CACHE = re.compile(r"_.*cache($|d)|_memo$|_hash$|fields_cache$|_(django|sklearn)_version$")
 _SEQUENCES: tuple[type, ...] = (list, tuple, type({}.keys()), type({}.values()), type({}.items()))
+_STATUS_NAMES = {  #: before and since Python 3.13
+    413: ("REQUEST_ENTITY_TOO_LARGE", "CONTENT_TOO_LARGE"),
+    414: ("REQUEST_URI_TOO_LONG", "URI_TOO_LONG"),
+    416: ("REQUESTED_RANGE_NOT_SATISFIABLE", "RANGE_NOT_SATISFIABLE"),
+    422: ("UNPROCESSABLE_ENTITY", "UNPROCESSABLE_CONTENT"),
+}
 _LONG = 100  #: the hash of a container is cached if it has at least this many items
 _REMEMBERED_MAX = 1_000
 
@@ -187,6 +193,31 @@ class Digest:
         states = state if type(state) is tuple else [state]  # an object with slots has two dicts
         attributes = [self._attributes(value, one) for one in states]
         return [items and list(items), pairs and list(pairs), len(args), *args, *attributes]
+
+
+class DigestOfPython(Digest):
+    """The digest that Python 3.`minor` computes. Recorded digests cannot change, so a replay that differs tries the
+    versions in `MINORS`, each of which has changed a class of the standard library."""
+
+    MINORS = (11, 12, 13)
+
+    def __init__(self, minor: int, value: object, skipped: Collection[str], root: str) -> None:
+        self._minor = minor
+        super().__init__(value, skipped, root)
+
+    def _read(self, value: Any) -> tuple[str, Iterable[Any]]:
+        label, (*parts,) = super()._read(value)
+        if type(value) is re.error:
+            parts[0] = "PatternError" if self._minor >= 13 else "error"
+        elif type(value).__module__ == "http" and value in _STATUS_NAMES:
+            old, new = _STATUS_NAMES[value]
+            parts[-1] = new if self._minor >= 13 else old
+        elif type(value).__module__ == "urllib.parse" and isinstance(value, tuple):  # 3.15.1 may fail to reduce it
+            parts[1:] = [] if parts[0] in self._skipped else [None, None, 1 + len(value), type(value), *value, None]
+        elif isinstance(value, AttributeError):
+            added = {"name": value.name, "args": value.args} if self._minor >= 12 else {}
+            parts[-1] = vars(value) | {name: one for name, one in added.items() if one is not None} or None
+        return label, parts
 
 
 def scalars_digest(values: list[Any]) -> int:

@@ -1,40 +1,93 @@
 """The digest by which the masters recognize a repeated call: one with the same id and equal arguments."""
 
+import io
 import marshal
 import pickle
+import re
+import sys
 from dataclasses import is_dataclass
+from enum import Enum, Flag
 from hashlib import sha256
+from pathlib import PurePath
 from typing import Any
 
 MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identity of objects
+#: Every Python hashes the pickles that Python 3.12 would write. Release 0.3 has hashed the pickles of its own Python:
+#: 3.11.2 names the members of enums, 3.13 has changed paths, and 3.14 the protocol. These are minor versions.
+_STANDARD, _NATIVE = 12, 0
+_PROTOCOLS = {11: 4, 12: 4, 13: 4, 14: 5, _NATIVE: pickle.DEFAULT_PROTOCOL}
+_PATH_MODULE = rb"(?s)\x8c.pathlib(\._local)?(?=\x94\x8c.\w*Path\x94\x93)"  #: in the pickle of a path's class
 
 
-def exact_digest(value: object) -> int:
+def exact_digest(value: object, minor: int = _STANDARD) -> int:
     """Return a digest that only equal values share, or 0 if the value is cyclic or cannot be pickled. Unlike
     `digests.Digest`, it ignores nothing but the order of sets and plain dicts, and which objects are shared."""
     try:
-        return int.from_bytes(_exact_hash(value, {})[:8]) >> 1
+        return int.from_bytes(_exact_hash(value, {}, minor)[:8]) >> 1
     except Exception:  # noqa: BLE001  whatever the user's __reduce__ raises
         return 0
 
 
-def _exact_hash(value: Any, known: dict[int, tuple[object, bytes]]) -> bytes:
+def earlier_digests(value: object, digest: int) -> set[int]:
+    """Return the other digests that release 0.3 may have recorded for a value, given its `exact_digest`."""
+    if not digest or exact_digest(value) != digest:  # the caller has changed the value in the meantime
+        return set()
+    return {exact_digest(value, minor) for minor in _PROTOCOLS} - {digest, 0}
+
+
+def _exact_hash(value: Any, known: dict[int, tuple[object, bytes]], minor: int) -> bytes:
     if id(value) in known:
         return known[id(value)][1]
     kind = type(value)
-    if kind is list or (isinstance(value, tuple) and not hasattr(value, "__dict__")):
-        parts = [_exact_hash(part, known) for part in value]
+    module = kind.__module__
+    if kind is str or kind is int or kind is bytes:
+        parts = [pickle.dumps(value, _PROTOCOLS[minor])]
+    elif kind is list or (isinstance(value, tuple) and not hasattr(value, "__dict__")):
+        parts = [_exact_hash(part, known, minor) for part in value]
     elif kind is dict:
-        parts = sorted(_exact_hash(pair, known) for pair in value.items())
+        parts = sorted(_exact_hash(pair, known, minor) for pair in value.items())
     elif kind is set or kind is frozenset:
-        parts = sorted(_exact_hash(part, known) for part in value)
+        parts = sorted(_exact_hash(part, known, minor) for part in value)
     elif hasattr(kind, "__pydantic_private__") or is_dataclass(kind):
-        parts = [_exact_hash(_reduced(value), known)]
+        parts = [_exact_hash(_reduced(value), known, minor)]
     else:
-        parts = [pickle.dumps(value)]
-    hashed = sha256(marshal.dumps((kind.__module__, kind.__qualname__, parts), MARSHAL_VERSION)).digest()
+        parts = [pickle.dumps(value, _PROTOCOLS[minor])]
+        if minor != _NATIVE and (minor != _STANDARD or b"pathlib" in parts[0] or b"getattr" in parts[0]):
+            module, parts = _pickle_like(value, minor)
+    hashed = sha256(marshal.dumps((module, kind.__qualname__, parts), MARSHAL_VERSION)).digest()
     known[id(value)] = value, hashed  # the value keeps its id from being reused
     return hashed
+
+
+def _pickle_like(value: object, minor: int) -> tuple[str, list[bytes]]:
+    """Return the module of a value's class and the value's pickle, as they are in Python 3.`minor`."""
+    file = io.BytesIO()
+    pickler = _Imitator(file, _PROTOCOLS[minor])
+    pickler.minor = minor
+    pickler.dump(value)
+    data = file.getvalue()
+    paths = "pathlib._local" if minor == 13 else "pathlib"
+    header, size, frame = data[:3], data[3:11], data[11:]
+    if int.from_bytes(size, "little") == len(frame) > 0:  # a pickle below 64 KiB has a single frame
+        frame = re.sub(_PATH_MODULE, b"\x8c%c%b" % (len(paths), paths.encode()), frame)
+        data = header + len(frame).to_bytes(8, "little") + frame
+    module = type(value).__module__
+    return paths if module in ("pathlib", "pathlib._local") else module, [data]
+
+
+class _Imitator(pickle.Pickler):
+    minor: int
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind: Any = type(obj)
+        if kind.__reduce_ex__ in (Enum.__reduce_ex__, Flag.__reduce_ex__):
+            return (getattr, (kind, obj._name_)) if self.minor == 11 and obj._name_ else (kind, (obj._value_,))
+        if kind.__reduce__ is PurePath.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__:
+            if self.minor < 13:
+                return kind, tuple(map(sys.intern, obj.parts))
+            if sys.version_info < (3, 13):
+                return kind, (obj.as_posix(),)
+        return NotImplemented
 
 
 def _reduced(record: Any) -> tuple[Any, ...]:

@@ -6,6 +6,7 @@ import math
 import operator
 import os
 import pickle
+import re
 import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -17,7 +18,7 @@ from importlib import import_module
 from itertools import chain
 from multiprocessing.reduction import ForkingPickler
 from types import CellType, CodeType, FunctionType, MappingProxyType, ModuleType
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Union
 
 import cloudpickle
 from msgspec import Struct, msgpack
@@ -44,6 +45,8 @@ _INPUTS = (packing.Reference, HasFuture, Future)
 _RESULT = object()  #: stands for a result in `write_manifest`, because a second pass over the result would be slow
 _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
+#: the names under which every supported Python finds these classes; by id, because a class may be unhashable
+_RENAMED = {id(re.error): ("re", "error"), id(Union): ("typing", "Union")}
 
 
 _named_classes: ContextVar[set[type] | None] = ContextVar("named_classes", default=None)  #: see `only_importable`
@@ -212,11 +215,14 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return import_module, ("__main__",)
         if issubclass(kind, BaseException):
             return reducers.reduce_exception(obj) or NotImplemented
-        if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and _is_asyncio_future(obj)):
+        module = kind.__module__
+        if issubclass(kind, _INPUTS) or (module in _ASYNCIO and _is_asyncio_future(obj)):
             return self._reduce_input(obj)
-        if kind.__module__ in reducers.REFUSED:
-            raise pickle.PicklingError(reducers.REFUSED[kind.__module__])
-        if kind.__module__ == reducers.DJANGO_LAZY_MODULE and not self.is_outcome:
+        if module == "urllib.parse" and issubclass(kind, tuple) and not object.__getstate__(obj):
+            return kind, tuple(obj)  # Python 3.15.1 cannot pickle a URL that it has unpickled
+        if module in reducers.REFUSED:
+            raise pickle.PicklingError(reducers.REFUSED[module])
+        if module == reducers.DJANGO_LAZY_MODULE and not self.is_outcome:
             text = reducers.reduce_lazy_text(obj)
             if text is not None:
                 return text
@@ -245,6 +251,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         named = _named_classes.get()
         if named is not None:
             named.add(cls)
+        if cls.__module__ == "pathlib._local":  # older versions of Python lack this module of 3.13
+            return singletons._import, ("pathlib", cls.__name__)
+        if id(cls) in _RENAMED:
+            return singletons._import, _RENAMED[id(cls)]
         reduced = super().reducer_override(cls)
         if not _is_by_value(reduced):
             return reduced
@@ -260,7 +270,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return self._reduce_definition(cls, vars(cls), reduced)
 
     def _reduce_function(self, function: FunctionType) -> Any:
-        if function.__module__ in _OWN_MODULES:
+        if function.__module__ in _OWN_MODULES or function is singletons._import:
             return NotImplemented  # pickled by name; cloudpickle would be slow to find that out
         owner = function.__globals__
         if hasattr(function, "registry") and reducers.is_generic(function):

@@ -9,6 +9,7 @@ import io
 import operator
 import pickle
 import posixpath
+import re
 import sys
 import threading
 import typing
@@ -28,6 +29,8 @@ from msgspec.structs import asdict, fields
 
 from tiflow.base.annotations import annotations_of
 from tiflow.base.startup import if_imported
+from tiflow.errors import FailedPrecondition
+from tiflow.python.pickling.versions import PYTHON
 
 Reduced: TypeAlias = tuple[Any, ...]
 
@@ -47,6 +50,15 @@ REFUSED: Mapping[str, str] = {
 }
 
 DJANGO_LAZY_MODULE = "django.utils.functional"
+
+#: Each pickled code object and class contains this text, in an argument that release 0.3 ignores.
+CODE_MARK = f"<cpython {PYTHON}>"
+_ANY_MARK = r"<cpython (3\.\d+)>"
+_FILENAME = 10  #: a position among the arguments of `CodeType`
+_OTHER_PYTHON = (
+    "the value contains a function or a class that Python {0} has pickled with its code, which Python {1} cannot "
+    "load; use Python {0}, or define the function or the class at the top of a module"
+)
 
 hides_directory = ContextVar("hides_directory", default=False)
 #: in a call that shares its process: the cached functions in the call's copy of the script, by name
@@ -138,10 +150,23 @@ def _type_alias(obj: Any) -> Any:
 
 
 def _code(obj: CodeType) -> Reduced:
-    """Keep the file name, which tracebacks show."""
-    if (name := file_name(obj.co_filename)) != obj.co_filename:
-        obj = obj.replace(co_filename=name)
-    return _make_code, (name, *cloudpickle.Pickler.dispatch_table[CodeType](obj))
+    """Keep the file name, which tracebacks show. The `CODE_MARK` takes its place among the arguments."""
+    make, args = cloudpickle.Pickler.dispatch_table[CodeType](obj)
+    return _make_code, (file_name(obj.co_filename), make, (*args[:_FILENAME], CODE_MARK, *args[_FILENAME + 1 :]))
+
+
+def check_mark(mark: object) -> None:
+    """Raise FailedPrecondition if this is the `CODE_MARK` of another Python, whose code would crash this process."""
+    if mark != CODE_MARK and (found := re.fullmatch(_ANY_MARK, str(mark))):
+        raise FailedPrecondition(_OTHER_PYTHON.format(found[1], PYTHON))
+
+
+def foreign_code(data: bytes) -> str:
+    """Return the error of `check_mark` for the pickles in `data` without loading them, or "" if there is none."""
+    found = re.search(rb"\x8c.%b\x94" % _ANY_MARK.encode(), data)  # with the opcodes around a short string
+    if found is None or found[1].decode() == PYTHON:
+        return ""
+    return _OTHER_PYTHON.format(found[1].decode(), PYTHON)
 
 
 @contextmanager
@@ -170,6 +195,7 @@ def _relative_name(package: str, path: str) -> str:
 
 
 def _make_code(filename: str, make: Callable[..., CodeType], args: tuple[Any, ...]) -> CodeType:
+    check_mark(args[_FILENAME])
     return make(*args).replace(co_filename=filename)
 
 
