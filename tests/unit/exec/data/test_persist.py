@@ -154,7 +154,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     monkeypatch.setattr(persist, "sync_directory", lambda path: may_sync.wait(30))
     agent, supervisor, memories = Mock(Agent, slots=Mock(count=0)), Mock(), []
     agent.tasks_ended.return_value = agent.worker_died.return_value = []
-    supervisor.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
+    supervisor.start_worker.side_effect = lambda request, fds, *_: memories.append(os.dup(fds[1]))
     supervisor.run_helper.side_effect = lambda sandbox, call: asyncio.to_thread(helpers._call, call)
     driver = PythonDriver(context_in(tmp_path, agent=agent, supervisor=supervisor), lambda actions: None)
     driver.start(RUN)
@@ -178,7 +178,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
 async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_take_the_retry(tmp_path: Path):
     agent, supervisor, memories = Mock(Agent, slots=Mock(count=0)), Mock(), []
     agent.tasks_ended.return_value = agent.batch_ended.return_value = []
-    supervisor.start_worker.side_effect = lambda request, fds: memories.append(os.dup(fds[1]))
+    supervisor.start_worker.side_effect = lambda request, fds, *_: memories.append(os.dup(fds[1]))
     driver = PythonDriver(context_in(tmp_path, agent=agent, supervisor=supervisor), lambda actions: None)
     spec = replace(RUN.assignment.spec, outputs=())
     driver.start(replace(RUN, assignment=replace(RUN.assignment, spec=spec), stop=4))
