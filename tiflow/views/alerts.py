@@ -3,6 +3,9 @@
 These are the only health rules. The master that answers applies them, so `tiflow status`, `tiflow doctor` and the
 dashboard merely show the result, and `master.alerts` sends it. An alert that is not `INFO` wakes people up, so there
 must be something that they can do about it, and it must then clear.
+
+The topic, which is the kind of a problem, and the subject identify an alert. Alerts of one topic that can occur
+together need different subjects. A subject must not contain anything that changes, such as a count or an error.
 """
 
 from collections.abc import Iterator
@@ -89,8 +92,8 @@ def _masters(overview: ClusterOverview) -> Iterator[Alert]:
         trouble = f"the leader does not answer {overview.answered_by}"
     if trouble:
         yield Alert(CRITICAL, "masters", trouble, "tiflow raft status")
-    for warning in master_warnings(masters):
-        yield Alert(WARNING, "masters", warning, "tiflow raft status")
+    for subject, warning in master_warnings(masters):
+        yield Alert(WARNING, "masters", warning, "tiflow raft status", subject=subject)
 
 
 def _storage(overview: ClusterOverview) -> Iterator[Alert]:
@@ -137,7 +140,7 @@ def alert_of(problem: Problem, option: str = "", *, names_function: bool = False
     function of a single job too."""
     if problem.kind == "data":
         text = f"data of project {problem.name} is {problem.state}: {problem.reason}"
-        return Alert(WARNING, problem.state, text, "tiflow executor list -o wide")
+        return Alert(WARNING, problem.state, text, "tiflow executor list -o wide", subject=_subject_of(problem))
     verb, command, _ = _PROBLEMS.get(problem.state, (f"is {problem.state}", f"{problem.kind} get", ""))
     similar = problem.similar
     subject = f"{problem.kind} {problem.name}"
@@ -155,7 +158,13 @@ def alert_of(problem: Problem, option: str = "", *, names_function: bool = False
         command = f"job list --signature {similar.signature} --project {similar.project}"
         command = command.removesuffix(f" --project {DEFAULT_PROJECT}")
     level = INFO if problem.is_minor else WARNING
-    return Alert(level, problem.state, text, f"tiflow {command}{option}", problem.at_ms)
+    return Alert(level, problem.state, text, f"tiflow {command}{option}", problem.at_ms, _subject_of(problem))
+
+
+def _subject_of(problem: Problem) -> str:
+    if problem.similar is not None:
+        return f"jobs with signature {problem.similar.signature}"
+    return f"{problem.kind} {problem.name}"
 
 
 def _origin_of(similar: SimilarFailures) -> str:
@@ -174,12 +183,13 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
     for token in overview.expiring_tokens:
         text = f"token {token.id} of {token.name} expires soon: an administrator must create another one"
         command = f"tiflow token create {quote(token.name)} --role ROLE"
-        yield Alert(WARNING, "tokens", text, command, token.expires_at_ms)
+        yield Alert(WARNING, "tokens", text, command, token.expires_at_ms, f"token {token.id}")
     for name, error in overview.destination_errors.items():
-        yield Alert(WARNING, "destinations", f"alerts do not reach {name}: {error}", f"tiflow alert test {name}")
+        text = f"alerts do not reach {name}: {error}"
+        yield Alert(WARNING, "destinations", text, f"tiflow alert test {name}", subject=f"destination {name}")
     for name in overview.projects_sharing_user:
         text = f"project {name} shares its Unix user with project default, so each can take the other's secrets"
-        yield Alert(INFO, "projects", text, f"tiflow project set {name} --own-user")
+        yield Alert(INFO, "projects", text, f"tiflow project set {name} --own-user", subject=f"project {name}")
     if overview.hold is not None:
         level, text = INFO, f"hold: {describe_hold(overview.hold)}"
         names = ", ".join(overview.hold.unconfirmed)

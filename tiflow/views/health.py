@@ -109,38 +109,49 @@ def alone_warning(addresses: Sequence[str]) -> str:
     )
 
 
-def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[str]:
-    """Yield warnings about the masters of a cluster that has a leader."""
+def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[tuple[str, str]]:
+    """Yield the `Alert.subject` and the text of each warning about the masters of a cluster that has a leader."""
     if (leader := leader_of(masters)) is None:
         return
-    voters = [one.name for one in masters if can_vote(one)]
-    if len(voters) < len(masters):
-        lacking = [f"master {one.name} is down" for one in masters if not one.reachable]
-        lacking += [f"master {one.name} is catching up and cannot vote" for one in masters if one.learner]
-        lacking += [f"master {one.name} does not answer the leader" for one in masters if one.silent]
-        forming = [one.name for one in masters if one.role == "forming"]
-        lacking += [f"master {name} waits for masters that have other peers, which its log names" for name in forming]
-        majority = majority_of(masters)
-        needed, advice = " and ".join(voters), ", so do not stop them"
-        if len(voters) > majority:
-            needed, advice = f"{majority} of {', '.join(voters)}", ""
-        if forming and advice:
-            advice = ", so begin a `tiflow cluster hold` before you restart them with the new peers"
-        yield f"{', '.join(lacking)}; a majority needs {needed}{advice}"
     for one in masters:
+        # A master that is down cannot tell its name, so only its address identifies it.
+        owner = f"master {one.address}"
+        if not can_vote(one):
+            yield owner, f"master {one.name} {_why_no_vote(one)}; {_describe_majority(masters)}"
         if one.silent:
-            yield f"master {one.name} runs, but does not store the log; {SILENT_REMEDY}"
+            yield f"the log of {owner}", f"master {one.name} runs, but does not store the log; {SILENT_REMEDY}"
         if one.disk != "ok" and one is not leader:
-            yield f"the disk of master {one.name} is {disk_shortage(one)}; free space"
+            yield f"the disk of {owner}", f"the disk of master {one.name} is {disk_shortage(one)}; free space"
         if one.certificate_due_ms is not None:
-            yield describe_expiry(f"master {one.name}", one.certificate_due_ms)
+            yield f"the certificate of {owner}", describe_expiry(f"master {one.name}", one.certificate_due_ms)
     for name, due_ms in leader.executor_certificates_due_ms.items():
-        yield describe_expiry(f"executor {name}", due_ms)
+        yield f"the certificate of executor {name}", describe_expiry(f"executor {name}", due_ms)
     offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}
     offsets |= {f"executor {name}": offset_ms for name, offset_ms in leader.executor_clocks_ms.items()}
     for name, offset_ms in offsets.items():
         if abs(offset_ms) > OFFSET_MS_MAX:
-            yield f"the clock of {name} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
+            clock = f"the clock of {name}"
+            yield clock, f"{clock} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
+
+
+def _why_no_vote(master: MasterInfo) -> str:
+    if not master.reachable:
+        return "is down"
+    if master.role == "forming":
+        return "waits for masters that have other peers, which its log names"
+    if master.learner:
+        return "is catching up and cannot vote"
+    return "does not answer the leader"
+
+
+def _describe_majority(masters: Sequence[MasterInfo]) -> str:
+    voters, majority = [one.name for one in masters if can_vote(one)], majority_of(masters)
+    if len(voters) > majority:
+        return f"a majority needs {majority} of {', '.join(voters)}"
+    advice = "do not stop them"
+    if any(one.role == "forming" for one in masters):
+        advice = "begin a `tiflow cluster hold` before you restart them with the new peers"
+    return f"a majority needs {' and '.join(voters)}, so {advice}"
 
 
 def describe_expiry(owner: str, at_ms: int) -> str:

@@ -147,6 +147,11 @@ class Alert(Struct, frozen=True):
     text: str  #: what is wrong
     command: str  #: a command that shows details or fixes the problem; "" if there is none
     at_ms: Millis | None = None  #: time of the problem, as in `Problem.at_ms`
+    #: what has the problem, such as "the disk of master m2"; "" if the topic can have only one problem. The topic
+    #: and the subject identify a problem, while its level and its text may change
+    subject: str = ""
+
+    __added_fields__ = ("subject",)  # see `digests._record_values`
 
 
 class DestinationInfo(Struct, frozen=True):

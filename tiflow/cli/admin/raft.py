@@ -54,7 +54,7 @@ def status() -> int:
     from tiflow.views.overview import RaftHealth
 
     masters = connect().admin.raft_status()
-    trouble, warnings = diagnose(masters), tuple(master_warnings(masters))
+    trouble, warnings = diagnose(masters), tuple(text for _, text in master_warnings(masters))
     if alone := alone_warning([one.address for one in masters]):
         warnings = (alone, *warnings)
     if not print_data(RaftHealth(not trouble, trouble, warnings, masters), [one.name for one in masters]):

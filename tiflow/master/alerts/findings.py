@@ -1,6 +1,5 @@
 """Turns the status of a cluster into the findings that may be announced."""
 
-import re
 from collections.abc import Hashable
 
 from msgspec import Struct
@@ -13,7 +12,6 @@ from tiflow.views.alerts import CRITICAL, INFO, alert_of, alerts_of
 from tiflow.views.overview import Alert, ClusterOverview, Problem
 
 _EVENTS = ("failed", "failing", "retrying", "undelivered")
-_NUMBER = re.compile(r"\b\d[\d.,]*\b")
 
 
 class Finding(Struct, frozen=True):
@@ -46,8 +44,7 @@ async def findings_of(status: ClusterOverview) -> list[Finding]:
 
 
 def _of_cluster(alert: Alert) -> Finding:
-    """Turn an alert about the cluster into a finding, whose key ignores changing numbers such as free space."""
-    return Finding((alert.level, alert.topic, _NUMBER.sub("", alert.text)), alert)
+    return Finding((alert.topic, alert.subject), alert)
 
 
 def _of_problem(problem: Problem) -> Finding:

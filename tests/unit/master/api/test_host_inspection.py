@@ -28,7 +28,7 @@ async def test_a_follower_that_runs_but_does_not_answer_the_leader_is_not_health
 
     assert [role_of(one, masters) for one in masters] == ["leader", "silent", "follower"]
     assert [master_view(one).silent for one in masters] == [False, True, False]
-    assert "master m2 does not answer the leader; a majority needs m1 and m3" in next(master_warnings(masters))
+    assert "master m2 does not answer the leader; a majority needs m1 and m3" in next(master_warnings(masters))[1]
 
 
 async def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypatch):
