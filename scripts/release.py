@@ -424,6 +424,8 @@ def build_bundle(release: Release, arch: str, bundle: Path) -> None:
         replace(bundle / ENGINE / name, "dataflow:test", release.image)
     for suffix in (f"-image-{arch}.tar", ".tgz", f"-{arch}.cdx.json"):
         shutil.copy(release.file(suffix), bundle)
+    (bundle / "client").mkdir()
+    shutil.copy(release.out / f"tiflow_client-{release.version}-py3-none-any.whl", bundle / "client")
     pack(bundle, release.file(f"-linux-{arch}.tar.gz"), release.time_s, top=True)
 
 

@@ -4,6 +4,7 @@
 #
 #   PREFIX/versions/VERSION   a virtual environment; it is complete if it has the file .installed
 #   PREFIX/current            link to the version that new processes use
+#   PREFIX/current/client     contains the wheel of tiflow-client, for the environments of apps
 #   PREFIX/previous           link to the version that `rollback` returns to
 set -euo pipefail
 shopt -s nullglob
@@ -51,6 +52,7 @@ Without a role, manage only the software. Running processes keep their version u
   --python PROGRAM  Python 3.11 or newer for a new version (default: python3)
 
 The packages in PREFIX/extra-requirements.txt, if it exists, are installed with each new version.
+To give an app's environment the light client, run its "pip install PREFIX/current/client/*.whl".
 USAGE
 }
 
@@ -187,6 +189,18 @@ build() {
     "$directory/bin/tiflow" --version >/dev/null || fail "$wheel does not start; see its error above"
     install -m 0755 "$SELF" "$directory/install.sh"
     install -D -m 0644 -t "$directory/systemd" "$HERE"/systemd/*.service
+    keep_client "$directory" "$wheel"
+}
+
+# keep_client DIRECTORY WHEEL
+# No package index has tiflow-client, and the release may be deleted after the installation. The client's wheel is
+# next to WHEEL, or in the directory `client` of a bundle.
+keep_client() {
+    local name client
+    name=$(basename "$2")
+    for client in "$(dirname "$2")"/{.,../client}/"tiflow_client-${name#tiflow-}"; do
+        [ ! -f "$client" ] || install -D -m 0644 -t "$1/client" "$client"
+    done
 }
 
 # rehearse VERSION WHEEL LOCK_FILE [OPTION OF PIP...]
@@ -251,7 +265,7 @@ install_checkout() {
     echo "building the checkout $(readlink -f "$CHECKOUT")"
     "$PYTHON" -I -m venv "$SCRATCH/builder"
     "$SCRATCH/builder/bin/python" -I -m pip --disable-pip-version-check --no-input --no-cache-dir \
-        wheel --quiet --no-deps --wheel-dir "$out" "$CHECKOUT" ||
+        wheel --quiet --no-deps --wheel-dir "$out" "$CHECKOUT" "$CHECKOUT/packaging/client" ||
         fail "cannot build the checkout; see the error above. Unlike a release, a checkout needs a package index"
     cp "$CHECKOUT/requirements.lock" "$out"
     install_wheel "$out"/tiflow-*.whl

@@ -34,7 +34,7 @@ def lock_of(wheels: Path) -> str:
 
 def copy_checkout(source: Path, version: str) -> Path:
     """Copy this checkout as `version`, which also appears in a file of the dashboard."""
-    for name in ("tiflow", "conf", ENGINE.relative_to(REPOSITORY)):
+    for name in ("tiflow", "conf", "packaging", ENGINE.relative_to(REPOSITORY)):
         shutil.copytree(REPOSITORY / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(REPOSITORY / name, source)
@@ -47,7 +47,9 @@ def copy_checkout(source: Path, version: str) -> Path:
 
 def build_bundle(source: Path, wheels: Path, bundle: Path) -> Path:
     shutil.copytree(wheels, bundle / "wheels", copy_function=os.link)
-    call(sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "-w", bundle / "wheels", source)
+    build = (sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "-w")
+    call(*build, bundle / "wheels", source)
+    call(*build, bundle / "client", source / "packaging/client")
     (bundle / "requirements.lock").write_text(lock_of(wheels))
     shutil.copy(source / "deployments/engine/install.sh", bundle)
     shutil.copytree(source / "deployments/engine/systemd", bundle / "systemd")

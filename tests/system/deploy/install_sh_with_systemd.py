@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import eventually
+from tests.system.deploy import mixed_pythons
 from tests.system.deploy.bundles import build_bundle, call, copy_checkout, download_wheels, lock_of
 from tests.system.deploy.django_app import DATA_DIR, Deployment, check_django_app
 from tests.system.deploy.machines import WITHIN_S, Machine, Network
@@ -293,6 +294,7 @@ def test_the_page_takes_an_app_from_a_bare_machine_to_production(network: Networ
         assert (machine.marks / "executed").read_text() == f"postgresql://shop:hunter2@db/shop [{order}]"
 
     ship(1)
+    assert machine.attempt("/opt/tiflow/current/bin/python -c 'import fastapi'")[0] == 1
     assert (machine.marks / "alert").exists()
     assert machine.attempt("tiflow --token-file /etc/shop.token job run -- true")[0] == 9
     assert "<html" in machine.shell("curl -s --cacert /root/tiflow-keys/tls/ca.pem https://10.0.0.10:10250/")
@@ -662,6 +664,15 @@ def test_two_projects_run_forked_apps_as_different_users(network: Network):
     for owner, other in permutations(projects, 2):
         file = run_task(machine, owner, "ls ~/own")
         assert "denied" in run_task(machine, other, f"cat {file}")
+
+
+def test_two_apps_and_their_sender_use_other_pythons_than_the_executor(network: Network, shared: Path):
+    software = mixed_pythons.gather_software(shared)
+    machine = network.add()
+    install(machine, "--single", "checkout/deployments/engine")
+    mixed_pythons.set_up(machine, software)
+    wait_for_cluster(machine, masters=1, executors=1)
+    mixed_pythons.check_apps(machine)
 
 
 def test_only_the_default_project_runs_as_the_task_user(network: Network):

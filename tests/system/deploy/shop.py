@@ -6,7 +6,6 @@ The app is in celery-shop. It names each order by the time of its request, and l
 
 import json
 import shutil
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -16,9 +15,8 @@ from pathlib import Path
 
 from tests.support.cluster import eventually
 from tests.support.packages import DEBIAN, debian_package
-from tests.system.deploy.bundles import call, download_wheels
+from tests.system.deploy.bundles import download_wheels
 from tests.system.deploy.machines import WITHIN_S, Machine
-from tests.system.deploy.tools import REPOSITORY
 
 PACKAGES = ("celery", "django", "gunicorn", "psycopg", "psycopg-binary")
 #: It has only the keys that the guide "Move from Celery" asks for.
@@ -59,7 +57,8 @@ INSTALL = """
     mkdir -m 1777 requested returned raised began
     cp -r /shared/celery-shop /srv/shop
     python3 -m venv --without-pip /opt/shop-venv
-    /opt/tiflow/current/bin/python -m pip --python /opt/shop-venv install --quiet /shared/shop-wheels/*.whl
+    /opt/tiflow/current/bin/python -m pip --python /opt/shop-venv install --quiet \
+        /shared/shop-wheels/*.whl /opt/tiflow/current/client/*.whl
     install -d -o nobody /srv/database
     echo hunter2 >password
     runuser -u nobody -- env $(cat /shared/postgresql/variables) \
@@ -79,9 +78,7 @@ with psycopg.connect("postgresql://shop:hunter2@127.0.0.1/postgres") as database
 def gather_software(shared: Path) -> None:
     """Put the app, its packages and PostgreSQL into the directory that the machines know as /shared."""
     shutil.copytree(Path(__file__).with_name("celery-shop"), shared / "celery-shop")
-    wheels = download_wheels(shared / "shop-wheels", *(f"{name}=={version(name)}" for name in PACKAGES))
-    client = REPOSITORY / "packaging/client"
-    call(sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "-w", wheels, client)
+    download_wheels(shared / "shop-wheels", *(f"{name}=={version(name)}" for name in PACKAGES))
 
     variables = debian_package("postgresql")
     unpacked = DEBIAN / "postgresql/root"

@@ -182,6 +182,7 @@ def bundle_runs_the_quickstart(site: Site) -> None:
 def bundles_have_the_wheels_for_each_python(site: Site) -> None:
     for arch in MACHINES:
         bundle = site.bundle(arch)
+        assert (bundle / "client" / CLIENT_WHEEL).is_file()
         for python in PYTHONS:
             run(
                 *(*site.offline, Path(sys.executable).with_name("uv"), "pip", "install", "--dry-run", "--no-cache"),

@@ -290,11 +290,11 @@ def test_the_ports_of_masters_are_optional():
     assert parse_masters("a, b:7,[::2]", "--masters") == ("a:10240", "b:7", "[::2]:10240")
 
 
-def test_the_page_for_one_server_has_at_most_ten_commands():
+def test_the_page_for_one_server_has_at_most_eleven_commands():
     page = (ROOT / "docs/start/one-server.md").read_text()
     commands = "".join(block.partition("```")[0] for block in page.split("```shell\n")[1:])
 
-    assert len(commands.splitlines()) <= 10
+    assert len(commands.splitlines()) <= 11
     assert not {"&&", ";", "|"} & set(commands.split())
 
 

@@ -81,6 +81,14 @@ def test_a_build_that_fails_without_an_error_line_keeps_its_reason():
     assert _reason(output) == "Failed … Use b, not a. … http://a … Try b"
 
 
+def test_a_build_behind_a_private_ca_names_the_variable_instead_of_a_flag_of_uv():
+    reason = _reason("error: Failed\n  cause: invalid peer certificate: UnknownIssuer\n\nhint: Use `--system-certs`")
+
+    assert "SSL_CERT_FILE" in reason
+    assert "/etc/tiflow/executor.env" in reason
+    assert "--system-certs" not in reason
+
+
 def test_a_build_is_shown_at_once(capsys):
     info = JobInfo("j", state="running", type="command", preparing=("executor e1 builds the environment",))
 

@@ -51,6 +51,10 @@ _EXCLUDED = "excluded.txt"
 _TEMPORARY = re.compile("error sending request|Request failed after|timed out|HTTP status server error|429 Too Many")
 _UNKNOWN = re.compile("Ignoring unknown setting (`[^`]*`)")  #: older versions of uv fail instead
 _FULL = re.compile("No space left on device|Disk quota exceeded")
+_TRUST_CA = (
+    "if the package index uses a private CA, set SSL_CERT_FILE to a file with its certificate in the executor's "
+    "environment (with systemd, in /etc/tiflow/executor.env), and restart the executor"
+)
 _DEFAULT_INDEX = re.compile(rb"^[ \t]{0,80}(?:-i|--index-url)[ =]*(\S{1,2000})", re.MULTILINE)
 
 
@@ -292,6 +296,9 @@ def _reason(output: str) -> str:
     lines = [line.strip() for line in printed.splitlines() if line.strip()]
     # uv prints that hint for every failed build
     hints = [" ".join(hint.split()) for hint in hints if "usually indicate" not in hint]
+    if "UnknownIssuer" in own:  # uv's hint names a flag that users cannot pass
+        own = own.partition("hint: ")[0]
+        hints = [_TRUST_CA]
     errors = [line for line in lines if re.search(r"(?i)error:", line)]
     kept = (*errors[:1], *errors[-1:]) if errors else (" ".join(lines[: min(2, len(lines) - 1)]),)
     chosen = dict.fromkeys(line[:LINE_CHARS_MAX] for line in (*kept, *lines[-1:], *hints[:1]) if line)
