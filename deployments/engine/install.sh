@@ -3,6 +3,7 @@
 # tiflow/cli/install set up the machine's services. See `install.sh --help`.
 #
 #   PREFIX/versions/VERSION   a virtual environment; it is complete if it has the file .installed
+#                             (a version that is built again is named VERSION-2, VERSION-3 and so on)
 #   PREFIX/current            link to the version that new processes use
 #   PREFIX/current/client     contains the wheel of tiflow-client, for the environments of apps
 #   PREFIX/previous           link to the version that `rollback` returns to
@@ -14,6 +15,7 @@ SELF=$(readlink -f "${BASH_SOURCE[0]}")
 HERE=$(dirname "$SELF")
 CHECKOUT=$HERE/../..
 PREFIX=/opt/tiflow PYTHON=python3 ROLE='' DRY_RUN='' UNFINISHED='' SCRATCH='' SOFTWARE=''
+HAS_CHOSEN_PYTHON='' DELETE_DATA=''
 SETUP=() # the options for tiflow/cli/install
 trap 'rm -rf "$UNFINISHED" "$SCRATCH"' EXIT
 # Each version has a copy of this script, which manages the installation that it is part of.
@@ -31,6 +33,10 @@ repeat, and keeps your data and settings. To upgrade a machine, repeat the comma
   --masters A,B,C     the first of three masters, with an executor; also grows a single server
   --join FILE         a further master, with an executor; --masters writes FILE
   --executor A,B,C    an executor for these masters; asks for a token, unless you add --token-file FILE
+                      (a reusable token also needs --name NAME and --ca-path FILE)
+  --replace-master A,B,C
+                      a master in place of a lost one; list the remaining masters and this machine. It needs the
+                      cluster's keys in ~/tiflow-keys, or in --keys DIR
   --upgrade           the services that this machine already runs
 
   --address HOST      permanent address of this machine (default: the address of its default route)
@@ -47,9 +53,11 @@ Without a role, manage only the software. Running processes keep their version u
   list              list the installed versions, and the processes that run them
   remove VERSION    remove a version that is not current and not running
   prune             remove all versions that are not current, previous or running
+  uninstall         stop and remove the services and the software; keep the data and the settings, unless you add
+                    --delete-data
 
   --prefix DIR      directory of the installation (default: $PREFIX)
-  --python PROGRAM  Python 3.11 or newer for a new version (default: python3)
+  --python PROGRAM  Python 3.11 or newer (default: python3); an installed version is built again with it
 
 The packages in PREFIX/extra-requirements.txt, if it exists, are installed with each new version.
 To give an app's environment the light client, run its "pip install PREFIX/current/client/*.whl".
@@ -81,6 +89,46 @@ versions() {
 
 is_complete() {
     [ -e "$PREFIX/versions/$1/.installed" ]
+}
+
+# An upgrade of the operating system can take away the interpreter of a version, or a library that it needs.
+starts() {
+    local directory=$PREFIX/versions/$1
+    "$directory/bin/tiflow" --version &>/dev/null && "$directory/bin/python" -I - &>/dev/null <<'PYTHON'
+import importlib, os, tiflow
+
+for service in ("master", "exec"):
+    if os.path.exists(f"{tiflow.__path__[0]}/{service}/main.py"):
+        importlib.import_module(f"tiflow.{service}.main")
+PYTHON
+}
+
+# Prints the path of the Python $1 without links. An upgrade may point a link such as python3 at another version.
+real_python() {
+    "$1" -I -c 'import os, sys; print(os.path.realpath(sys._base_executable))'
+}
+
+has_chosen_python() {
+    [ -z "$HAS_CHOSEN_PYTHON" ] || [ "$(real_python "$PREFIX/versions/$1/bin/python")" = "$(real_python "$PYTHON")" ]
+}
+
+# Prints the name of a usable build of the version $1, or else a name for a new build. A build is never repaired in
+# place, because processes may still run from it, and because the new build may fail.
+choose_build() {
+    local name number=1
+    for name in $({ linked current && versions; } | awk '!seen[$0]++'); do
+        if [ "${name%-*}" = "$1" ] && is_complete "$name" && starts "$name" && has_chosen_python "$name"; then
+            echo "$name"
+            return
+        fi
+    done
+    name=$1
+    while is_complete "$name"; do name=$1-$((++number)); done
+    echo "$name"
+}
+
+need_start() {
+    starts "$1" || fail "version $1 does not start; run the install.sh of its release or checkout, which repairs it"
 }
 
 # Prints the ids of the processes that were started from the version $1, or have loaded one of its libraries.
@@ -135,7 +183,7 @@ check_python() {
     "$PYTHON" -I -c 'import ensurepip, venv' 2>/dev/null ||
         fail "$PYTHON cannot create virtual environments; install the venv module (apt-get install python3-venv)"
     [ -n "$ROLE" ] || return 0
-    case $("$PYTHON" -I -c 'import os, sys; print(os.path.realpath(sys.executable))') in
+    case $(real_python "$PYTHON") in
     /root/* | /home/*) fail "$PYTHON is in a home directory, which the services cannot read; add --python /usr/bin/python3" ;;
     esac
 }
@@ -173,7 +221,7 @@ PYTHON
 build() {
     local directory=$1 wheel=$2 pinned=$3 extra=$PREFIX/extra-requirements.txt
     local pip=("$directory/bin/python" -I -m pip --disable-pip-version-check --no-input --no-cache-dir)
-    "$PYTHON" -I -m venv "$directory" || fail "$PYTHON cannot create $directory; see its error above"
+    "$(real_python "$PYTHON")" -I -m venv "$directory" || fail "$PYTHON cannot create $directory; see its error above"
     "${pip[@]}" install --quiet "${@:4}" --require-hashes -r "$pinned" ||
         fail "cannot install the dependencies in $pinned for $("$PYTHON" -V) on $(uname -m); see the error above. A bundle supports only one architecture and certain Python versions (--python)"
     "${pip[@]}" install --quiet --no-index --no-deps "$wheel" || fail "cannot install $wheel; see the error above"
@@ -222,6 +270,7 @@ install_wheel() {
     version=${BASH_REMATCH[1]}
     checksum=$(sha256sum <"$wheel" | cut -d ' ' -f 1)
     [[ $wheel != "$SCRATCH"/checkout/* ]] || version+=+${checksum:0:8} # many commits have the same version
+    version=$(choose_build "$version")
     directory=$PREFIX/versions/$version
     pinned=$(dirname "$wheel")/requirements.lock
     [ -f "$pinned" ] || pinned=$(dirname "$wheel")/../requirements.lock
@@ -247,7 +296,7 @@ install_wheel() {
         sync "$directory"
     fi
     [ -z "$ROLE" ] || [ "$version" = "$(linked current)" ] || check_plan "$directory"
-    use "$version"
+    make_current "$version"
 }
 
 # A bundle's requirements.lock lists the hashes of all its wheels, including wheels built from source (pysyncobj).
@@ -275,6 +324,9 @@ install_checkout() {
 install_software() {
     if [ $# = 0 ] && [ -n "$ROLE" ] && [ -e "$HERE/.installed" ]; then
         [ "$(basename "$HERE")" = "$(linked current)" ] || fail "this version is not current; run $PREFIX/current/install.sh"
+        need_start "$(linked current)"
+        has_chosen_python "$(linked current)" ||
+            fail "--python = $PYTHON: this copy cannot build tiflow again; run the install.sh of a release or checkout"
         return
     fi
     [ -z "$ROLE" ] || install_python
@@ -309,14 +361,20 @@ set_up_services() {
 }
 
 use() {
-    local old
     need_version "$1"
     is_complete "$1" || fail "version $1 is incomplete; install it again"
+    need_start "$1"
+    make_current "$1"
+}
+
+make_current() {
+    local old
     old=$(linked current)
     if [ "$old" = "$1" ]; then
         echo "tiflow $1 is already current"
         return
     fi
+    starts "$old" || old= # there is no way back to a broken version
     [ -z "$old" ] || link previous "$old"
     link current "$1"
     echo "tiflow $1 is current: $PREFIX/current/bin/tiflow"
@@ -330,6 +388,7 @@ rollback() {
     [ -n "$version" ] ||
         fail "there is no previous version, and $(linked current) stays current; choose one with \`install.sh use VERSION\`"
     is_complete "$version" || fail "the previous version, $version, is missing or incomplete; install it again"
+    need_start "$version"
     link current "$version"
     rm "$PREFIX/previous"
     echo "tiflow $version is current: $PREFIX/current/bin/tiflow"
@@ -380,6 +439,48 @@ prune() {
     done
 }
 
+# The accounts stay, because files elsewhere may belong to them, and a new account could get one of their uids.
+remove_services() {
+    local service
+    for service in tiflow-executor tiflow-master tiflow-shutdown; do # the executor first, so that it can report its tasks
+        [ "$(systemctl show --value --property=LoadState $service)" != not-found ] || continue
+        echo "stopping and removing $service"
+        systemctl stop $service
+        systemctl disable --quiet $service
+        rm -f /usr/local/lib/systemd/system/$service.service
+    done
+    systemctl daemon-reload
+}
+
+delete_data() {
+    local directory
+    for directory in /var/lib/tiflow /var/lib/tiflow-task /etc/tiflow; do # each may be a mount point
+        [ ! -d $directory ] || find $directory/ -xdev -mindepth 1 -delete
+    done
+    echo "deleted the data and the settings; kept the accounts, the backups and the copies of the keys"
+}
+
+# Needs no Python, so that it also removes an installation that does not start. The lock file stays for a repetition.
+uninstall() {
+    local version pids has_services=''
+    [ "$PREFIX" != /opt/tiflow ] || [ ! -d /run/systemd/system ] || has_services=yes
+    [ -n "$has_services" ] || [ -z "$DELETE_DATA" ] || fail "--delete-data: $PREFIX has no services; omit the option"
+    [ -z "$has_services" ] || remove_services
+    for version in $(versions); do
+        pids=$(processes "$version")
+        [ -z "$pids" ] || fail "version $version is used by the processes $pids; stop them, and repeat the command"
+    done
+    if [ -n "$DELETE_DATA" ]; then
+        delete_data
+    elif [ -n "$has_services" ]; then
+        echo "kept the data in /var/lib/tiflow and the settings in /etc/tiflow; a new installation continues with them"
+    fi
+    [ "$(readlink /usr/local/bin/tiflow)" != "$PREFIX/current/bin/tiflow" ] || rm /usr/local/bin/tiflow
+    rm -f "$PREFIX"/{current,previous} "$PREFIX"/versions/*/.installed
+    rm -rf "$PREFIX/versions"
+    echo "tiflow is uninstalled"
+}
+
 set_role() {
     [ -z "$ROLE" ] || fail "$ROLE and $1 cannot be combined; see --help"
     ROLE=$1
@@ -389,11 +490,13 @@ words=()
 while [ $# -gt 0 ]; do
     case $1 in
     --*=*) set -- "${1%%=*}" "${1#*=}" "${@:2}" && continue ;;
-    --prefix | --python | --masters | --join | --executor | --address | --token-file | --task-user)
+    --replace-master | --keys | --name | --ca-path | \
+        --prefix | --python | --masters | --join | --executor | --address | --token-file | --task-user)
         [[ ${2:--} != -* ]] || fail "$1 needs a value; see --help"
         case $1 in
         --prefix) PREFIX=$2 ;;
-        --python) PYTHON=$2 ;;
+        --python) PYTHON=$2 HAS_CHOSEN_PYTHON=yes ;;
+        --keys | --name | --ca-path) SETUP+=("$1=$2") ;;
         --address | --token-file | --task-user) SETUP+=("$1=$2") ;;
         *) set_role "$1" && SETUP+=("--value=$2") ;;
         esac
@@ -401,6 +504,7 @@ while [ $# -gt 0 ]; do
         ;;
     --single | --upgrade) set_role "$1" ;;
     --dry-run) DRY_RUN=yes && SETUP+=("$1") ;;
+    --delete-data) DELETE_DATA=yes ;;
     -h | --help | help) usage && exit ;;
     -*) fail "unknown option $1; see --help" ;;
     *) words+=("$1") ;;
@@ -409,7 +513,11 @@ while [ $# -gt 0 ]; do
 done
 PREFIX=$(readlink -m "$PREFIX")
 [[ $PREFIX != *[:\']* ]] || fail "--prefix = $PREFIX: must not contain : or '"
-[[ $ROLE = --executor || ${SETUP[*]} != *--token-file=* ]] || fail "--token-file needs --executor; see --help"
+for option in --token-file --name --ca-path; do
+    [[ $ROLE = --executor || ${SETUP[*]} != *$option=* ]] || fail "$option needs --executor; see --help"
+done
+[[ $ROLE = --replace-master || ${SETUP[*]} != *--keys=* ]] || fail "--keys needs --replace-master; see --help"
+[[ -z $DELETE_DATA || ${words[*]} = uninstall ]] || fail "--delete-data needs the command uninstall; see --help"
 [[ ${SETUP[*]} != *--task-user=* ]] || ROLE=${ROLE:---upgrade}
 if [ -n "$ROLE" ]; then
     check_machine
@@ -420,7 +528,7 @@ fi
 case ${#words[@]}:${words[0]:-}:$ROLE in
 0::* | 1:*.whl:*) install_software "${words[@]}" ;;
 1:list:) need_installation && list ;;
-1:rollback: | 1:prune: | 2:use: | 2:remove:)
+1:rollback: | 1:prune: | 1:uninstall: | 2:use: | 2:remove:)
     need_installation
     lock
     "${words[@]}"

@@ -37,6 +37,7 @@ from tiflow.spec import rules
 SHORT_LEASE, SINGLE_MASTER_LEASE = Duration("5s"), Duration("2m")  #: the defaults of keepalive-ttl
 SILENT_HEARTBEATS = 10  #: see `MasterConfig.silence_ms`
 VOTE_RETRY_MS = 300  #: time that a second round of votes adds to an election
+NEW_PEERS_FILE = "new-peers"  #: in the data directory: the peers that the systemd unit puts into the settings
 MASTERS_MAX = 7
 _DASHBOARD_URL = re.compile(
     r"https?://([\w.-]+|\[[0-9a-fA-F]*:[0-9a-fA-F:]+\])(:[0-9]{1,5})?(/[\w./~%-]*)?", re.ASCII

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import signal
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any, TypeVar
 import structlog
 
 from tiflow.base.clock import SystemClock
-from tiflow.config.master import MasterConfig, metadata_warning
+from tiflow.config.master import NEW_PEERS_FILE, MasterConfig, metadata_warning
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
 from tiflow.daemon import eventloop, interpreter
 from tiflow.daemon import log as logging_setup
@@ -100,6 +101,8 @@ async def _serve(config: MasterConfig, *, restore: bool) -> int:
         # logged as a bug.
         await first(stopping.wait(), master.context.raft.watch_address())
         log.info("master_stopping")
+    if await asyncio.to_thread(Path(config.data_dir, NEW_PEERS_FILE).exists):
+        return os.EX_TEMPFAIL  # so that systemd starts the master again
     return 0
 
 

@@ -44,6 +44,8 @@ PROPOSALS_BYTES_MAX: Final = 64 << 20
 SILENT_TIMEOUTS_MAX: Final = 2  # a follower forgets its leader after this many election timeouts without a message
 SILENT_S_MIN: Final = 5.0  # a leader waits as long for a follower, and at least this long, before it calls it silent
 TRANSFER_TIMEOUT_S: Final = 3.0
+SETTLED_S: Final = 60.0  # a peer that has connected more recently may still be starting, and slow to take over
+SETTLED_LAG_MAX: Final = 100  # the entries that may be on their way to a healthy peer
 HANDOVER_PAUSE_S: Final = 1.0  # how long new entries are refused, so that a follower with enough space can take over
 HANDOVER_RETRY_S: Final = 5.0  # retry interval of a leader whose disk is nearly full
 
@@ -249,7 +251,7 @@ class RaftNode(RaftDriver):
         )
 
     async def transfer(self, to: str | None = None) -> Member:
-        """Transfer leadership to `to`, or to the connected peer with the longest log, and return the new leader.
+        """Transfer leadership to `to`, or to the peer that can take over soonest, and return the new leader.
 
         New proposals are rejected during the transfer.
 
@@ -264,7 +266,7 @@ class RaftNode(RaftDriver):
         candidates = [peer for name, peer in core.peers.items() if to in (None, name) and core.isNodeConnected(peer)]
         if not candidates:
             raise Unavailable("no peer is connected" if to is None else f"{to} is not connected")
-        target = max(candidates, key=lambda peer: (core.match_index(peer), str(peer.id)))
+        target = max(candidates, key=lambda peer: (self._is_settled(peer), core.match_index(peer), str(peer.id)))
         deadline = self._loop.time() + TRANSFER_TIMEOUT_S
         self._transferring, self._transfer_began_s = True, self._loop.time()
         asked = False
@@ -280,6 +282,13 @@ class RaftNode(RaftDriver):
             self._transferring = False
         log.info("raft_leadership_transferred", to=leader.name)
         return leader
+
+    def _is_settled(self, peer: Peer) -> bool:
+        """Whether a peer has run for a while, and keeps up with this leader."""
+        core, now = self._core, now_s()
+        answers = now - (core.last_contact(peer) or 0.0) < self.election_timeout_s
+        keeps_up = self._wal.last_index - core.match_index(peer) <= SETTLED_LAG_MAX
+        return answers and keeps_up and now - core.connected_at.get(peer.id, now) >= SETTLED_S
 
     async def snapshot(self) -> int:
         """Take a snapshot unless the newest one is current, and return the index of the last entry that it covers."""

@@ -91,6 +91,26 @@ BARE_DEBIAN = """
     echo '#!/bin/sh' >/usr/bin/apt-get
     echo 'case "$*" in *"install -y python3-venv") mv /root/ensurepip' $module '; esac' >>/usr/bin/apt-get
 """
+REUSABLE_TOKEN = """
+    tiflow token create --offline | install -m 0600 -o tiflow-master /dev/stdin /etc/tiflow/batch.token
+    sed -i '1i security.tokens = [{ name = "batch-*", role = "join", file = "/etc/tiflow/batch.token" }]' \\
+        /etc/tiflow/master.toml
+    systemctl restart tiflow-master
+"""
+READ_CA_KEY = "cat /root/tiflow-keys/tls/ca-key.pem"
+#: makes the executor's certificate 40 days older
+EXPIRE = """
+import datetime, pathlib, sys
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+
+path = pathlib.Path("/var/lib/tiflow/executor/tls/executor.pem")
+old = x509.load_pem_x509_certificate(path.read_bytes())
+times = [time - datetime.timedelta(40) for time in (old.not_valid_before_utc, old.not_valid_after_utc)]
+builder = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1, *times, list(old.extensions))
+new = builder.sign(serialization.load_pem_private_key(sys.argv[1].encode(), None), hashes.SHA256())
+path.write_bytes(new.public_bytes(serialization.Encoding.PEM))
+"""
 #: other services of a machine, by their names
 NEIGHBOURS = {
     "database": "[Service]\nExecStartPre=sleep 5\nExecStart=sleep infinity",
@@ -192,6 +212,10 @@ def refusal(machine: Machine, options: str, source: str = "this") -> str:
 def copy_join_file(first: Machine, other: Machine) -> None:
     first.shell("cp -p /root/tiflow-join.tar .")
     shutil.copy(first.marks / "tiflow-join.tar", other.marks)
+
+
+def copy_keys(first: Machine, other: Machine) -> None:
+    other.shell("base64 -d | tar -C /root -x", first.shell("tar -C /root -c tiflow-keys | base64"))
 
 
 def wipe(machine: Machine) -> None:
@@ -478,20 +502,94 @@ def test_three_masters_and_an_executor_are_installed_and_rebooted(network: Netwo
     wait_for_cluster(second, masters=3, executors=4)
 
     # a new machine takes the place of the third
-    first.shell("cp -r /root/tiflow-keys /etc/tiflow/master.toml .")
     wait_for_copies(network, without=third)
     wipe(third)
-    shutil.copytree(first.marks, third.marks, dirs_exist_ok=True)
-    third.shell("""
-        sed -i '/^advertise-addr/s/10.0.0.10/10.0.0.12/' master.toml
-        install -D -m 0600 -t /etc/tiflow master.toml
-        mkdir /var/lib/tiflow && cp -r tiflow-keys /var/lib/tiflow/master
-    """)
-    install(third, f"--masters {MASTERS}")
+    copy_keys(first, third)
+    install(third, f"--replace-master {MASTERS}")
     wait_for_cluster(third, masters=3, executors=4)
     wait_for_copies(network, without=first)
     first.cut_power()
     finish_work(second)
+
+
+def test_one_command_replaces_a_master_at_a_new_address(network: Network):
+    first, second, lost, new = (network.add() for _ in range(4))
+    for machine in network.machines:
+        copy_software(machine, "this")
+    install(first, f"--masters {MASTERS}")
+    for machine in (second, lost):
+        copy_join_file(first, machine)
+        install(machine, "--join tiflow-join.tar")
+    second.write("/etc/tiflow/master.env", "AWS_SECRET_ACCESS_KEY='a\"b'\n")
+    second.shell(REUSABLE_TOKEN)
+    wait_for_cluster(first, masters=3, executors=3)
+    start_work(first)
+    copy_keys(first, new)
+    replace = "--replace-master 10.0.0.10,10.0.0.11,10.0.0.13"
+
+    assert "is still running" in refusal(new, replace)
+    wait_for_copies(network, without=lost)
+    lost.cut_power()
+    first.shell("systemctl stop tiflow-master")
+    assert "A majority of the masters is lost" in refusal(new, replace)
+    new.shell("test ! -e /etc/tiflow")
+    first.shell("systemctl start tiflow-master")
+    wait_for_cluster(first, masters=2, executors=2)
+    first.shell("tiflow job run --detach --id once --set at-most-once=true -- sleep infinity")
+
+    # the power fails when only one of the masters lists the new address
+    new.shell(f"systemd-run --setenv=HOME=/root /shared/this/install.sh {replace}")
+    eventually(lambda: "10.0.0.13" in first.shell("cat /etc/tiflow/master.toml"), WITHIN_S)
+    new.cut_power()
+    new.boot()
+    wait_for_cluster(first, masters=2, executors=2)
+    install(new, replace)
+    wait_for_cluster(new, masters=3, executors=3)
+    assert json.loads(new.shell("cat /var/lib/tiflow/master/raft/identity.json"))["term_floor"] > 0
+    assert json.loads(new.shell("tiflow job get once --json"))["state"] == "running"
+    for machine in (first, second, new):
+        text = machine.shell("cat /etc/tiflow/*.toml /root/.config/tiflow/config.toml")
+        assert ("10.0.0.12" in text, "[backup]" in text) == (False, True)
+    assert 'KEY=a"b' in new.shell("cat /proc/$(systemctl show --value -p MainPID tiflow-master)/environ")
+    before = new.shell(FINGERPRINT)
+    install(new, replace)
+    assert new.shell(FINGERPRINT) == before
+
+    lost.boot()
+    eventually(lambda: "was replaced" in lost.shell("journalctl -u tiflow-master"), WITHIN_S)
+    wait_for_copies(network, without=first)
+    first.cut_power()
+    finish_work(new)
+
+
+def test_executors_come_and_go_and_a_server_is_repaired_and_uninstalled(network: Network):
+    server, other = new_server(network), network.add()
+    start_work(server)
+    server.shell(f"{REUSABLE_TOKEN}systemctl restart tiflow-executor")
+    wait_for_cluster(server, masters=1, executors=1)
+    copy_software(other, "this")
+    other.write("/root/ca.pem", server.shell("cat /root/tiflow-keys/tls/ca.pem"))
+    join = "--executor 10.0.0.10"
+    install(other, f"{join} --name batch-1 --ca-path /root/ca.pem", stdin=server.shell("cat /etc/tiflow/batch.token"))
+    repeat(other, join)
+
+    for machine in (other, server):
+        machine.shell("systemctl stop tiflow-executor")
+        machine.shell("/opt/tiflow/current/bin/python - " + shlex.quote(server.shell(READ_CA_KEY)), EXPIRE)
+    install(other, join, stdin=server.shell("tiflow token create batch-1 --role executor"))
+    assert "executor_joined" in other.shell("journalctl -u tiflow-executor").rpartition("Stopped")[2]
+
+    server.shell("cd /opt/tiflow/current/lib; mv python3.* python3.0")
+    assert "restart tiflow-master" in install(server, "--upgrade")
+    wait_for_cluster(server, masters=1, executors=2)
+
+    print(server.shell("/opt/tiflow/current/install.sh uninstall"))
+    assert "tiflow" not in server.shell("ps -eo user:20; ls -R /usr/local/bin /usr/local/lib/systemd /etc/systemd")
+    copy_software(server, "this")
+    install(server, "--single")
+    finish_work(server)
+    install(server, "uninstall --delete-data")
+    assert server.shell("find /etc/tiflow /var/lib/tiflow /var/lib/tiflow-task -mindepth 1") == ""
 
 
 def test_a_server_of_the_previous_release_is_upgraded_and_grows(network: Network):

@@ -97,6 +97,24 @@ def test_installing_the_current_version_again_changes_nothing(installation, bund
     assert installation.states() == {OLD: "current"}
 
 
+def test_a_version_is_built_again_if_it_does_not_start_or_for_another_python(bundles, tmp_path):
+    installation = Installation(tmp_path / "opt")
+    installation.install(bundles[OLD])
+    (library,) = installation.prefix.glob("current/lib/python3.*")
+    library.rename(library.with_name("python3.0"))  # as if an earlier Python had installed the packages
+    installation.install(bundles[OLD])
+    assert installation.version() == OLD
+    assert "does not start" in installation.manage("use", OLD, code=1)
+
+    other_python = shutil.copy(sys.executable, tmp_path)
+    for _ in range(2):
+        installation.install(bundles[OLD], "--python", other_python)
+        assert installation.states() == {OLD: "installed", f"{OLD}-2": "previous", f"{OLD}-3": "current"}
+
+    installation.manage("uninstall")
+    assert [path.name for path in installation.prefix.iterdir()] == [".lock"]
+
+
 def test_another_wheel_does_not_replace_an_installed_version(installation, new_bundle):
     wheel = next(new_bundle.glob("wheels/tiflow-*"))
     renamed = wheel.rename(wheel.with_name(wheel.name.replace(NEW, OLD)))

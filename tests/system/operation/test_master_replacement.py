@@ -19,6 +19,7 @@ from tests.support.dns import serve_names
 from tests.support.network import Network, enter_own_network
 from tests.support.ports import free_port
 from tests.support.work import marks
+from tiflow.exec.net import known_masters
 from tiflow.views.health import can_vote
 
 
@@ -91,6 +92,11 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
         )
         assert client.job(job.id).tasks()[0].attempt == 1
         assert client.admin.executors()[0].incarnation == before.incarnation, "no lease was lost"
+
+        cluster.kill(before.name)
+        join = [cluster.addresses["m1"], cluster.addresses["m2"], old_address]
+        assert new_address in known_masters.recall(str(cluster.data_dir(before.name)), join)
+        assert known_masters.recall(str(cluster.data_dir(before.name)), ["other:1"]) == ["other:1"]
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="network namespaces need root")

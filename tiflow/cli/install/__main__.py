@@ -11,11 +11,13 @@ import click
 from tiflow.base.values import format_address, normal_address, split_commas
 from tiflow.cli.common.output import echo
 from tiflow.cli.install.host import MASTER_PORT, Host
-from tiflow.cli.install.plan import EXECUTOR_ONLY, JOIN, MASTERS, Plan, Request
+from tiflow.cli.install.plan import EXECUTOR_ONLY, JOIN, MASTERS, REPLACE, Plan, Request
 from tiflow.cli.install.summary import summarize
 from tiflow.client.connecting.cluster_choice import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.security.tokens import CHARS_MAX, checked, read_token
+from tiflow.security.tls import fingerprints
+from tiflow.security.tokens import CHARS_MAX, authority_of, checked, read_token, with_authority
+from tiflow.spec.rules import check_id
 
 
 @click.command()
@@ -24,21 +26,40 @@ from tiflow.security.tokens import CHARS_MAX, checked, read_token
 @click.option("--value", default="", help="The value of the role's option.")
 @click.option("--address", default="")
 @click.option("--token-file", default="")
+@click.option("--ca-path", default="")
+@click.option("--name", default="")
+@click.option("--keys", type=click.Path(path_type=Path))
 @click.option("--task-user", default="")
 @click.option("--dry-run", is_flag=True)
-def main(units: Path, role: str, value: str, address: str, token_file: str, task_user: str, *, dry_run: bool) -> None:
+def main(
+    units: Path,
+    role: str,
+    value: str,
+    address: str,
+    token_file: str,
+    task_user: str,
+    *,
+    ca_path: str,
+    name: str,
+    keys: Path | None,
+    dry_run: bool,
+) -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    for name in (*CLUSTER_VARIABLES, *CREDENTIAL_VARIABLES, "TIFLOW_PROJECT"):  # they may name another cluster
-        os.environ.pop(name, None)
+    for variable in (*CLUSTER_VARIABLES, *CREDENTIAL_VARIABLES, "TIFLOW_PROJECT"):  # they may name another cluster
+        os.environ.pop(variable, None)
     try:
+        if name:
+            check_id("--name", name)
         request = Request(
             role,
             units,
-            masters=parse_masters(value, role) if role in (MASTERS, EXECUTOR_ONLY) else (),
+            masters=parse_masters(value, role) if role in (MASTERS, REPLACE, EXECUTOR_ONLY) else (),
             join_file=Path(value if role == JOIN else ""),
             address=_checked_host(address),
             task_user=task_user,
-            read_token=str if dry_run else partial(_read_token, token_file),
+            keys=keys,
+            name=name,
+            read_token=str if dry_run else partial(_read_token, token_file, ca_path, name),
         )
         install(request, Host(), dry_run=dry_run)
     except (TiflowError, OSError) as error:
@@ -50,6 +71,13 @@ def main(units: Path, role: str, value: str, address: str, token_file: str, task
 
 def install(request: Request, host: Host, *, dry_run: bool) -> None:
     plan = Plan(request, host)
+    if plan.stops_cluster:
+        echo(
+            "The cluster will be down until most of its masters have joined, and running tasks start again.",
+            bold=True,
+        )
+        if sys.stdin.isatty() and not dry_run:
+            click.confirm("Are the other machines ready?", abort=True)
     if not plan.steps:
         echo("This machine is up to date.", bold=True)
     else:
@@ -90,7 +118,7 @@ def _checked_host(host: str) -> str:
     return host
 
 
-def _read_token(file: str) -> str:
+def _read_token(file: str, ca_path: str, name: str) -> str:
     if file:
         token = read_token(file, "--token-file")
     elif sys.stdin.isatty():
@@ -98,6 +126,14 @@ def _read_token(file: str) -> str:
         token = checked(click.prompt("Paste the token", hide_input=True), "the token")
     else:
         token = checked(sys.stdin.read(2 * CHARS_MAX), "stdin")
+    if token.startswith("tf_") and not authority_of(token):
+        if not (ca_path and name):
+            raise InvalidArgument("a reusable token names neither the CA nor the executor; add --ca-path and --name")
+        # Unlike the setting ca-path, a fingerprint lets the executor follow a rotation of the CA by itself.
+        authorities = fingerprints(Path(ca_path).read_bytes())
+        if not authorities:
+            raise InvalidArgument(f"--ca-path = {ca_path}: contains no certificate; name the cluster's ca.pem")
+        return with_authority(token, authorities[0])
     if not token.startswith("tj_"):
         raise InvalidArgument("the token is not for an executor; use `tiflow token create NAME --role executor`")
     return token

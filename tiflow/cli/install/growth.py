@@ -61,7 +61,7 @@ def _grow(host: Host, move: Path, own: str, peers: Sequence[str], *options: str)
 def add_peers(host: Host, peers: Sequence[str]) -> None:
     settings.write(host.master_settings, settings.with_peers(host.master_settings.read_text(), peers), MASTER)
     if host.executor_settings.exists():
-        text = settings.with_masters(host.executor_settings.read_text(), peers)
+        text = settings.with_masters(host.executor_settings.read_text(), settings.read_master(host).raft.addresses)
         settings.write(host.executor_settings, text, EXECUTOR)
 
 
@@ -129,8 +129,13 @@ def _create_data(host: Host, move: Path, own: str, peers: Sequence[str]) -> None
         host.run("systemctl", "stop", MASTER)
     if all(one.last_index <= last_index for one in others):
         _grow(host, move, own, peers)
-        return
-    for path, content in services.shared_keys(move).items():
+    else:
+        copy_keys(host, move)
+
+
+def copy_keys(host: Host, source: Path) -> None:
+    host.master_data.parent.mkdir(parents=True, exist_ok=True)
+    for path, content in services.shared_keys(source).items():
         with as_user_of(host.master_data):
             write_file(host.master_data / path, content, replaces=False)
 

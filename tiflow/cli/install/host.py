@@ -33,7 +33,7 @@ class Host:
         self.master_settings = root / "etc/tiflow/master.toml"
         self.master_variables = root / "etc/tiflow/master.env"
         self.executor_settings = root / "etc/tiflow/executor.toml"
-        self.join_token = root / "etc/tiflow/join-token"
+        self.join_token = root / "etc/tiflow/executor-token"
         self.master_data = root / "var/lib/tiflow/master"
         self.admin_token = self.master_data / "admin-token"
         self.executor_data = root / "var/lib/tiflow/executor"
@@ -68,9 +68,17 @@ class Host:
         with as_user_of(self.master_data):
             return read_identity(self.master_data / "raft")
 
-    def has_executor_certificate(self) -> bool:
-        with as_user_of(self.executor_data):
-            return self.executor_certificate.exists()
+    def read_executor_certificate(self) -> bytes | None:
+        with as_user_of(self.executor_data), suppress(FileNotFoundError):
+            return self.executor_certificate.read_bytes()
+        return None
+
+    def current_log(self, service: str) -> str:
+        """Return the end of what a service has logged since its last start."""
+        invocation = self.property(service, "InvocationID")
+        if not invocation:
+            return ""
+        return self.run("journalctl", "--output=cat", "--lines=10000", f"_SYSTEMD_INVOCATION_ID={invocation}")
 
     def has_user(self, name: str) -> bool:
         try:

@@ -23,6 +23,7 @@ from tiflow.cli.install.host import (
     TASK_USER,
     Host,
 )
+from tiflow.cli.install.replacement import Replacement
 from tiflow.cli.install.units import Unit
 from tiflow.config.master import load_master
 from tiflow.config.security import OWN_TLS, has_own_authority
@@ -33,16 +34,19 @@ from tiflow.security.files import controlling_user
 from tiflow.security.service_users import as_user_of
 
 SINGLE, MASTERS, JOIN, EXECUTOR_ONLY, UPGRADE = "--single", "--masters", "--join", "--executor", "--upgrade"
+REPLACE = "--replace-master"
 
 
 @dataclass(frozen=True)
 class Request:
-    role: str  #: one of the five options above
+    role: str  #: one of the options above
     units: Path  #: the directory with the systemd units of this release
-    masters: tuple[str, ...] = ()  #: with --masters and --executor, as HOST:PORT
+    masters: tuple[str, ...] = ()  #: with --masters, --replace-master and --executor, as HOST:PORT
     join_file: Path = Path()
     address: str = ""  #: the host name or IP address of this machine; "": find it
     task_user: str = ""  #: the account for the tasks of the project `default`; "": keep it
+    keys: Path | None = None  #: with --replace-master; None: tiflow-keys in the operator's home
+    name: str = ""  #: the name under which an executor joins; "": the name in its token
     read_token: Callable[[], str] = str  #: returns the token of an executor; may prompt for it
 
 
@@ -70,17 +74,24 @@ class Plan:
         self.masters = self._choose_masters()
         #: whether this master becomes the first of several, so that the cluster then waits for the others
         self.grows = request.role == MASTERS and (self._is_converted or not self._has_peers())
+        #: whether the plan stops a cluster that already exists
+        self.stops_cluster = self.grows and self._members == 1
         self._check_role()
         self._check_task_user()
         self._check_ports()
         self._check_address()
+        self._replacement = self._prepare_replacement()
 
         self._add_accounts()
         self._add_units()
         self._add_settings()
         self._add_enabling()
-        if MASTER in self.services and not self._is_converted:
+        if self._replacement is not None:
+            self._add_replacement(self._replacement)
+        elif MASTER in self.services and not self._is_converted:
             self._add_master()
+        if request.role == REPLACE:
+            self._add("wait until this master has copied the cluster's data", services.wait_for_master)
         if EXECUTOR in self.services and not self._is_converted:
             self._add_executor()
         if self.grows:
@@ -131,7 +142,7 @@ class Plan:
     def _own_host(self) -> str:
         if self._config is not None:
             return address_host(self._config.advertise_addr)
-        if self._request.role in (MASTERS, JOIN):
+        if self._request.role in (MASTERS, JOIN, REPLACE):
             return address_host(self._own_address())
         host = self._request.address or self._host.default_address()
         if not host:
@@ -198,7 +209,7 @@ class Plan:
         config, request, path = self._config, self._request, self._host.master_settings
         assert config is not None
         existing = settings.masters_of(config)
-        must_match = request.role == JOIN or (request.role == MASTERS and self._has_peers())
+        must_match = request.role in (JOIN, REPLACE) or (request.role == MASTERS and self._has_peers())
         if must_match and set(existing) != set(self.masters):
             raise FailedPrecondition(
                 f"{path}: has the masters {', '.join(existing)}, and not {', '.join(self.masters)}; to change the "
@@ -207,7 +218,7 @@ class Plan:
         has_keys = config.security.ca_path or self._has_authority()
         if request.role == MASTERS and self._has_peers() and not (has_keys or config.security.insecure):
             raise FailedPrecondition(
-                f"{self._host.master_data}: lacks the cluster's CA; copy your tiflow-keys directory to this path"
+                f"{self._host.master_data}: lacks the cluster's CA; if the data is lost, use {REPLACE}"
             )
         if request.address not in ("", address_host(config.advertise_addr)):
             raise FailedPrecondition(
@@ -251,7 +262,7 @@ class Plan:
         ports = []
         if MASTER in self.services and self._config is None:
             ports += [address_port(self._own_address()), HTTP_PORT]
-        if self.grows or (self._needs_join_file() and self._config is None):
+        if self.grows or (self._request.role in (JOIN, REPLACE) and self._config is None):
             ports += [] if self._has_peers() else [RAFT_PORT]
         if EXECUTOR in self.services and not self._host.executor_settings.exists():
             ports.append(EXECUTOR_PORT)
@@ -272,6 +283,27 @@ class Plan:
             raise FailedPrecondition(
                 f"--address = {given}: a connection to its port {port} does not arrive at this machine; correct the "
                 "address, or let this machine itself through the firewall"
+            )
+
+    def _prepare_replacement(self) -> Replacement | None:
+        host = self._host
+        if self._request.role != REPLACE:
+            return None
+        if not self._members:
+            return Replacement(host, self._request.keys or host.saved_keys, self.masters, self._own_address())
+        if not host.is_active(MASTER):
+            raise FailedPrecondition(
+                f"{host.master_data}: has data, but a master must never start from an old copy; move the directory "
+                "away. If the data is the master's latest, use --masters instead"
+            )
+        return None  # an earlier run has made this master a member
+
+    def _add_replacement(self, replacement: Replacement) -> None:
+        # This master starts first, so that settings that do not work here leave the other masters alone.
+        self._add(f"start {MASTER} without data", partial(services.start_master, needs_leader=False))
+        for other, lost in replacement.outdated.items():
+            self._add(
+                f"restart the master {other} with this machine in place of {lost}", replacement.introduce, other
             )
 
     def _add_accounts(self) -> None:
@@ -310,6 +342,11 @@ class Plan:
         if self._needs_join_file():
             file = self._request.join_file
             self._add(f"take the cluster's keys and settings from {file}", growth.join, file, self._own_address())
+        elif self._replacement is not None:
+            if self._config is None:
+                self._add("copy the settings of another master", self._replacement.copy_settings)
+            keys = self._request.keys or host.saved_keys
+            self._add(f"take the cluster's keys from {keys}", growth.copy_keys, keys)
         elif MASTER in self.services and self._config is None:
             text = settings.new_master(self._own_address())
             if self._has_peers():
@@ -375,7 +412,11 @@ class Plan:
             name = self._request.task_user
             self._add(f"stop {EXECUTOR}, and let the project default run as {name}", settings.set_task_user, name)
             text = f"start {EXECUTOR}"
-        if not self._executor_joins():
+        rejoins = self._host.executor_settings.exists() and services.may_need_token(self._host)
+        if rejoins and MASTER in self.services:
+            self._add(f"start {EXECUTOR}, and renew its certificate", services.rejoin_beside_master)
+            return
+        if not (self._executor_joins() or (rejoins and self._request.role == EXECUTOR_ONLY)):
             if text:
                 self._add(text, partial(services.start_executor, has_master=MASTER in self.services))
             return
@@ -384,6 +425,8 @@ class Plan:
             self._add(text, services.join_beside_master)
             self._add("run a first job", services.run_first_job)
         elif self._request.role == EXECUTOR_ONLY:
+            if name := self._request.name:
+                self._add(f"name the executor {name}", settings.set_executor_name, name)
             self._add(text, services.join, self._request.read_token())
         else:
             raise FailedPrecondition("--upgrade: this executor has not joined a cluster yet; use --executor instead")

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from cryptography import x509
+
 from tiflow.cli.install import settings
 from tiflow.cli.install.host import EXECUTOR, MASTER, Host
 from tiflow.client.client import Client
@@ -40,6 +42,11 @@ def restart(host: Host, service: str) -> None:
 
 
 def start_master(host: Host, *, needs_leader: bool = True) -> None:
+    restart(host, MASTER)
+    wait_for_master(host, needs_leader=needs_leader)
+
+
+def wait_for_master(host: Host, *, needs_leader: bool = True) -> None:
     def problem() -> str:
         own = settings.read_master(host).advertise_addr
         with connect(host) as client:
@@ -53,8 +60,7 @@ def start_master(host: Host, *, needs_leader: bool = True) -> None:
             return "this master has not caught up with the leader"
         return ""
 
-    restart(host, MASTER)
-    _wait(host, MASTER, problem)
+    wait(host, MASTER, problem)
 
 
 def check_other_masters(host: Host) -> None:
@@ -117,9 +123,29 @@ def save_context(host: Host) -> None:
 
 def has_joined(host: Host) -> bool:
     """Whether the executor has a certificate, or needs no token to get one."""
-    if host.has_executor_certificate():
+    if host.read_executor_certificate() is not None:
         return True
     return host.executor_settings.exists() and not settings.read_executor(host).security.token_file
+
+
+def may_need_token(host: Host) -> bool:
+    """Whether an executor that has joined earlier asks for a token, or its certificate has expired."""
+    certificate = host.read_executor_certificate()
+    if not certificate or not settings.read_executor(host).security.token_file:
+        return False
+    if " token_needed " in host.current_log(EXECUTOR).rpartition(" session_opened ")[2]:
+        return True
+    try:
+        return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp() < time.time()
+    except ValueError:
+        return True
+
+
+def rejoin_beside_master(host: Host) -> None:
+    if find_trouble(host):  # only a leader creates tokens, and the summary explains why there is none
+        restart(host, EXECUTOR)
+    else:
+        join_beside_master(host)
 
 
 def join_beside_master(host: Host) -> None:
@@ -133,8 +159,9 @@ def join(host: Host, token: str) -> None:
     """Start the executor, and wait until it has exchanged the token for a certificate."""
 
     def problem() -> str:
-        return "" if host.has_executor_certificate() else "the executor has not received a certificate"
+        return "" if host.read_executor_certificate() != old else "the executor has not received a certificate"
 
+    old = host.read_executor_certificate()
     path = Path(settings.read_executor(host).security.token_file)
     user = pwd.getpwnam(EXECUTOR)
     with as_user_of(path):
@@ -142,7 +169,7 @@ def join(host: Host, token: str) -> None:
         os.lchown(path, user.pw_uid, user.pw_gid)
     restart(host, EXECUTOR)
     try:
-        _wait(host, EXECUTOR, problem)
+        wait(host, EXECUTOR, problem)
     except FailedPrecondition:
         host.run("systemctl", "stop", EXECUTOR)  # systemd would try a wrong token every second
         raise
@@ -161,13 +188,12 @@ def start_executor(host: Host, *, has_master: bool) -> None:
 def _wait_for_session(host: Host) -> None:
     # A machine without a master has no token with which to ask the cluster, so the log is the only witness.
     def problem() -> str:
-        invocation = host.property(EXECUTOR, "InvocationID")
-        log = host.run("journalctl", "--output=cat", f"_SYSTEMD_INVOCATION_ID={invocation}")
+        log = host.current_log(EXECUTOR)
         return "" if " session_opened " in log else "the executor has not connected to a leader"
 
     log = settings.read_executor(host).log
     if not log.file and log.level in ("debug", "info"):
-        _wait(host, EXECUTOR, problem)
+        wait(host, EXECUTOR, problem)
 
 
 def run_first_job(host: Host) -> None:
@@ -180,7 +206,7 @@ def run_first_job(host: Host) -> None:
         raise FailedPrecondition(f"the first job is {state}; `tiflow job get {job.id}` shows why")
 
 
-def _wait(host: Host, service: str, find_problem: Callable[[], str]) -> None:
+def wait(host: Host, service: str, find_problem: Callable[[], str]) -> None:
     """Wait until there is no problem. Raises FailedPrecondition as soon as the service has exited."""
     deadline_s = time.monotonic() + WAIT_S
     pid = host.property(service, "MainPID")

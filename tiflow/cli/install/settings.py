@@ -73,6 +73,12 @@ def with_peers(text: str, peers: Sequence[str]) -> str:
     return tomlkit.dumps(document)
 
 
+def with_new_peer(text: str, kept: Sequence[str], new: str) -> str:
+    """Put `new` in place of the peer whose address is not among `kept`. The other peers keep their names."""
+    peers = tomlkit.parse(text).unwrap()["raft"]["peers"]
+    return with_peers(text, [peer if peer.rpartition("=")[2] in (*kept, new) else new for peer in peers])
+
+
 def with_masters(text: str, masters: Sequence[str]) -> str:
     document = tomlkit.parse(text)
     document["join"] = list(masters)
@@ -84,6 +90,12 @@ def with_task_user(text: str, name: str) -> str:
     sandbox = document.setdefault("sandbox", tomlkit.table())
     sandbox.setdefault("users", tomlkit.inline_table())["default"] = name
     return tomlkit.dumps(document)
+
+
+def set_executor_name(host: Host, name: str) -> None:
+    document = tomlkit.parse(host.executor_settings.read_text())
+    document["name"] = name
+    write(host.executor_settings, tomlkit.dumps(document), EXECUTOR)
 
 
 def set_task_user(host: Host, name: str) -> None:

@@ -4,7 +4,7 @@ from tiflow import __version__
 from tiflow.base.values import address_host, address_port, format_address, is_loopback
 from tiflow.cli.install import services, settings
 from tiflow.cli.install.host import EXECUTOR_PORT, HTTP_PORT, MASTER, MASTER_PORT, RAFT_PORT, Host
-from tiflow.cli.install.plan import JOIN, MASTERS, UPGRADE, Plan, Request
+from tiflow.cli.install.plan import JOIN, MASTERS, REPLACE, UPGRADE, Plan, Request
 from tiflow.config.master import MasterConfig
 
 Section = tuple[str, list[str]]  #: a heading, and the lines below it
@@ -22,6 +22,12 @@ def summarize(plan: Plan, request: Request, host: Host) -> list[Section]:
         return [(running, [f"The cluster cannot run jobs yet: {trouble}"])]
     if request.role == UPGRADE:
         return [(running, [])]
+    if request.role == REPLACE:
+        lines = [
+            f"Give your applications and laptops these masters: {','.join(plan.masters)}",
+            f"Delete this machine's copy of the keys in {request.keys or host.saved_keys}.",
+        ]
+        return [(running, lines), _firewall(plan)]
     sections = [(running, []), *_dashboard(config), _laptop(plan, host), _copies(plan, config, host), _firewall(plan)]
     if request.role == JOIN and request.join_file.exists():
         sections.append(("Clean up", [f"rm {request.join_file}    # it contains the cluster's keys"]))

@@ -14,6 +14,7 @@ and other executors fetch blobs.
     server       the gRPC service of the executor
     gate         admits masters, and callers with a ticket from the leader, to that service
     joining      obtains and renews the executor's certificate with a join token
+    known_masters  the addresses of the masters, kept across restarts
     monitoring   the optional HTTP server for health checks and metrics
 
 To follow an assignment, start at `LeaderSession._handle`.

@@ -16,6 +16,7 @@ from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.net import known_masters
 from tiflow.rpc.api.access import IssueCertificate
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import tokens
@@ -43,6 +44,7 @@ class Enrollment:
         self._config, self._security = config, config.security
         self._host, self._port = parse_address(config.advertise_addr, "advertise-addr")
         self._token_file = Path(self._security.token_file or f"{data_dir}/join-token")
+        self._masters = known_masters.recall(data_dir, config.join)
         own = Path(data_dir, OWN_TLS)
         own.mkdir(exist_ok=True)
         own.chmod(0o711)  # tasks read the CA
@@ -60,7 +62,7 @@ class Enrollment:
         has_asked = False
         while not self._fits():
             try:
-                self._obtain(list(self._config.join))
+                self._obtain(self._masters)
                 self._adopt_host()
                 self._tls.check_process(EXECUTOR, self._host)
             except _NeedsToken as error:

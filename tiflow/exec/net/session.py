@@ -24,6 +24,7 @@ from tiflow.daemon.tasks import first
 from tiflow.exec.agent.report_queue import ReportBatch
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
+from tiflow.exec.net import known_masters
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.stream import SessionStream, connect
 from tiflow.exec.net.templates import ReceivedTemplates
@@ -102,7 +103,7 @@ class LeaderSession:
         self._agent = context.agent
         self._rng = rng
         self._credentials = context.credentials
-        self._masters = list(context.config.join)
+        self._masters = known_masters.recall(context.data_dir, context.config.join)
         self._announced: set[str] = set()  #: masters according to the last welcome
         self._hold = pb.Hold()  #: from the last grant
         self._search = LeaderSearch(self._masters, BACKOFF, rng)
@@ -352,6 +353,10 @@ class LeaderSession:
         self._context.cluster.masters = tuple(welcome.masters or self._masters)
         self._context.sandboxes.set_masters(self._context.cluster.masters)
         self._context.masters.follow(address, self._masters)
+        # in a thread, because a slow disk must not delay the heartbeats
+        asyncio.get_running_loop().run_in_executor(
+            None, known_masters.remember, self._context.data_dir, self._context.config.join, tuple(welcome.masters)
+        )
         self._context.progress.resend_all()
         self._context.usage.resend()
         self._step_calls.resend_all()

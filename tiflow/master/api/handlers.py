@@ -18,6 +18,7 @@ from tiflow.master.api.call_streams import SubmissionService
 from tiflow.master.api.cluster.alerts import AlertService
 from tiflow.master.api.cluster.hosts import HostService
 from tiflow.master.api.cluster.masters import MasterService
+from tiflow.master.api.cluster.replacement import ReplacementService
 from tiflow.master.api.cluster.storage import StorageService
 from tiflow.master.api.executors import ExecutorService
 from tiflow.master.api.jobs import JobService
@@ -93,6 +94,7 @@ class Services:
         self.limits = LimitService(context)
         self.executors = ExecutorService(context, activity)
         self.masters = MasterService(context, storage, holder, upgrade_timer)
+        self.replacement = ReplacementService(context)
         self.hosts = HostService(context)
         self.overview = OverviewService(context, self.jobs, activity, storage, open_join)
         self.status = StatusService(context, self.overview, self.masters)
@@ -183,6 +185,8 @@ class Services:
             cluster.ResumeCluster: self.masters.resume_cluster,
             cluster.HoldCluster: self.masters.hold_cluster,
             cluster.RaftSnapshot: self.masters.raft_snapshot,
+            cluster.ReadMasterSettings: self.replacement.read_settings,
+            cluster.ReplacePeer: self.replacement.replace_peer,
             cluster.InspectMaster: self.hosts.inspect_master,
             cluster.ReportMaster: self.hosts.report_master,
             cluster.InspectExecutors: self.hosts.inspect_executors,

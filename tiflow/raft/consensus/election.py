@@ -42,6 +42,7 @@ class Election(SyncObj):  # type: ignore[misc]
         self._deadline = 0.0
         self._pre_vote_id = 0
         self._pre_votes: set[str] = set()
+        self.connected_at: dict[str, float] = {}  #: when each peer last connected
         self._failures = 0  # number of pre-votes and elections since the last contact with a leader
         self._leader_contact_at = -1e9
         #: like `_leader_contact_at`, but not reset when the connection ends
@@ -190,6 +191,7 @@ class Election(SyncObj):  # type: ignore[misc]
     def _SyncObj__onNodeConnected(self, node: Peer) -> None:
         super()._SyncObj__onNodeConnected(node)
         self._awaited.discard(node.id)
+        self.connected_at[node.id] = now_s()
         if self.state == LEADER:
             # the peer may have lost its disk, and with it acknowledged entries, so it has to acknowledge them again
             self._SyncObj__raftMatchIndex[node] = 0

@@ -3,6 +3,7 @@
 If an inspected process does not answer, the `error` of its `HostInfo` is set.
 """
 
+import re
 from typing import Annotated
 
 from msgspec import Meta
@@ -17,6 +18,8 @@ from tiflow.views.records import MasterInfo
 
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
 HOSTS_PER_PAGE = 100
+#: the environment variables that a new master takes from the other masters
+SHARED_VARIABLES = re.compile(r"(TIFLOW|AWS|AZURE|GOOGLE|FSSPEC|SSL_CERT)_\w+|(?i:(https?|no)_proxy)")
 
 
 class GetResultStore(Request[str], frozen=True):
@@ -66,6 +69,24 @@ class HoldCluster(Request[None], frozen=True):
     if_unanswered = "a repeat extends the hold; `tiflow status` shows whether the hold has begun"
     duration_ms: Annotated[Millis, Meta(ge=HOLD_MS_MIN, le=HOLD_MS_MAX)]
     new_masters: Annotated[tuple[Annotated[str, Meta(max_length=260)], ...], Meta(max_length=16)] = ()
+
+
+class ReadMasterSettings(Request[tuple[dict[str, str], dict[str, str]]], frozen=True):
+    """Return the settings files and the SHARED_VARIABLES of the master that answers, each by name."""
+
+    right = MASTERS_ONLY
+    reads = True
+    anywhere = True
+
+
+class ReplacePeer(Request[None], frozen=True):
+    """Make the master that answers restart with a new peer in place of a lost peer."""
+
+    right = MASTERS_ONLY
+    if_unanswered = SAFE
+    anywhere = True
+    old_address: Text
+    new_address: Text
 
 
 class RaftSnapshot(Request[int], frozen=True):

@@ -13,11 +13,13 @@ from tiflow.cli.install import growth, services, settings
 from tiflow.cli.install.__main__ import install, parse_masters
 from tiflow.cli.install.host import EXECUTOR, MASTER, PROGRAM, SHUTDOWN, Host
 from tiflow.cli.install.plan import Plan, Request
+from tiflow.cli.install.replacement import find_lost
 from tiflow.cli.install.services import save_context
 from tiflow.cli.install.units import Unit
 from tiflow.errors import TiflowError
 from tiflow.raft.storage.identity import Identity, save_identity
 from tiflow.security.files import write_file
+from tiflow.views.records import MasterInfo
 
 ROOT = Path(__file__).parents[4]
 UNITS = ROOT / "deployments/engine/systemd"
@@ -111,6 +113,40 @@ def test_a_repetition_does_nothing_and_an_upgrade_only_restarts(server: FakeHost
         ["restart", MASTER],
         ["restart", EXECUTOR],
     ]
+
+
+def test_growing_announces_the_outage_before_its_first_step(server: FakeHost, capsys: pytest.CaptureFixture[str]):
+    install(Request("--masters", UNITS, masters=PEERS), server, dry_run=True)
+    assert capsys.readouterr().out.startswith("The cluster will be down")
+
+
+def test_the_documented_reusable_token_is_not_in_the_token_file_of_an_executor():
+    (file,) = re.findall(r'role = "join", file = "(.*?)"', (ROOT / "docs/operate/security.md").read_text())
+    assert file not in (str(Host().join_token), "/etc/tiflow/join-token")  # the installer of 0.3 used the second
+
+
+@pytest.mark.parametrize(
+    ("roles", "others", "error"),
+    [
+        ("leader follower follower", PEERS[:2], "still running"),
+        ("follower follower unreachable", PEERS[:2], "need a leader"),
+        ("leader forming unreachable", PEERS[:2], "able to vote"),
+        ("leader follower unreachable", (PEERS[0], "other:10240"), "change only"),
+    ],
+)
+def test_only_a_lost_master_of_a_working_cluster_is_replaced(roles: str, others: tuple[str, ...], error: str):
+    view = [MasterInfo(peer, peer, role=role) for peer, role in zip(PEERS, roles.split(), strict=True)]
+    for own in (PEERS[2], "new:10240"):
+        with pytest.raises(TiflowError, match=error):
+            find_lost(view, others, own, runs_here=False)
+
+
+def test_a_replacement_does_not_start_from_old_data(server: FakeHost):
+    write(server.master_settings, settings.with_peers(server.master_settings.read_text(), PEERS))
+    save_identity(server.master_data / "raft", Identity(cluster_id="c", name=PEERS[0], members=PEERS))
+    del server.running[MASTER]
+    with pytest.raises(TiflowError, match="old copy"):
+        steps(server, "--replace-master", masters=PEERS)
 
 
 def test_an_upgrade_does_not_stop_an_executor_whose_settings_are_invalid(server: FakeHost):

@@ -72,6 +72,7 @@ WRITES = {
     "PauseSchedule",
     "RaftSnapshot",
     "RaftTransfer",
+    "ReplacePeer",
     "RerunLost",
     "ResumeCluster",
     "ResumeJob",
