@@ -105,7 +105,7 @@ PYTHON
 
 # Prints the path of the Python $1 without links. An upgrade may point a link such as python3 at another version.
 real_python() {
-    "$1" -I -c 'import os, sys; print(os.path.realpath(sys._base_executable))'
+    "$1" -I -c 'import os, sys; print(os.path.realpath(sys.executable))'
 }
 
 has_chosen_python() {

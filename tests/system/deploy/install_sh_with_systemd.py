@@ -576,6 +576,7 @@ def test_executors_come_and_go_and_a_server_is_repaired_and_uninstalled(network:
     for machine in (other, server):
         machine.shell("systemctl stop tiflow-executor")
         machine.shell("/opt/tiflow/current/bin/python - " + shlex.quote(server.shell(READ_CA_KEY)), EXPIRE)
+    server.shell("tiflow token revoke --certificates batch-1")  # the cluster has not forgotten the executor yet
     install(other, join, stdin=server.shell("tiflow token create batch-1 --role executor"))
     assert "executor_joined" in other.shell("journalctl -u tiflow-executor").rpartition("Stopped")[2]
 

@@ -17,6 +17,7 @@ from tiflow.errors import (
 from tiflow.raft.api import Member
 from tiflow.raft.consensus.library import Fatal, now_s
 from tiflow.raft.network.transport import PeerTransport
+from tiflow.raft.node import SETTLED_S
 from tiflow.raft.storage.identity import Identity, save_identity
 from tiflow.raft.storage.wal import ENTRY_BYTES_MAX, WalDamaged
 
@@ -137,6 +138,15 @@ async def test_a_callback_that_raises_does_not_affect_others(cluster):
 
     await until(lambda: "follower" in called, "the second callback is called")
     await propose(await cluster.leader(), "a")
+
+
+async def test_a_leader_does_not_hand_over_to_a_peer_that_has_just_started(cluster):
+    leader = await cluster.leader()
+    settled = min(await cluster.followers())  # the last name wins a tie
+    leader._core.connected_at[settled] -= SETTLED_S
+    await propose(leader, "a")
+
+    assert (await leader.transfer()).name == settled
 
 
 # --- reads
