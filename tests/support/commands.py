@@ -101,6 +101,7 @@ LINES = (
     Line("secret put research/db", records.SecretInfo, stdin="word"),
     Line("secret list", list[records.SecretInfo]),
     Line("alert add json://127.0.0.1:9/hook --project research", overview.DestinationInfo),
+    Line("alert list", list[overview.DestinationInfo]),
     Line("alert test --dry-run", list[overview.DestinationInfo]),
     Line("alert test json-research", list[overview.DestinationInfo], code=1),
     Line("alert remove json-research", Deleted),

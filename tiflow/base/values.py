@@ -251,3 +251,8 @@ def suggest(name: str, known: Collection[str], intro: str = "valid names are", p
     if len(known) > _LISTED_MAX:
         listed.append("…")
     return f"{intro} {', '.join(listed) or 'none'}"
+
+
+def is_disk_filling(free_bytes: int, total_bytes: int, reserve_bytes: int) -> bool:
+    """Whether a disk needs attention: besides twice its reserve, less than a tenth and less than 10 GiB is free."""
+    return free_bytes - 2 * reserve_bytes < min(total_bytes // 10, 10 << 30)

@@ -91,6 +91,11 @@ class Context:
         sessions = self._leader.sessions if self._leader is not None else {}
         return {session.name: session.clock_offset_ms for session in sessions.values()}
 
+    def filling_executors(self) -> dict[str, int]:
+        """Return the free bytes of the connected executors whose disks need attention, by name."""
+        sessions = self._leader.sessions if self._leader is not None else {}
+        return {one.name: one.disk_left_bytes for one in sessions.values() if one.disk_left_bytes}
+
     def executor_certificates_due_ms(self) -> dict[str, int]:
         """Return when the most overdue certificates of connected executors were due for renewal, by name."""
         sessions = self._leader.sessions if self._leader is not None else {}

@@ -7,7 +7,7 @@ from tiflow.rpc import tiflow_pb2 as tiflow_dot_rpc_dot_tiflow__pb2
 
 class SessionsStub(object):
     """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
-    to clients are in api.py.
+    to clients are in tiflow/rpc/api.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -27,7 +27,7 @@ class SessionsStub(object):
 
 class SessionsServicer(object):
     """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
-    to clients are in api.py.
+    to clients are in tiflow/rpc/api.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -55,7 +55,7 @@ def add_SessionsServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Sessions(object):
     """The protocol between masters and executors, and the services that executors provide. The methods that masters serve
-    to clients are in api.py.
+    to clients are in tiflow/rpc/api.
 
     The session of an executor with the leader: a stream that the executor opens.
     """
@@ -212,7 +212,7 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Attempts(self, request, context):
-        """Returns the ended attempts of a job on this executor, as a msgpack array of spec.attempts.Attempt.
+        """Returns the ended attempts of a job on this executor, as a msgpack array of views.attempts.Attempt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from tiflow.base.values import is_local_address
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.views.health import diagnose, master_warnings
+from tiflow.views.health import diagnose, leader_of, master_warnings
 from tiflow.views.overview import Alert, ClusterOverview, Health, Problem, SimilarFailures
 from tiflow.views.records import HoldInfo, MetadataInfo, UpgradeInfo
 from tiflow.views.upgrade import obstacles, pending_upgrade
@@ -91,9 +91,14 @@ def _masters(overview: ClusterOverview) -> Iterator[Alert]:
     if overview.stale and not trouble:
         trouble = f"the leader does not answer {overview.answered_by}"
     if trouble:
-        yield Alert(CRITICAL, "masters", trouble, "tiflow raft status")
+        leader, subject = leader_of(masters), ""
+        if leader is not None and leader.disk != "ok":  # it remains the same problem if another master takes over
+            subject = f"the disk of master {leader.address}"
+        yield Alert(CRITICAL, "masters", trouble, "tiflow raft status", subject=subject)
     for subject, warning in master_warnings(masters):
-        yield Alert(WARNING, "masters", warning, "tiflow raft status", subject=subject)
+        executor = subject.partition(" of executor ")[2]
+        command = f"tiflow executor get {quote(executor)}" if executor else "tiflow raft status"
+        yield Alert(WARNING, "masters", warning, command, subject=subject)
 
 
 def _storage(overview: ClusterOverview) -> Iterator[Alert]:

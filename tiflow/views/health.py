@@ -122,16 +122,25 @@ def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[tuple[str, str]]:
             yield f"the log of {owner}", f"master {one.name} runs, but does not store the log; {SILENT_REMEDY}"
         if one.disk != "ok" and one is not leader:
             yield f"the disk of {owner}", f"the disk of master {one.name} is {disk_shortage(one)}; free space"
+        elif one.disk == "ok" and one.disk_filling:
+            yield f"the disk of {owner}", _describe_filling(f"master {one.name}", one.disk_free_bytes)
         if one.certificate_due_ms is not None:
             yield f"the certificate of {owner}", describe_expiry(f"master {one.name}", one.certificate_due_ms)
     for name, due_ms in leader.executor_certificates_due_ms.items():
         yield f"the certificate of executor {name}", describe_expiry(f"executor {name}", due_ms)
-    offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}
-    offsets |= {f"executor {name}": offset_ms for name, offset_ms in leader.executor_clocks_ms.items()}
-    for name, offset_ms in offsets.items():
+    for name, free_bytes in leader.filling_executors.items():
+        yield f"the disk of executor {name}", _describe_filling(f"executor {name}", free_bytes)
+    offsets = leader.master_clocks_ms
+    clocks = [("master", one.address, one.name, offsets.get(one.address, 0)) for one in masters if one.reachable]
+    clocks += [("executor", name, name, offset_ms) for name, offset_ms in leader.executor_clocks_ms.items()]
+    for kind, key, name, offset_ms in clocks:
         if abs(offset_ms) > OFFSET_MS_MAX:
-            clock = f"the clock of {name}"
-            yield clock, f"{clock} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
+            text = f"the clock of {kind} {name} is {show_offset(offset_ms)} the leader's"
+            yield f"the clock of {kind} {key}", f"{text}; synchronize the clocks with NTP"
+
+
+def _describe_filling(owner: str, free_bytes: int) -> str:
+    return f"the disk of {owner} is nearly full; {size(free_bytes)} is left, so free space or enlarge the disk"
 
 
 def _why_no_vote(master: MasterInfo) -> str:

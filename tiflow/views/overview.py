@@ -163,6 +163,9 @@ class DestinationInfo(Struct, frozen=True):
     by: str  #: name of the administrator who added it
     added_at_ms: Millis  #: time at which it was added
     error: str = ""  #: why the last message was not delivered; "" if it was, or if this leader has sent none
+    ongoing: tuple[str, ...] = ()  #: the conditions that it was told of, and whose end it has not been told yet
+
+    __added_fields__ = ("ongoing",)  # see `digests._record_values`
 
 
 class Health(Struct, frozen=True):

@@ -638,9 +638,17 @@ class MasterInfo(Struct, frozen=True):
     executor_certificates_due_ms: dict[str, Millis] = {}
     log_time_ms: Millis = 0  #: on the leader, the time by which the cluster counts deadlines
     dashboard_url: str = ""  #: the master's setting ``dashboard-url``; "" if it is not set
+    disk_filling: bool = False  #: whether so little disk space is free that someone should act
+    filling_executors: dict[str, int] = {}  #: on the leader, the free bytes of the executors with such disks, by name
 
     # see `digests._record_values`
-    __added_fields__ = ("executor_certificates_due_ms", "log_time_ms", "dashboard_url")
+    __added_fields__ = (
+        "executor_certificates_due_ms",
+        "log_time_ms",
+        "dashboard_url",
+        "disk_filling",
+        "filling_executors",
+    )
 
     @property
     def reachable(self) -> bool:

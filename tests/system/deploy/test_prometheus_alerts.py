@@ -71,6 +71,8 @@ CASES: list[tuple[str, Series, Series]] = [
     ("MasterDown ticket", peers(1, 1, 1, 0), peers(1, 1, 1, 1)),
     ("MasterDown ticket page", peers(1, 1, 0, 0), {}),
     ("LeaderChanges ticket", {"raft_leader_changes_total": "5x12 9x5"}, {"raft_leader_changes_total": "5x12 8x5"}),
+    ("DiskFilling ticket", {"raft_disk_filling": 1}, {"raft_disk_filling": "0x12 1x4"}),
+    ("DiskFilling ticket", {"executors_disk_filling": 2}, {"executors_disk_filling": 0}),
     ("DiskLow page", {"raft_disk_free_bytes": 149}, {"raft_disk_free_bytes": 151}),
     ("DiskLow page", {"raft_disk_free_bytes": "2000-10x70", "at": 40}, {"raft_disk_free_bytes": "3000-100x16"}),
     ("SlowDisk ticket", slow("raft_fsync", 0.1, 2), slow("raft_fsync", 0.1, 0)),

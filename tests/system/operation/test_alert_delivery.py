@@ -1,6 +1,8 @@
 """Alerts reach a real SMTP server and an HTTP receiver."""
 
+import asyncio
 import json
+import os
 import signal
 import socket
 import threading
@@ -18,13 +20,24 @@ from tests.support.calls import start_command
 from tests.support.cluster import descendants, eventually
 from tests.support.ports import free_ports
 from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.master.alerts.delivery import Courier
+from tiflow.master.alerts.messages import Message
 
 TOKEN = "s3cret-t0ken"
 QUICK = """
 from tiflow.master.alerts import announcer, delivery, rules
 announcer.READ_S = rules.RETRY_S = rules.RETRY_S_MAX = 0.2
-rules.SETTLE_S = rules.GATHER_S = rules.PACE_S = 0
+rules.SETTLE_S = rules.GATHER_S = rules.PACE_S = rules.INFRASTRUCTURE_PACE_S = 0
 delivery.DELIVERY_S_MAX = delivery.REQUEST_S_MAX = 600
+"""
+#: A disk of 100 GiB has 5 GiB free while its data directory contains the file `filler`.
+FILLABLE = """
+import os
+def statvfs(path, real=os.statvfs):
+    if not any(os.path.exists(f"{one}/filler") for one in (path, os.path.dirname(path))):
+        return real(path)
+    return os.statvfs_result((1, 1, 100 << 30, 5 << 30, 5 << 30, *real(path)[5:]))
+os.statvfs = statvfs
 """
 TASKS = """
 @tiflow.task
@@ -116,7 +129,7 @@ def test_failures_reach_mail_and_chat_while_another_destination_hangs(new_cluste
         assert not client.secrets.list()
         assert "apprise" not in cluster.log("m1").lower()
         eventually(lambda: cluster.audit(method="AddDestination", object="json-shop"))
-        listed = cluster.cli("alert", "test", "--dry-run", "--json").stdout
+        listed = cluster.cli("alert", "list", "--json").stdout
         shown = [cluster.log("m1"), listed, cluster.audit(), refusal.value]
         assert TOKEN not in str(shown)
         stored = [path.read_bytes() for path in cluster.data_dir("m1").rglob("*") if path.is_file()]
@@ -148,3 +161,54 @@ def test_an_undelivered_alert_survives_its_leader_and_needs_no_executor(new_clus
     assert not client.admin.overview().destination_errors
     client.alerts.remove("json")
     assert not client.alerts.list()
+
+
+def test_each_disk_is_announced_once_and_another_leader_announces_its_end(new_cluster, inbox: Inbox):
+    master = QUICK + FILLABLE + "rules.TAKEOVER_S, rules.PACE_S, rules.BURST = 2, 3_600, 2"
+    patches = dict.fromkeys(("m1", "m2", "m3"), master) | {"e1": FILLABLE}
+    cluster = new_cluster(masters=3, executors=1, patches=patches)
+    client = cluster.client(timeout=120)
+    client.alerts.add(inbox.hook_url)
+    for _ in range(2):  # these failures use up the messages about jobs
+        job = start_command(client, ["false"])
+        arrives(inbox.posts, job.id)
+        client.admin.acknowledge(job.id)
+
+    old = cluster.wait_leader()
+    disks = {name: f"the disk of master {name} is nearly full" for name in cluster.masters}
+    disks["e1"] = "the disk of executor e1 is nearly full"
+    for name, text in disks.items():
+        (cluster.data_dir(name) / "filler").touch()
+        arrives(inbox.posts, text)
+    eventually(lambda: set(disks.values()) <= set(client.alerts.list()[0].ongoing))
+    assert disks["e1"] in cluster.cli("alert", "list").stdout
+
+    cluster.kill(old)
+    for name in disks:
+        (cluster.data_dir(name) / "filler").unlink()
+    for name in disks.keys() - {old}:
+        arrives(inbox.posts, f"Ended: {disks[name]}")
+    assert f"Ended: {disks[old]}" not in "".join(inbox.posts)  # nobody can know that yet
+    cluster.restart(old)
+    eventually(lambda: not client.alerts.list()[0].ongoing, within_s=60)
+
+    assert ["".join(inbox.posts).count(text) for text in disks.values()] == [2, 2, 2, 2]
+
+
+async def test_one_process_sends_all_messages_until_a_message_hangs(inbox: Inbox):
+    courier, message, others = Courier(), Message("title", "body", "info"), set(descendants(os.getpid()))
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        hanging = asyncio.create_task(
+            courier.send(f"json://127.0.0.1:{silent.getsockname()[1]}?rto=600", message, 600)
+        )
+        silent.settimeout(60)
+        connection, _ = await asyncio.to_thread(silent.accept)
+    (process,) = set(descendants(os.getpid())) - others
+
+    with connection:
+        assert not await courier.send(inbox.hook_url, message, 60)
+        assert set(descendants(os.getpid())) - others == {process}
+        hanging.cancel()
+        await asyncio.to_thread(eventually, lambda: process not in descendants(os.getpid()))
+    assert not await courier.send(inbox.hook_url, message, 60)
+    courier.stop()

@@ -53,6 +53,18 @@ def add(url: str | None, name: str, project: str) -> None:
     print_outcome(info, f"alerts go to {info.name}; try it with `tiflow alert test {info.name}`")
 
 
+@alert.command("list")
+def list_() -> None:
+    """List the destinations, and the ongoing conditions that they were told of.
+
+    `tiflow status` shows everything that needs attention now, including failed jobs.
+
+    \b
+    Example: tiflow alert list
+    """
+    _print_destinations(list(connect().alerts.list()))
+
+
 @alert.command()
 @click.argument("names", nargs=-1, required=True, type=DESTINATION, metavar="NAME...")
 def remove(names: tuple[str, ...]) -> int:
@@ -69,7 +81,7 @@ def remove(names: tuple[str, ...]) -> int:
 @click.option("--project", type=PROJECT, default="", help="Without NAME, test only this project's destinations.")
 @click.option("--dry-run", is_flag=True, help="Only list the destinations, without their URLs.")
 def test(names: tuple[str, ...], project: str, *, dry_run: bool) -> int:
-    """Send a test message to the destinations, or list them.
+    """Send a test message to the destinations.
 
     The leader sends the message, as it does for real alerts. Exits with 1 if a message was not delivered.
 
@@ -77,7 +89,6 @@ def test(names: tuple[str, ...], project: str, *, dry_run: bool) -> int:
     Examples:
       tiflow alert test
       tiflow alert test slack
-      tiflow alert test --dry-run
     """
     if names and (project or dry_run):
         raise click.UsageError("NAME cannot be combined with --project or --dry-run")
@@ -110,3 +121,10 @@ def _print_destinations(destinations: list[DestinationInfo]) -> None:
         for one in destinations
     )
     print_table(("NAME", "URL", "PROJECT", "ADDED", "BY", "ERROR"), rows)
+    told: dict[str, list[str]] = {}
+    for one in destinations:
+        for summary in one.ongoing:
+            told.setdefault(summary, []).append(one.name)
+    if told:
+        echo("")
+        print_table(("SENT TO", "ONGOING PROBLEM"), ((", ".join(names), text) for text, names in told.items()))

@@ -40,7 +40,6 @@ _ELSEWHERE = {
     "job submit": "job run --detach",
     "job restart": "job retry",
     "cert revoke": "token revoke --certificates NAME",
-    "alert list": "alert test --dry-run",
     "cluster grow": "cluster restore --grow",
     "cluster status": "status",
     "executor undrain": "executor drain --undo",

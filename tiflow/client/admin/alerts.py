@@ -63,6 +63,4 @@ def _check_name(name: str) -> None:
     """A URL in the place of a name must not be sent, because errors and the audit log show names."""
     check_type("name", name, str)
     if "://" in name:
-        raise InvalidArgument(
-            "name: must be the name of a destination, not a URL; `tiflow alert test --dry-run` lists them"
-        )
+        raise InvalidArgument("name: must be the name of a destination, not a URL; `tiflow alert list` lists them")

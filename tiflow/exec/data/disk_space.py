@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 import structlog
 
+from tiflow.base.values import is_disk_filling
 from tiflow.config.executor import RetentionConfig
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import Unavailable
@@ -71,6 +72,7 @@ class DiskSpace:
         running: Callable[[], Mapping[int, Sequence[range]]],
     ) -> None:
         self.caches: list[Cache] = []  #: each cache adds itself
+        self.left_bytes = 0  #: see `pb.Heartbeat.disk_left_bytes`
         self.full_projects: list[str] = []
         self.shared_bytes: Mapping[str, int] = {}  #: by project, what the shared directories of its apps take
         self._data_dir = data_dir
@@ -88,10 +90,11 @@ class DiskSpace:
             await next_round(CHECK_S)
 
     async def watch_projects(self) -> None:
-        """Periodically list the projects that exceed their share of the disk in `full_projects`, until canceled."""
+        """Periodically update `full_projects` and `left_bytes`, until canceled."""
         while True:
             with suppress(OSError):  # the disk monitor reports a disk that fails
                 self.full_projects = self._find_full_projects()
+                self.left_bytes = self._find_left_bytes()
             await next_round(CHECK_S)
 
     async def make_room(self, needed_bytes: int = 0) -> None:
@@ -119,6 +122,15 @@ class DiskSpace:
         disk = os.statvfs(self._data_dir)
         used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
         return used_bytes > SHARE * (disk.f_bavail * disk.f_frsize - self._reserve_bytes)
+
+    def _find_left_bytes(self) -> int:
+        disk = os.statvfs(self._data_dir)
+        free_bytes, total_bytes = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
+        if not is_disk_filling(free_bytes, total_bytes, self._reserve_bytes):
+            return 0  # this is the usual case, and spares the search for unused caches
+        if not is_disk_filling(free_bytes + self._removable_bytes(), total_bytes, self._reserve_bytes):
+            return 0  # the executor makes room by itself
+        return max(1, free_bytes)
 
     def _room_bytes(self) -> int:
         return room_bytes(os.statvfs(self._data_dir), self._reserve_bytes)

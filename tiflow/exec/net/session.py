@@ -520,6 +520,7 @@ class LeaderSession:
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = math.ceil(self._lease_left_s() * 1_000)
         beat.certificate_due_ms = self._certificate_due_ms
+        beat.disk_left_bytes = self._context.disk_space.left_bytes
         beat.full_projects.extend(self._context.disk_space.full_projects)
         beat.apps.extend(self._runner.ready_apps.take_report())
         if self._runner.trials.is_unreported:

@@ -7,8 +7,8 @@ This package does not decide what a problem is. It sends the warnings that `view
     rules.py            decides which findings a destination is told, and when; it has no clock and does no I/O
     messages.py         writes the text of a message, and makes the text from jobs harmless
     destinations.py     sends a message to a stored destination, and keeps its last error for the status
-    delivery.py         runs `apprise_process.py` for each message, and kills it if it hangs
+    delivery.py         runs `apprise_process.py` for all messages, and replaces it if a message hangs
 
-Only the destinations are replicated. What was announced is kept in the leader's memory, so alerts also work while the
-log is full, and a new leader announces all current problems again. See decisions/monitoring.md.
+Each destination has two lanes, for infrastructure and for jobs, which never wait for each other. What a destination
+was told is replicated after the delivery, so alerts also work while the log is full. See decisions/monitoring.md.
 """

@@ -1,29 +1,34 @@
-"""The program that passes one message to Apprise. `delivery` starts it.
+"""The program that passes messages to Apprise. `delivery` starts it.
 
-It reads a JSON object from stdin, with `url` and the fields of a `Message`. Without a message, it only checks the
-URL. If something fails, it prints the reason and exits with 1.
+Its stdin is a Unix socket, over which it receives another socket for each order. There it writes an empty line, and
+reads a line of JSON with `url` and the fields of a `Message`. It answers with the error, or "", as JSON. The program
+ends once the master has closed all sockets, even if a delivery hangs.
 """
 
+import inspect
 import io
 import json
 import logging
+import select
 import signal
-import sys
+import socket
+from contextlib import suppress
+from threading import Thread, get_ident
+from typing import Any
 
-LIFE_S_MAX = 60  #: ends the process if its master was killed
-REASON_CHARS_MAX = 8_000  #: fits into a pipe, which the master reads only after this process has ended
+FROZEN_S_MAX = 120  #: ends the process if a delivery never lets the other threads run
+REASON_CHARS_MAX = 4_000
 
 
-def _deliver(order: dict[str, str]) -> str:
+def _deliver(order: dict[str, str], warnings: io.StringIO) -> str:
     """Send the message in `order`, or only check the URL if there is no body. Return the error, or ""."""
     import apprise
 
-    warnings = io.StringIO()  # Apprise returns only whether it has succeeded, and logs the reason
-    logger = logging.getLogger("apprise")
-    logger.setLevel(logging.WARNING)
-    logger.addHandler(logging.StreamHandler(warnings))
-
-    services = apprise.Apprise()
+    # Apprise must stay in this thread. Hanging messages would use up its own threads, and keep the process alive.
+    settings: dict[str, Any] = {"async_mode": False}
+    if "service_timeout" in inspect.signature(apprise.AppriseAsset).parameters:
+        settings["service_timeout"] = 0
+    services = apprise.Apprise(asset=apprise.AppriseAsset(**settings))
     if not services.add([order["url"]]):
         return f"Apprise does not accept this URL: {warnings.getvalue()}"
     if "body" not in order:
@@ -34,15 +39,39 @@ def _deliver(order: dict[str, str]) -> str:
     return warnings.getvalue() or "Apprise could not deliver the message"
 
 
-def main() -> int:
-    signal.alarm(LIFE_S_MAX)
+def _answer(master: socket.socket, order: dict[str, str]) -> None:
+    warnings, thread = io.StringIO(), get_ident()  # Apprise returns only whether it succeeded, and logs the reason
+    handler, logger = logging.StreamHandler(warnings), logging.getLogger("apprise")
+    handler.addFilter(lambda record: record.thread == thread)  # other threads may log parts of other URLs
+    logger.addHandler(handler)
     try:
-        reason = _deliver(json.load(sys.stdin))
+        reason = _deliver(order, warnings)
     except Exception as error:  # noqa: BLE001  the services of Apprise may raise anything
         reason = f"{type(error).__name__}: {error}"
-    sys.stdout.buffer.write(reason[:REASON_CHARS_MAX].encode(errors="replace"))
-    return 1 if reason else 0
+    logger.removeHandler(handler)
+    master.sendall(json.dumps(reason[:REASON_CHARS_MAX]).encode() + b"\n")
+
+
+def _serve(master: socket.socket) -> None:
+    """Carry out one order, and keep the process alive for as long as the master waits for the answer."""
+    with suppress(OSError, ValueError), master, master.makefile("rb") as lines:
+        master.sendall(b"\n")
+        order = json.loads(lines.readline())
+        Thread(target=_answer, args=(master, order), daemon=True).start()
+        lines.read()
+
+
+def main() -> None:
+    _deliver({"url": "json://localhost"}, io.StringIO())  # loads all services before the first message needs them
+    orders = socket.socket(fileno=0)
+    while True:
+        signal.alarm(FROZEN_S_MAX)
+        if select.select([orders], [], [], FROZEN_S_MAX / 4)[0]:
+            descriptors = socket.recv_fds(orders, 1, 1)[1]
+            if not descriptors:
+                return
+            Thread(target=_serve, args=(socket.socket(fileno=descriptors[0]),)).start()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -1,15 +1,17 @@
-"""Runs Apprise in a process of its own for each message.
+"""Runs Apprise in one process beside the leader.
 
-Unlike a thread, a process can be killed if a destination hangs. It also keeps Apprise's imports, which take a second
+Unlike a thread, a process can be ended if a destination hangs. It also keeps Apprise's imports, which take a second
 and tens of megabytes, and Apprise's log records, which may contain parts of a URL, out of the master.
 """
 
 import asyncio
 import json
 import re
+import socket
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing
+from threading import Thread
 from urllib.parse import unquote
 
 from msgspec.structs import asdict
@@ -18,57 +20,82 @@ from tiflow.errors import MASK, FailedPrecondition
 from tiflow.master.alerts import apprise_process
 from tiflow.master.alerts.messages import Message
 
-DELIVERY_S_MAX = 30.0  #: includes the start of the process
+DELIVERY_S_MAX = 30.0
 REQUEST_S_MAX = 13.0  #: if a client waits; less than the time for which a follower waits for the leader
-POLL_S = 0.05
 ERROR_CHARS_MAX = 200
 _URL_PART = re.compile(r"[^:/?#@&=,]{3,}")
 
 
-async def check(url: str) -> str:
-    """Return why Apprise does not accept a URL; "" if it does. Raises FailedPrecondition."""
-    try:
-        return await _run({"url": url}, REQUEST_S_MAX)
-    except TimeoutError:  # the check contacts nobody, so the URL is not to blame
-        raise FailedPrecondition("the leader is too busy to check the URL; try again") from None
+class Courier:
+    """Sends messages through the Apprise process, several at a time."""
 
+    def __init__(self) -> None:
+        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._starting = asyncio.Lock()
 
-async def send(url: str, message: Message, timeout_s: float) -> str:
-    """Send an alert to an Apprise URL. Return why it was not delivered, or "" if it was."""
-    try:
-        return await _run({"url": url, **asdict(message)}, timeout_s)
-    except TimeoutError:
-        return f"no answer within {timeout_s:g} s"
+    async def start(self) -> socket.socket:
+        """Start the process unless it runs, and return the socket for its orders. Raises OSError."""
+        async with self._starting:
+            if self._running is None or self._running[0].poll() is not None:
+                self.stop()
+                # uvloop would start the process with fork, which stops a master with a large state for a long time
+                self._running = await asyncio.to_thread(_start)
+            return self._running[1]
 
+    def stop(self) -> None:
+        """Let the process end as soon as nobody waits for its answers."""
+        if self._running is not None:
+            process, orders = self._running
+            self._running = None
+            orders.close()
+            Thread(target=process.wait, daemon=True).start()
 
-async def _run(order: dict[str, str], timeout_s: float) -> str:
-    try:
-        # uvloop would start the process with fork, which stops a master with a large state for a long time
-        process = await asyncio.to_thread(_start, json.dumps(order).encode())
-    except OSError as error:
-        return f"the leader cannot start a process: {error.strerror or error}"
-    assert process.stdout is not None
-    with process.stdout:
+    async def check(self, url: str) -> str:
+        """Return why Apprise does not accept a URL; "" if it does. Raises FailedPrecondition."""
+        try:
+            async with asyncio.timeout(REQUEST_S_MAX):
+                return await self._ask({"url": url})
+        except OSError as error:  # the check contacts nobody, so the URL is not to blame
+            reason = str(error) or "it is too busy"
+            raise FailedPrecondition(f"the leader cannot check the URL: {reason}; try again") from None
+
+    async def send(self, url: str, message: Message, timeout_s: float) -> str:
+        """Send an alert to an Apprise URL. Return why it was not delivered, or "" if it was."""
         try:
             async with asyncio.timeout(timeout_s):
-                while process.poll() is None:  # noqa: ASYNC110  a waiting thread would be missed by other work
-                    await asyncio.sleep(POLL_S)
-        finally:
-            process.kill()  # `subprocess` collects it later
-        if process.returncode == 0:
-            return ""
-        reason = process.stdout.read().decode(errors="replace")
-    return without_url(reason, order["url"]) or f"Apprise has ended with code {process.returncode}"
+                return await self._ask({"url": url, **asdict(message)})
+        except TimeoutError:
+            return f"no answer within {timeout_s:g} s"
+        except OSError as error:
+            return f"the leader cannot run Apprise: {error}"
+
+    async def _ask(self, order: dict[str, str]) -> str:
+        orders = await self.start()
+        ours, theirs = socket.socketpair()
+        with theirs:
+            socket.send_fds(orders, [b"\n"], [theirs.fileno()])
+        reader, writer = await asyncio.open_unix_connection(sock=ours)
+        with closing(writer):
+            # A timeout here spares the process. Otherwise, it might never finish its start on a busy machine.
+            if answer := await reader.readline():
+                writer.write(json.dumps(order).encode() + b"\n")
+                try:
+                    answer = await reader.readline()
+                except asyncio.CancelledError:
+                    self.stop()
+                    raise
+        if not answer:
+            raise ConnectionError("the process of Apprise has ended")
+        return without_url(json.loads(answer), order["url"])
 
 
-def _start(order: bytes) -> subprocess.Popen[bytes]:
-    """Start the Apprise process. The URL goes through a pipe, because other users can read a command line."""
+def _start() -> tuple[subprocess.Popen[bytes], socket.socket]:
     argv = [sys.executable, "-P", apprise_process.__file__]
-    process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    assert process.stdin is not None
-    with suppress(BrokenPipeError), process.stdin:
-        process.stdin.write(order)
-    return process
+    ours, theirs = socket.socketpair()
+    ours.settimeout(0)
+    with theirs:
+        process = subprocess.Popen(argv, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    return process, ours
 
 
 def without_url(text: str, url: str) -> str:

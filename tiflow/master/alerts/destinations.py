@@ -2,7 +2,7 @@
 
 import structlog
 
-from tiflow.master.alerts import delivery
+from tiflow.master.alerts.delivery import Courier
 from tiflow.master.alerts.messages import Message
 from tiflow.master.context import Context
 from tiflow.sched.actions.admin.secrets import is_usable
@@ -15,29 +15,36 @@ KEY_IS_LOST = "no master has the key of its URL; restore secret-keys/, or remove
 log = structlog.get_logger()
 
 
-async def send_to(context: Context, destination: Destination, message: Message, timeout_s: float) -> bool:
+async def send_to(
+    context: Context, courier: Courier, destination: Destination, message: Message, timeout_s: float
+) -> bool:
     """Send an alert to a destination, and return whether it was delivered. Raises NotLeader."""
     errors = context.leader.delivery_errors
     url = await context.secrets.url_of(destination)
     if url is None:
         return False
-    error = await delivery.send(url, message, timeout_s)
+    error = errors[destination.key] = await courier.send(url, message, timeout_s)
     if error:
-        errors[destination] = error
         log.warning("alert_not_delivered", destination=destination.name, reason=error)
     else:
-        errors.pop(destination, None)
         log.info("alert_delivered", destination=destination.name, title=message.title)
     return not error
 
 
 def info_of(context: Context, destination: Destination) -> DestinationInfo:
     leader = context.reading_leader
-    error = leader.delivery_errors.get(destination, "") if leader else ""
+    error = leader.delivery_errors.get(destination.key, "") if leader else ""
     if not is_usable(context.state, context.secrets.key_ids, destination.secret_name):
         error = KEY_IS_LOST
+    ongoing = tuple(one.summary for one in destination.told if one.summary)
     return DestinationInfo(
-        destination.name, destination.scheme, destination.project, destination.by, destination.added_at_ms, error
+        destination.name,
+        destination.scheme,
+        destination.project,
+        destination.by,
+        destination.added_at_ms,
+        error,
+        ongoing,
     )
 
 

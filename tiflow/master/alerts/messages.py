@@ -12,9 +12,10 @@ from msgspec.structs import replace
 from tiflow.base.values import format_address, is_wildcard, parse_address
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import TiflowError, redact
-from tiflow.master.alerts.findings import Finding
+from tiflow.master.alerts.findings import Finding, owner_of
 from tiflow.master.context import Context
 from tiflow.sched.actions.lookup import options_of
+from tiflow.sched.state.access import Told
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import AWAIT, CALL, JOB
@@ -22,6 +23,7 @@ from tiflow.views.alerts import alert_of
 from tiflow.views.overview import Problem
 
 SHOWN_MAX = 5  #: findings that a message describes; Discord, for example, accepts only 2,000 characters
+BODY_CHARS_MAX = 1_800  #: further ends are only counted
 TEXT_CHARS_MAX = 220
 #: Each service has its own markup and mentions, so their characters are replaced by similar ones without a meaning.
 _HARMLESS = str.maketrans("@#<>[]`*~|&\\", "＠＃‹›()'∗∼¦＆∖")  # noqa: RUF001
@@ -63,18 +65,37 @@ def trial(origin: Origin, by: str) -> Message:
     return Message(f"tiflow {origin.name}: test", body.strip(), "info")
 
 
-async def announcement(context: Context, findings: Sequence[Finding]) -> Message:
+async def announcement(context: Context, findings: Sequence[Finding], ended: Sequence[Told]) -> Message:
     origin = origin_of(context)
     shown = most_important(findings)
     parts = [describe(origin, one, show_values=await _shows_values(context, one.problem)) for one in shown]
     if len(findings) > len(shown):
         parts.append(f"And {len(findings) - len(shown):,} more problems.\n{origin.dashboard or 'tiflow status'}")
+    if ended:
+        parts.append(describe_ends(context.state, ended, BODY_CHARS_MAX - sum(map(len, parts))))
     body = "\n\n".join(parts)
 
+    if not findings:
+        count = "1 problem has" if len(ended) == 1 else f"{len(ended):,} problems have"
+        return Message(f"tiflow {origin.name}: {count} ended", body, "success")
     if shown[0].is_critical:
         return Message(f"tiflow {origin.name}: the cluster cannot run tasks", body, "failure")
     count = "1 problem needs" if len(findings) == 1 else f"{len(findings):,} problems need"
     return Message(f"tiflow {origin.name}: {count} attention", body, "warning")
+
+
+def describe_ends(state: State, ended: Sequence[Told], chars_max: int) -> str:
+    lines: list[str] = []
+    for told in ended:
+        line = f"Ended: {harmless(told.summary)}"
+        kind, _, name = owner_of(told.key).partition(" ")
+        if kind == "executor" and name not in state.index.executors:
+            line = f"No longer watched, because the executor has not returned: {harmless(told.summary)}"
+        if len("\n".join([*lines, line])) > chars_max:
+            lines.append(f"Further problems that have ended: {len(ended) - len(lines):,}")
+            break
+        lines.append(line)
+    return "\n".join(lines)
 
 
 def most_important(findings: Sequence[Finding]) -> list[Finding]:

@@ -39,7 +39,6 @@ from tiflow.sched.actions.submissions import expire_client, expire_job
 from tiflow.sched.machine import Applied
 from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.plan.planner import Planner
-from tiflow.sched.state.access import Destination
 from tiflow.sched.state.calls import Call
 from tiflow.spec.deployed.apps import is_check
 from tiflow.spec.model import Python
@@ -73,7 +72,7 @@ class Leader:
         self.clients = Clients(replica.machine.state, now_s)
         self.waits = Waits(term)
         self.reserve = Reserve()
-        self.delivery_errors: dict[Destination, str] = {}  #: see `master.alerts`
+        self.delivery_errors: dict[tuple[str, int], str] = {}  #: by `Destination.key`; see `master.alerts`
         self.watchers = Watchers()
         self.blobs = BlobReplicator(replica, term.sessions, archive, self.leases.table.postponed)
         term.listeners.append(self.blobs.needs.rows.follow)

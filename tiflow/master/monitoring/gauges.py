@@ -52,6 +52,7 @@ def write_raft(page: MetricsPage, raft: RaftNode) -> None:
         ("applied_index", "Applied index", node.applied_index),
         ("log_bytes", "Size of the log on disk", node.log_bytes),
         ("snapshot_age_seconds", "Age of the newest snapshot", node.snapshot_age_s),
+        ("disk_filling", "1 if the disk for the log is nearly full", node.disk.is_filling),
         ("disk_free_bytes", "Free disk space for the log", node.disk.free_bytes),
         ("disk_reserve_bytes", "Free disk space below which new work is refused", node.disk.reserve_bytes),
     ):
@@ -129,6 +130,8 @@ def write_executors(
     scaled = {group.name for group in groups}
     fixed = sum(state.executors[uid].labels.get(GROUP_LABEL) not in scaled for uid in state.index.executors.values())
     page.gauge("tiflow_executors_fixed", "Executors that are not gone and not in an autoscaled group", fixed)
+    filling = sum(one.disk_left_bytes > 0 for one in sessions.values())
+    page.gauge("tiflow_executors_disk_filling", "Executors whose disks are nearly full", filling)
     executors, slots = count_executors(state, sessions)
     page.gauge("tiflow_executors", "Executors", executors, "state")
     page.gauge("tiflow_slots", "Slots of all executors", slots, "state")

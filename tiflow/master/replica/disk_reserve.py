@@ -12,7 +12,7 @@ from tiflow.sched.actions import (
     maps,
     submissions,
 )
-from tiflow.sched.actions.admin import cluster, logins, open_join_window, projects, secrets, tokens
+from tiflow.sched.actions.admin import cluster, destinations, logins, open_join_window, projects, secrets, tokens
 from tiflow.sched.actions.recovery import long_leases, outages
 from tiflow.sched.actions.schedules import backfills, definitions
 
@@ -26,6 +26,7 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         cluster.count_down_hold,
         cluster.extend_hold,  # to move the cluster to larger disks
         definitions.delete_schedule,
+        destinations.record_told,  # the next leader must announce that the disk has room again
         executors.drain,
         executors.expire,
         cancel_and_pause.cancel,

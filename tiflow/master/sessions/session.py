@@ -55,7 +55,7 @@ class Session:
         self.silent_from_s = float("-inf")  #: time of the event loop from which a heartbeat counts as missed
         self.was_passed_over = False  #: whether calls may be waiting for the missed heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
-        self.certificate_due_ms = 0  #: see `pb.Heartbeat`
+        self.certificate_due_ms = self.disk_left_bytes = 0  #: see `pb.Heartbeat`
         self.hold = 0  #: revision of the hold that the executor has confirmed
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
         self.has_lapsed = False  #: of a final report; see `pb.Hello`
@@ -87,7 +87,7 @@ class Session:
         """Record what a heartbeat says about the executor."""
         self.unhealthy, self.stuck = beat.unhealthy[:ERROR_CHARS_MAX], beat.stuck[:ERROR_CHARS_MAX]
         self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
-        self.hold = beat.hold
+        self.hold, self.disk_left_bytes = beat.hold, beat.disk_left_bytes
         self.certificate_due_ms = min(beat.certificate_due_ms, START_AT_MS_MAX)  # it must be a valid date
         self.full_projects = beat.full_projects[:FULL_PROJECTS_MAX]
         if beat.HasField("load_failures"):

@@ -165,11 +165,16 @@ def with_acknowledgements(state: State, problems: Iterable[Problem]) -> Iterator
         else:
             yield with_acknowledgement(state, problem)
     for similar in by_signature.values():
-        revision = max((row.revision for row in _acknowledgements_of(state, similar[0])), default=0)
+        revision = acknowledged_revision(state, similar[0])
         seen = [one for one in similar if 0 < one.revision <= revision]
         unseen = [one for one in similar if not 0 < one.revision <= revision]
         for part in filter(None, (seen, unseen)):
             yield with_acknowledgement(state, _merged(part))
+
+
+def acknowledged_revision(state: State, problem: Problem) -> int:
+    """Return the revision up to which the occurrences of a problem are acknowledged; 0 if none is."""
+    return max((row.revision for row in _acknowledgements_of(state, problem)), default=0)
 
 
 def _acknowledgements_of(state: State, problem: Problem) -> Iterator[Acknowledgement]:

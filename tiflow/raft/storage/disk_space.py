@@ -13,6 +13,8 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
+from tiflow.base.values import is_disk_filling
+
 #: errors that mean that a write ran out of space; the disk itself is healthy
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -31,6 +33,7 @@ class DiskSpace(Struct, frozen=True, kw_only=True):
     state: Literal["ok", "low", "full"] = "ok"
     free_bytes: int = 0
     reserve_bytes: int = 0
+    is_filling: bool = False  #: an early warning, which changes nothing for the log
 
     @property
     def short(self) -> bool:
@@ -68,7 +71,10 @@ class DiskGuard:
             state = "full"
         elif free_bytes < needed_bytes:
             state = "low"
-        self.space = DiskSpace(state=state, free_bytes=free_bytes, reserve_bytes=self._reserve_bytes)
+        is_filling = is_disk_filling(free_bytes, stat.f_blocks * stat.f_frsize, self._reserve_bytes)
+        self.space = DiskSpace(
+            state=state, free_bytes=free_bytes, reserve_bytes=self._reserve_bytes, is_filling=is_filling
+        )
 
 
 def is_no_space(error: BaseException) -> bool:

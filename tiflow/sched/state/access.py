@@ -75,6 +75,16 @@ class Secret(Record, frozen=True):
         return ":" not in self.name
 
 
+class Told(Record, frozen=True):
+    """A problem that was announced to a destination, and has not ended."""
+
+    key: tuple[str, str]  #: its kind and its subject
+    summary: str = ""  #: names the problem in the message about its end; "" for a failure, which gets no such message
+    growth: int = 0
+    is_critical: bool = False
+    is_infrastructure: bool = False
+
+
 class Destination(Record, frozen=True):
     """A destination of alerts. Its URL is a `Secret`, so that backups and rotations of the key include it."""
 
@@ -83,6 +93,12 @@ class Destination(Record, frozen=True):
     project: str = ""  #: "" if it receives all alerts
     by: str = ""
     added_at_ms: Millis = 0
+    told: Annotated[tuple[Told, ...], Since(4)] = ()
+
+    @property
+    def key(self) -> tuple[str, int]:
+        """Distinguishes the destination from a removed destination of the same name."""
+        return self.name, self.added_at_ms
 
     @property
     def secret_name(self) -> str:

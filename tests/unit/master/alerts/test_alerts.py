@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tests.unit.master.api.support import Master
 from tests.unit.master.views.support import Viewed
 from tests.unit.views.overviews import HEALTHY, NOBODY
+from tiflow.base.values import is_disk_filling
 from tiflow.client.admin.alerts import Alerts
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.master.alerts import messages, rules
@@ -36,18 +37,23 @@ def failure(key: object = "failure", growth: int = 1) -> Finding:
 
 
 def sent(
-    findings_at: Callable[[int], Iterable[Finding]], until_s: int, works_from_s: int = 0, step_s: int = 10
+    findings_at: Callable[[int], Iterable[Finding]],
+    until_s: int,
+    works_from_s: int = 0,
+    step_s: int = 10,
+    inherited: Iterable[Finding] = (),
+    blind_until_s: int = 0,
 ) -> dict[int, list]:
     """Return the keys in each delivered message, by its time."""
-    announcements, delivered = rules.Announcements(), {}
+    announcements, delivered = rules.Announcements(rules.PACE_S, [one.as_told() for one in inherited]), {}
     for now_s in range(0, until_s, step_s):
-        announcements.observe(findings_at(now_s), now_s)
-        due = announcements.due(now_s)
-        if due and now_s < works_from_s:
+        announcements.observe(findings_at(now_s), now_s, lambda key, at_s=now_s: at_s < blind_until_s)
+        due, ended = announcements.due(now_s)
+        if (due or ended) and now_s < works_from_s:
             announcements.failed(now_s)
-        elif due:
-            announcements.delivered(due, now_s)
-            delivered[now_s] = [one.key for one in due]
+        elif due or ended:
+            announcements.delivered(due, ended, now_s)
+            delivered[now_s] = [one.key for one in due] + [f"end of {one.key}" for one in ended]
     return delivered
 
 
@@ -66,16 +72,38 @@ def test_a_short_condition_alerts_nobody():
 
 
 def test_a_problem_that_returns_is_announced_again():
-    assert list(sent(lambda now_s: [DOWN] * (now_s < 100 or now_s >= 600), 2 * HOUR)) == [70, 670]
+    assert list(sent(lambda now_s: [DOWN] * (now_s < 100 or now_s >= 600), 2 * HOUR)) == [70, 170, 670]
     assert list(sent(lambda now_s: [failure()] * (now_s < 100 or now_s >= 900), 2 * HOUR)) == [10, 910]
 
 
 @pytest.mark.parametrize("finding", [DOWN, OUTAGE])
-def test_a_flapping_problem_slows_down_to_hourly(finding: Finding):
-    times_s = list(sent(lambda now_s: [finding] * (now_s % 120 < 100), 4 * HOUR))
+@pytest.mark.parametrize(("period_s", "count"), [(120, 1), (300, 3), (1_200, 7)])
+def test_a_flapping_condition_soon_stays_open_and_ends_at_last(finding: Finding, period_s: int, count: int):
+    delivered = sent(lambda now_s: [finding] * (now_s % period_s < 100 and now_s < 4 * HOUR), 6 * HOUR)
 
-    assert len([one for one in times_s if one < HOUR]) == 4
-    assert len(times_s) == 7
+    assert len(delivered) <= count + 1
+    assert list(delivered.values())[-2:] == [[finding.key], [f"end of {finding.key}"]]
+
+
+def test_a_new_leader_repeats_nothing_and_ends_only_what_it_knows_to_be_over():
+    known = [DOWN, failure()]
+
+    assert not sent(lambda now_s: known * (now_s > 150), HOUR, inherited=known)
+    assert sent(lambda now_s: [], HOUR, inherited=known) == {200: ["end of down"]}
+    assert sent(lambda now_s: [], HOUR, inherited=known, blind_until_s=1_000) == {1_190: ["end of down"]}
+
+
+def test_a_warning_is_repeated_once_if_it_becomes_critical():
+    idle = replace(OUTAGE, alert=replace(OUTAGE.alert, level="warning"))
+
+    assert list(sent(lambda now_s: [idle if now_s % 600 < 300 else OUTAGE], HOUR)) == [70, 370]
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "total_gib", "warns"), [(2, 20, True), (3, 20, False), (9, 500, True), (20, 4_000, False)]
+)
+def test_a_disk_warns_early_unless_it_has_plenty_of_room(free_gib: int, total_gib: int, warns: bool):
+    assert is_disk_filling(free_gib << 30, total_gib << 30, 64 << 20) is warns
 
 
 def test_a_job_that_is_listed_only_between_its_attempts_does_not_return_each_time():
@@ -99,21 +127,21 @@ def test_an_outage_does_not_wait_for_the_pace():
 
 
 def test_a_failed_delivery_is_repeated_although_the_problem_has_ended():
-    ((at_s, keys),) = sent(lambda now_s: [DOWN] * (now_s < 100), 3 * HOUR, works_from_s=2 * HOUR).items()
+    (at_s, keys), (_, ends) = sent(lambda now_s: [DOWN] * (now_s < 100), 3 * HOUR, works_from_s=2 * HOUR).items()
 
-    assert keys == ["down"]
+    assert keys + ends == ["down", "end of down"]
     assert at_s <= 2 * HOUR + rules.RETRY_S_MAX
 
 
 def test_what_happens_during_a_delivery_is_sent_afterwards():
-    announcements = rules.Announcements()
+    announcements = rules.Announcements(rules.PACE_S)
     announcements.observe([failure()], 0)
     due = announcements.due(10)
     announcements.observe([failure(growth=2), failure("other")], 20)
-    announcements.delivered(due, 30)
+    announcements.delivered(*due, 30)
     announcements.observe([failure(growth=2)], 30 + HOUR)
 
-    assert [one.key for one in announcements.due(30 + HOUR)] == ["other", "failure"]
+    assert [one.key for one in announcements.due(30 + HOUR)[0]] == ["other", "failure"]
 
 
 async def test_findings_keep_their_keys_while_their_numbers_change():

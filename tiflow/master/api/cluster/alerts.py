@@ -23,10 +23,14 @@ class AlertService:
     def __init__(self, context: Context, status: StatusService) -> None:
         self._context = context
         self._status = status
+        self._courier = delivery.Courier()
 
     async def announce(self) -> None:
         """Send alerts until this is canceled at the end of a term."""
-        await Announcer(self._context, self._complete_status).run()
+        try:
+            await Announcer(self._context, self._courier, self._complete_status).run()
+        finally:
+            self._courier.stop()
 
     async def add_destination(self, request: AddDestination, caller: Caller) -> DestinationInfo:
         context, url = self._context, request.url
@@ -35,7 +39,7 @@ class AlertService:
         state = await context.read()
         if request.project:
             find_project(state, request.project)
-        if error := await delivery.check(url):
+        if error := await self._courier.check(url):
             raise InvalidArgument(f"url: {error}; the documentation of Apprise shows the format for each service")
 
         sealed = await context.secrets.seal(destination.secret_name, url, caller.name)
@@ -58,7 +62,7 @@ class AlertService:
         context = self._context
         destination = find_destination(await context.read(), request.name)
         message = messages.trial(messages.origin_of(context), caller.name)
-        await send_to(context, destination, message, delivery.REQUEST_S_MAX)
+        await send_to(context, self._courier, destination, message, delivery.REQUEST_S_MAX)
         return info_of(context, destination)
 
     async def _complete_status(self) -> ClusterOverview:

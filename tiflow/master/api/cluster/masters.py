@@ -76,6 +76,7 @@ class MasterService:
             auth=self._context.identity.auth,
             certificate_due_ms=certificate_expiry.due_ms(self._context.identity.tls),
             executor_certificates_due_ms=self._context.executor_certificates_due_ms(),
+            filling_executors=self._context.filling_executors(),
             data_bytes=self._holder.store.size_bytes,
             leaders=tuple(self._raft.leaders),
             finalize_in_ms=self.upgrade.timer.left_ms(),
@@ -133,6 +134,7 @@ def _master_info(node: NodeStatus, **more: object) -> MasterInfo:
             for peer in node.peers
         ),
         "disk": node.disk.state,
+        "disk_filling": node.disk.is_filling,
         "disk_free_bytes": node.disk.free_bytes,
         "disk_reserve_bytes": node.disk.reserve_bytes,
         "version": __version__,

@@ -4,10 +4,11 @@ from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
 from tiflow.sched.actions.admin.secrets import put_secret
-from tiflow.sched.state.access import Destination, Secret
+from tiflow.sched.state.access import Destination, Secret, Told
 from tiflow.sched.state.state import State
 
-DESTINATIONS_MAX = 16  #: the leader may run one process for each of them at the same time
+DESTINATIONS_MAX = 16
+TOLD_FORMAT = 4  #: the format that has introduced `Destination.told`
 
 
 def add_destination(state: State, destination: Destination, url: Secret) -> Destination | None:
@@ -30,6 +31,13 @@ def add_destination(state: State, destination: Destination, url: Secret) -> Dest
     return state.destinations.put(replace(destination, added_at_ms=state.clock.wall_ms))
 
 
+def record_told(state: State, destination: Destination, told: tuple[Told, ...]) -> None:
+    """Store which problems a destination knows of, unless it was removed."""
+    current = state.destinations.get(destination.name)
+    if current is not None and current.key == destination.key:
+        state.destinations.put(replace(current, told=told))
+
+
 def remove_destination(state: State, name: str) -> None:
     """Delete a destination of alerts, and the secret with its URL. Raises NotFound."""
     destination = find_destination(state, name)
@@ -40,5 +48,5 @@ def remove_destination(state: State, name: str) -> None:
 def find_destination(state: State, name: str) -> Destination:
     """Return the destination of alerts that has this name. Raises NotFound."""
     if name not in state.destinations:
-        raise NotFound(f"destination {name[:128]} not found; `tiflow alert test --dry-run` lists them")
+        raise NotFound(f"destination {name[:128]} not found; `tiflow alert list` lists them")
     return state.destinations[name]

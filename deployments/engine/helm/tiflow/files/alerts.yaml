@@ -36,6 +36,14 @@ groups:
         annotations:
           summary: "The leader has changed more than three times in 15 minutes."
           runbook_url: docs/operate/runbooks.md#tiflowleaderchanges
+      - alert: TiflowDiskFilling
+        expr: |
+          tiflow_raft_disk_filling{job="tiflow"} > 0 or tiflow_executors_disk_filling{job="tiflow"} > 0
+        for: 5m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "The disk of a master or an executor is nearly full; `tiflow status` names the machine."
+          runbook_url: docs/operate/runbooks.md#tiflowdiskfilling
       - alert: TiflowDiskLow
         expr: |
           tiflow_raft_disk_free_bytes{job="tiflow"} < 1.5 * tiflow_raft_disk_reserve_bytes{job="tiflow"}
