@@ -41,6 +41,10 @@ repeat, and keeps your data and settings. To upgrade a machine, repeat the comma
 
   --address HOST      permanent address of this machine (default: the address of its default route)
   --task-user NAME    run the tasks of the project "default" as this account; without a role, implies --upgrade
+  --backup-to URL     send the backups to this place, such as s3://bucket/tiflow, with the credentials in
+                      /etc/tiflow/master.env; without a role, implies --upgrade
+  --restore FROM      with --single, restore this backup, or the newest one at this URL, with the saved keys
+  --allow-loss        restore it even if data or keys are missing
   --dry-run           only show the steps
 
 Without a role, manage only the software. Running processes keep their version until they are restarted.
@@ -227,7 +231,8 @@ build() {
     "${pip[@]}" install --quiet --no-index --no-deps "$wheel" || fail "cannot install $wheel; see the error above"
     needed_versions "$directory" >"$directory/constraints.txt"
     if [ -e "$extra" ]; then
-        "${pip[@]}" install --quiet -r "$extra" || fail "cannot install the packages in $extra; see the error above"
+        "${pip[@]}" install --quiet -c "$directory/constraints.txt" -r "$extra" ||
+            fail "cannot install the packages in $extra; see the error above"
     fi
     local conflicts
     conflicts=$("${pip[@]}" check) || fail "the packages conflict; use the requirements.lock of this release: $conflicts"
@@ -502,6 +507,11 @@ while [ $# -gt 0 ]; do
         esac
         shift
         ;;
+    --backup-to | --restore)
+        [[ ${2:--} != -* ]] || fail "$1 needs a value; see --help"
+        SETUP+=("$1=$2") && shift
+        ;;
+    --allow-loss) SETUP+=("$1") ;;
     --single | --upgrade) set_role "$1" ;;
     --dry-run) DRY_RUN=yes && SETUP+=("$1") ;;
     --delete-data) DELETE_DATA=yes ;;
@@ -516,9 +526,14 @@ PREFIX=$(readlink -m "$PREFIX")
 for option in --token-file --name --ca-path; do
     [[ $ROLE = --executor || ${SETUP[*]} != *$option=* ]] || fail "$option needs --executor; see --help"
 done
-[[ $ROLE = --replace-master || ${SETUP[*]} != *--keys=* ]] || fail "--keys needs --replace-master; see --help"
+[[ $ROLE = --replace-master || ${SETUP[*]} = *--restore=* || ${SETUP[*]} != *--keys=* ]] ||
+    fail "--keys needs --replace-master or --restore; see --help"
 [[ -z $DELETE_DATA || ${words[*]} = uninstall ]] || fail "--delete-data needs the command uninstall; see --help"
-[[ ${SETUP[*]} != *--task-user=* ]] || ROLE=${ROLE:---upgrade}
+[[ $ROLE = --single || ${SETUP[*]} != *--restore=* ]] || fail "--restore needs --single; add further masters afterwards"
+[[ ${SETUP[*]} = *--restore=* || ${SETUP[*]} != *--allow-loss* ]] || fail "--allow-loss needs --restore; see --help"
+[[ $ROLE != @(--join|--replace-master) || ${SETUP[*]} != *--backup-to=* ]] ||
+    fail "$ROLE takes the destination from the other masters; omit --backup-to"
+[[ ${SETUP[*]} != *--task-user=* && ${SETUP[*]} != *--backup-to=* ]] || ROLE=${ROLE:---upgrade}
 if [ -n "$ROLE" ]; then
     check_machine
 elif [ -n "${SETUP[*]}" ]; then

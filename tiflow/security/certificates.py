@@ -71,6 +71,11 @@ def create_authority(directory: Path, days: int) -> Path:
     return target
 
 
+def predecessors_in(pem: bytes) -> set[str]:
+    """Return the fingerprints of all CAs that the CA in this file has replaced."""
+    return set(re.findall(r"(?m)^# replaces ([0-9a-f]{64})", pem.decode(errors="replace")))
+
+
 def new_authority(days: int) -> tuple[bytes, bytes]:
     """Return the certificate and the private key of a new CA, as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
@@ -106,6 +111,7 @@ class Authority:
         self.fingerprint = own[0].fingerprint(hashes.SHA256()).hex()
         self.cross_certificates = [one for one in own if one.issuer != own[0].issuer]  #: only during a rotation
         self._trusted = list(dict.fromkeys([own[0], *certificates]))
+        self.predecessors = predecessors_in(self._source[0])
         self.trusted_digest = hashlib.sha256(self.trusted()).digest()
 
     @classmethod
@@ -144,13 +150,18 @@ class Authority:
             .add_extension(old._key_identifier(), critical=False)
             .sign(old._key, hashes.SHA256())
         )
-        write_file(self.path, _joined([*self._trusted, cross_certificate, *old._trusted]), mode=0o644)
+        self._rewrite([*self._trusted, cross_certificate, *old._trusted], {old.fingerprint, *old.predecessors})
 
     def drop_predecessor(self) -> None:
         """Remove the cross-certificate and the old CA from this CA's file. Raises OSError."""
         old_names = {one.issuer for one in self.cross_certificates}
         kept = [one for one in self._trusted if one not in self.cross_certificates and one.subject not in old_names]
-        write_file(self.path, _joined(kept), mode=0o644)
+        self._rewrite(kept, self.predecessors)
+
+    def _rewrite(self, certificates: Sequence[x509.Certificate], predecessors: set[str]) -> None:
+        # A comment grants no trust, but travels with each copy of the keys, so a restore recognizes older backups.
+        comments = "".join(f"# replaces {fingerprint}\n" for fingerprint in sorted(predecessors))
+        write_file(self.path, _joined(certificates) + comments.encode(), mode=0o644)
 
     def key_pem(self) -> bytes:
         return _pem(self._key)

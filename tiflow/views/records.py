@@ -673,6 +673,10 @@ class MetadataInfo(Struct, frozen=True):
     archive_error: str = ""  #: why the leader cannot write its archive, or what the archive has lost
     backup_at_ms: Millis = 0  #: time of the newest scheduled backup; 0 if there is none
     backup_error: str = ""  #: why the last scheduled backup failed
+    backup_file: str = ""  #: path or URL of the newest scheduled backup
+    backup_masters: tuple[str, ...] = ()  #: addresses of the masters that have that file; empty for a URL
+
+    __added_fields__ = ("backup_file", "backup_masters")
 
     @property
     def has_backlog(self) -> bool:

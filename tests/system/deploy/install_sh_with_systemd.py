@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import eventually
+from tests.support.pythons import conda_environment
 from tests.system.deploy import mixed_pythons
 from tests.system.deploy.bundles import build_bundle, call, copy_checkout, download_wheels, lock_of
 from tests.system.deploy.django_app import DATA_DIR, Deployment, check_django_app
@@ -25,6 +26,7 @@ from tests.system.deploy.tools import REPOSITORY
 from tests.system.docs.reader import blocks
 from tests.system.upgrade.releases import PREVIOUS, RELEASES
 from tiflow import __version__
+from tiflow.security.certificates import Authority, create_authority
 
 pytestmark = pytest.mark.tier(3)
 
@@ -660,6 +662,46 @@ def test_three_masters_of_the_previous_release_are_upgraded_one_by_one(network: 
     assert "9999" in second.shell("systemctl cat tiflow-master")
     first.shell("tiflow cluster finalize-upgrade")
     finish_work(first)
+
+
+def test_a_lost_cluster_returns_from_its_bucket_with_keys_of_a_later_ca(network: Network):
+    minio = conda_environment("3.12", "minio-server", client=False)
+    store, old = network.add(), new_server(network)
+    store.shell(
+        f"mkdir -p /srv/s3/safe; systemd-run -E HOME=/root -E MINIO_UPDATE=off {minio}/bin/minio server /srv/s3"
+    )
+    eventually(lambda: store.attempt("curl -f http://10.0.0.10:9000/minio/health/cluster")[0] == 0, WITHIN_S)
+    variables = (
+        "AWS_ENDPOINT_URL=http://10.0.0.10:9000\nAWS_ACCESS_KEY_ID=minioadmin\nAWS_SECRET_ACCESS_KEY=minioadmin"
+    )
+    start_work(old)
+    old.shell("tiflow token create web --role caller --project default --ttl never >web.token")
+    old.write("/etc/tiflow/master.env", f"{variables}-wrong")
+    assert "cannot write backups" in refusal(old, "--backup-to s3://safe/old")
+    old.write("/etc/tiflow/master.env", variables)
+    install(old, "--backup-to s3://safe/old")
+    assert "start tiflow" not in install(old, "--backup-to s3://safe/old")
+    assert "minioadmin" not in run_task(old, "default", "cat /etc/tiflow/master.env /proc/*/environ")
+    eventually(lambda: "s3://safe/old/tiflow-" in old.shell("tiflow status -o wide"), WITHIN_S)
+    old.shell("cp -r /root/tiflow-keys .")
+    old.cut_power()
+
+    first, second = network.add(), network.add()
+    keys = shutil.copytree(old.marks / "tiflow-keys", first.marks / "tiflow-keys")
+    shutil.rmtree(keys / "tls")
+    create_authority(keys / "tls", days=3_650)
+    Authority.in_directory(keys / "tls").succeed(Authority.in_directory(old.marks / "tiflow-keys/tls"))
+    Authority.in_directory(keys / "tls").drop_predecessor()
+    for machine in (first, second):
+        copy_software(machine, "this")
+    first.shell("mv tiflow-keys /root")
+    first.write("/etc/tiflow/master.env", variables)
+    assert "tiflow token create web" in install(first, "--single --restore s3://safe/old --backup-to s3://safe/new")
+    install(first, "--masters 10.0.0.12,10.0.0.13,10.0.0.14")
+    copy_join_file(first, second)
+    assert "warning" not in install(second, "--join tiflow-join.tar")
+    finish_work(second)
+    eventually(lambda: "s3://safe/new/tiflow-" in second.shell("tiflow status -o wide"), WITHIN_S)
 
 
 def test_a_task_cannot_make_another_service_run_its_code(network: Network):

@@ -107,7 +107,6 @@ SET_UP = """
     /opt/sender/bin/pip install --quiet /opt/tiflow/current/client/*.whl celery
     tiflow token create web --role caller --project default >/root/web.token 2>/dev/null
 
-    /opt/tiflow/current/bin/python -m pip install --quiet s3fs
     cd /etc/tiflow
     printf '%s\\n' AWS_{{ACCESS_KEY_ID,SECRET_ACCESS_KEY}}=minioadmin AWS_ENDPOINT_URL=http://127.0.0.1:9000 |
         tee master.env executor.env
@@ -119,7 +118,7 @@ SET_UP = """
 
 def gather_software(shared: Path) -> dict[str, Path]:
     """Download everything before a machine boots, and return the paths that `set_up` needs."""
-    wheels = download_wheels(shared / "mixed-wheels", f"celery=={version('celery')}", f"s3fs=={version('fsspec')}")
+    wheels = download_wheels(shared / "mixed-wheels", f"celery=={version('celery')}")
     [msgspec] = shared.glob("wheels/msgspec-*")
     pinned = "==".join(msgspec.name.split("-")[:2])
     for python in (OLDER, OF_SENDER, NEWEST):

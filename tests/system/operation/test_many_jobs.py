@@ -117,7 +117,7 @@ from tests.system.security import probe; probe.install("step", 0.001)
 """
 #: these need other masters, and read no job
 NOT_SENT = {"RaftTransfer", "ReadArchive", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
-NOT_SENT |= {"ReadMasterSettings", "ReplacePeer"}
+NOT_SENT |= {"ReadMasterSettings", "ReplacePeer", "CopyBackup"}
 NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "PutBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
 NOT_SENT |= {"RefuseLease", "GetTrial", "JoinGang", "KeepResult"}  # only executors send them

@@ -277,6 +277,9 @@ def test_a_restore_is_refused_without_the_ca_that_the_masters_had(
     for directory in (own, tmp_path / "other", tmp_path / "successor"):
         create_authority(directory / "tls", days=1)
     Authority.in_directory(tmp_path / "successor/tls").succeed(Authority.in_directory(own / "tls"))
+    create_authority(tmp_path / "newest/tls", days=1)
+    Authority.in_directory(tmp_path / "successor/tls").drop_predecessor()
+    Authority.in_directory(tmp_path / "newest/tls").succeed(Authority.in_directory(tmp_path / "successor/tls"))
     cluster.cli("cluster", "backup", "--offline", str(own), str(backup), check=True)
 
     def outcome(keys: Path) -> tuple[int, list[str]]:
@@ -285,7 +288,7 @@ def test_a_restore_is_refused_without_the_ca_that_the_masters_had(
         return code, [one["kind"] for one in report["missing"]]
 
     assert outcome(tmp_path) == outcome(tmp_path / "other") == (5, ["cluster"])
-    assert outcome(own) == outcome(tmp_path / "successor") == (0, [])
+    assert outcome(own) == outcome(tmp_path / "successor") == outcome(tmp_path / "newest") == (0, [])
 
 
 def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_one(
@@ -311,6 +314,45 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     code, report = run(cluster, "cluster", "backup", "--verify", directory)
     assert (code, named(report), named(report, "notes")) == (1, {"job lost"}, {"job rerun"})
     assert named(restore(cluster, "m1", directory)[1]) == {"job lost"}
+
+
+def test_the_newest_backup_and_its_outcome_survive_the_leader(new_cluster: Callable[..., Cluster], tmp_path: Path):
+    cluster = new_cluster(masters=3, executors=0)
+    client = cluster.client()
+    start_map(client, "builtins:len", [os.urandom(2_500_000)])  # the copies need several parts
+    for name in cluster.masters:
+        cluster.kill(name)
+    for name in cluster.masters:
+        # The path is the same for all masters, but leads to separate directories, as on separate machines.
+        (tmp_path / name).mkdir()
+        with (cluster.directory / f"{name}.toml").open("a") as file:
+            file.write('\n[backup]\nto = "~/backups"\n')
+        quick = "from tiflow.master.archive import scheduled_backups as s; s.RETRY_S = s.REST_FACTOR = 0.1"
+        cluster.patch(name, f"import os; os.environ['HOME'] = '{tmp_path / name}'; {quick}")
+        cluster.restart(name)
+    eventually(lambda: len(leader_overview(client).metadata.backup_masters) == 3, within_s=60)
+    first, leader = leader_overview(client).metadata, cluster.wait_leader()
+
+    cluster.kill(leader)
+    shutil.rmtree(tmp_path / leader)
+    eventually(lambda: len(leader_overview(client).metadata.backup_masters) == 2, within_s=60)
+
+    second = leader_overview(client).metadata
+    assert (second.backup_at_ms, second.backup_file, second.backup_error) == (
+        first.backup_at_ms,
+        first.backup_file,
+        "",
+    )
+    for name in set(cluster.masters) - {leader}:
+        code, report = run(cluster, "cluster", "backup", "--verify", tmp_path / name / "backups")
+        assert (code, report["jobs"], report["file"]) == (0, 1, Path(first.backup_file).name)
+
+    [follower] = set(cluster.masters) - {leader, cluster.wait_leader()}
+    cluster.pause(follower)
+    shutil.rmtree(tmp_path / follower)
+    (tmp_path / follower).touch()
+    cluster.resume(follower)
+    eventually(lambda: leader_overview(client).metadata.backup_error, within_s=60)
 
 
 def test_a_backup_counts_delayed_calls_and_has_no_secret_that_is_the_default_of_a_parameter(

@@ -6,6 +6,7 @@ exists, so one command serves the old machine, the new machines, and a second at
 
 import os
 from contextlib import ExitStack, closing
+from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
@@ -151,6 +152,7 @@ def _restore(
             show_facts({}, refusal.findings, is_refused=True)
             raise
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
+    own["last_change"] = datetime.fromtimestamp(made.state.clock.wall_ms // 1_000, UTC).isoformat()
     show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id}, made.findings)
     if allow_loss or made.identity.cluster_id != made.backup.cluster_id:
         note("Stop all old executors before you start this master, or their tasks may run twice at once.")

@@ -238,6 +238,8 @@ def _show_storage(overview: "ClusterOverview") -> None:
             ("error", storage.error),
             ("note", storage.note),
             ("last backup", when(storage.backup_at_ms) if storage.backup_at_ms else ""),
+            ("backup file", storage.backup_file),
+            ("backup on", ", ".join(storage.backup_masters)),
         ]
     )
 

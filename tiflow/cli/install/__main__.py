@@ -5,6 +5,7 @@ import re
 import sys
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -30,6 +31,9 @@ from tiflow.spec.rules import check_id
 @click.option("--name", default="")
 @click.option("--keys", type=click.Path(path_type=Path))
 @click.option("--task-user", default="")
+@click.option("--backup-to", default="")
+@click.option("--restore", default="")
+@click.option("--allow-loss", is_flag=True)
 @click.option("--dry-run", is_flag=True)
 def main(
     units: Path,
@@ -37,12 +41,11 @@ def main(
     value: str,
     address: str,
     token_file: str,
-    task_user: str,
     *,
     ca_path: str,
     name: str,
-    keys: Path | None,
     dry_run: bool,
+    **options: Any,
 ) -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     for variable in (*CLUSTER_VARIABLES, *CREDENTIAL_VARIABLES, "TIFLOW_PROJECT"):  # they may name another cluster
@@ -56,10 +59,9 @@ def main(
             masters=parse_masters(value, role) if role in (MASTERS, REPLACE, EXECUTOR_ONLY) else (),
             join_file=Path(value if role == JOIN else ""),
             address=_checked_host(address),
-            task_user=task_user,
-            keys=keys,
             name=name,
             read_token=str if dry_run else partial(_read_token, token_file, ca_path, name),
+            **options,
         )
         install(request, Host(), dry_run=dry_run)
     except (TiflowError, OSError) as error:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from tiflow.errors import FailedPrecondition
 from tiflow.raft.storage.identity import Identity, read_identity
@@ -48,18 +49,18 @@ class Host:
         self.saved_keys = home / "tiflow-keys"
         self.join_file = home / "tiflow-join.tar"
 
-    def run(self, *argv: str | Path) -> str:
+    def run(self, *argv: str | Path, **options: Any) -> str:
         """Run a program, and return its stdout. Raises FailedPrecondition with its output."""
         words = [str(word) for word in argv]
-        done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, **options)
         if done.returncode != 0:
             error = FailedPrecondition(f"`{shlex.join(words)}` has failed:")
             error.add_note((done.stdout + done.stderr).strip())
             raise error
-        return done.stdout.strip()
+        return str(done.stdout).strip()
 
-    def tiflow(self, *argv: str | Path) -> str:
-        return self.run(sys.executable, "-P", "-m", "tiflow", *argv)
+    def tiflow(self, *argv: str | Path, **options: Any) -> str:
+        return self.run(sys.executable, "-P", "-m", "tiflow", *argv, **options)
 
     def give_to_operator(self, path: Path) -> None:
         self.run("chown", "--recursive", "--no-dereference", f"{self.operator.pw_name}:", path)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tiflow import __version__
 from tiflow.base.values import address_host, address_port, format_address, is_loopback, is_wildcard
-from tiflow.cli.install import accounts, growth, services, settings
+from tiflow.cli.install import accounts, backups, growth, services, settings
 from tiflow.cli.install.host import (
     BACKUPS,
     EXECUTOR,
@@ -45,8 +45,11 @@ class Request:
     join_file: Path = Path()
     address: str = ""  #: the host name or IP address of this machine; "": find it
     task_user: str = ""  #: the account for the tasks of the project `default`; "": keep it
-    keys: Path | None = None  #: with --replace-master; None: tiflow-keys in the operator's home
+    keys: Path | None = None  #: with --replace-master or --restore; None: tiflow-keys in the operator's home
     name: str = ""  #: the name under which an executor joins; "": the name in its token
+    backup_to: str = ""  #: the destination of the backups; "": keep it
+    restore: str = ""  #: with --single, the backup from which the master's data is created
+    allow_loss: bool = False  #: whether that backup may lack data or keys
     read_token: Callable[[], str] = str  #: returns the token of an executor; may prompt for it
 
 
@@ -83,6 +86,7 @@ class Plan:
         self._replacement = self._prepare_replacement()
 
         self._add_accounts()
+        self._add_backups()
         self._add_units()
         self._add_settings()
         self._add_enabling()
@@ -92,7 +96,9 @@ class Plan:
             self._add_master()
         if request.role == REPLACE:
             self._add("wait until this master has copied the cluster's data", services.wait_for_master)
-        if EXECUTOR in self.services and not self._is_converted:
+        if self._needs_join_file() or self._replacement is not None:
+            self._add("check that the master can write backups", backups.probe_inherited, self.warnings)
+        if EXECUTOR in self.services and not self._is_converted and not request.restore:
             self._add_executor()
         if self.grows:
             self._add_growth()
@@ -319,9 +325,24 @@ class Plan:
             self._add(f"link {host.link} to the current version", _link_program)
         elif not host.link.is_symlink() or os.readlink(host.link) != PROGRAM:
             self.warnings.append(f"{host.link} is another program, and was kept; use {PROGRAM} instead")
-        wants_backups = self._config is None or self._config.backup.to == BACKUPS
+        wants_backups = self._config is None or BACKUPS in (self._config.backup.to, self._request.backup_to)
         if MASTER in self.services and wants_backups and not host.backups.exists():
             self._add(f"create {host.backups} for the hourly backups", _create_backups)
+
+    def _add_backups(self) -> None:
+        """Add the steps that use the store. They come early, so that no service has changed if they fail."""
+        request, host = self._request, self._host
+        if backups.has_open_variables(host):
+            self._add(f"make {host.master_variables} private", backups.close_variables)
+        if request.backup_to:
+            if MASTER not in self.services or self._is_converted:
+                raise FailedPrecondition("--backup-to: this machine runs no master now; omit the option")
+            backups.check_destination(host, request.backup_to)
+            self._add(f"check that the master can write to {request.backup_to}", backups.probe, request.backup_to)
+        if request.restore:
+            keys, own = request.keys or host.saved_keys, self._own_address()
+            backups.check_restore(host, keys)
+            self._add("restore the backup", backups.restore, request.restore, keys, own, request.allow_loss)
 
     def _add_units(self) -> None:
         units = [Unit(self._host, self._request.units, service) for service in self.services]
@@ -375,6 +396,10 @@ class Plan:
     def _add_master(self) -> None:
         host = self._host
         text = f"start {MASTER}" if self._needs_join_file() else self._start_text(MASTER)
+        to = self._request.backup_to
+        if to and not backups.is_in_use(host, to):
+            self._add(f"send the backups to {to}", backups.set_destination, to)
+            text = f"start {MASTER}"
         if text and self._has_peers() and self._members and host.is_active(MASTER):
             services.check_other_masters(host)
         if text:
@@ -383,7 +408,7 @@ class Plan:
             needs_leader = not is_returning or self._executor_joins()
             self._add(text, partial(services.start_master, needs_leader=needs_leader))
         # Only a new cluster gets a key, so that an upgrade changes no data.
-        is_new = not self._members or self._executor_joins()
+        is_new = not self._request.restore and (not self._members or self._executor_joins())
         if self._request.role in (SINGLE, MASTERS) and is_new and not self._has_peers():
             keys = services.shared_keys(host.master_data)
             if not any(path.is_relative_to(SECRET_KEYS) for path in keys):

@@ -1,11 +1,14 @@
 """What the installer prints at the end: where the dashboard is, and what the operator must still do."""
 
+import os
+
 from tiflow import __version__
 from tiflow.base.values import address_host, address_port, format_address, is_loopback
 from tiflow.cli.install import services, settings
 from tiflow.cli.install.host import EXECUTOR_PORT, HTTP_PORT, MASTER, MASTER_PORT, RAFT_PORT, Host
 from tiflow.cli.install.plan import JOIN, MASTERS, REPLACE, UPGRADE, Plan, Request
 from tiflow.config.master import MasterConfig
+from tiflow.errors import redact
 
 Section = tuple[str, list[str]]  #: a heading, and the lines below it
 
@@ -15,13 +18,15 @@ def summarize(plan: Plan, request: Request, host: Host) -> list[Section]:
     if MASTER not in plan.services:
         return [(running, ["`tiflow executor list` on a master shows this executor."])]
     config = settings.read_master(host)
+    if request.restore:
+        return [_after_restore(host), _copies(plan, config, host)]
     trouble = services.find_trouble(host)
     if plan.grows or (trouble and host.join_file.exists() and request.role == MASTERS):
         return [_other_masters(plan, config, host), _copies(plan, config, host)]
     if trouble:
         return [(running, [f"The cluster cannot run jobs yet: {trouble}"])]
     if request.role == UPGRADE:
-        return [(running, [])]
+        return [(running, []), _copies(plan, config, host)]
     if request.role == REPLACE:
         lines = [
             f"Give your applications and laptops these masters: {','.join(plan.masters)}",
@@ -58,17 +63,29 @@ def _laptop(plan: Plan, host: Host) -> Section:
 
 
 def _copies(plan: Plan, config: MasterConfig, host: Host) -> Section:
-    places = {}
+    to = config.backup.to
+    if "://" in to or os.path.ismount(to):
+        lines = [f"This master writes the backups to {redact(to)}."]
+    else:
+        place = "this machine" if len(plan.masters) == 1 else "the masters"
+        lines = [
+            f"They stay in {to}. If you lose {place}, you lose the backups too." if to else "No backups are written.",
+            f"To send them elsewhere, run on {place}: {_sudo(host)}./install.sh --backup-to s3://BUCKET/tiflow",
+        ]
     if host.saved_keys.exists():
-        places[str(host.saved_keys)] = "now: a restore needs these keys. Store them apart from the backups."
-    if config.backup.to.startswith("/"):
-        where = ", from each master, because whichever master leads writes them" if len(plan.masters) > 1 else ""
-        places[config.backup.to] = f"regularly: the backups{where}."
-    width = max(map(len, places), default=0)
-    lines = [f"{place:{width}}  {advice}" for place, advice in places.items()]
-    if not config.backup.to:
-        lines.append(f"No backups are written; set [backup] to in {host.master_settings}.")
-    return "Copy off this machine", lines
+        lines.append(f"Copy {host.saved_keys} off this machine, apart from the backups. A restore needs these keys.")
+    return "Backups", lines
+
+
+def _after_restore(host: Host) -> Section:
+    lines = [
+        "No executor was started. Stop all old masters and executors, and repeat your latest revocations.",
+        'Check the failed jobs as "Restore a backup" in the runbooks describes. Then run one of these commands:',
+        "",
+        f"  {_sudo(host)}./install.sh --single",
+        f"  {_sudo(host)}./install.sh --masters A,B,C",
+    ]
+    return "The cluster is restored", lines
 
 
 def _firewall(plan: Plan) -> Section:

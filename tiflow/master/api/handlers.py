@@ -202,6 +202,7 @@ class Services:
             alerts.TestDestination: self.alerts.test_destination,
             status.WatchEvents: self.events.watch_events,
             cluster.BackupCluster: self.storage.backup_cluster,
+            cluster.CopyBackup: self.storage.copy_backup,
             cluster.ReadArchive: self.storage.read_archive,
             blobs.KeepBlobs: self.blobs.keep_blobs,
             blobs.KeepResult: self.blobs.keep_result,

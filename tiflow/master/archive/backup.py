@@ -284,6 +284,7 @@ def inspect(newest: BackupReader, others: Sequence[BackupReader] = (), keys: Seq
         *backup_check.problems(state, available),
         *backup_check.of_ended_jobs(state, newest.pages(), newest.missing_blobs - blobs),
         *backup_check.of_authority(newest.backup.cluster_id, newest.authority, authority),
+        *backup_check.of_tokens(state, authority),
     ]
     return BackupFindings(lacks, problems)
 
@@ -419,7 +420,7 @@ def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool, lacks_wri
         last = History("", state.next_uid - 1, state.revision)
     last = replace(last, lacks_jobs=last.lacks_jobs or lacks_jobs, lacks_writes=last.lacks_writes or lacks_writes)
     histories = (*earlier, last)
-    state.cluster.load([(0, None, replace(state.cluster_row, histories=histories))])
+    state.cluster.load([(0, None, replace(state.cluster_row, histories=histories, last_backup=None))])
 
 
 def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restored, int]:

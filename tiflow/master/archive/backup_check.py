@@ -11,10 +11,13 @@ from tiflow.master.work.outcomes import decode_result
 from tiflow.meta.archive_file import ArchivePage
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.machine import rows_of_job
+from tiflow.sched.state.access import AccessToken
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.state import State
+from tiflow.security.principal import JOIN
+from tiflow.security.tls import fingerprints
 from tiflow.spec.data.blobs import Key, Use
-from tiflow.spec.model import Blob, KeptResult
+from tiflow.spec.model import DAY_MS, Blob, KeptResult
 
 _KEYS_REMEDY = "restore with --keys DIR, where DIR/secret-keys and DIR/tls are copies from an old master"
 
@@ -22,7 +25,7 @@ _KEYS_REMEDY = "restore with --keys DIR, where DIR/secret-keys and DIR/tls are c
 class BackupProblem(Struct, frozen=True):
     """Something that a restored cluster would lack."""
 
-    kind: str  #: job, schedule, app, secret or cluster
+    kind: str  #: job, schedule, app, secret, token or cluster
     project: str
     name: str
     reason: str
@@ -170,13 +173,38 @@ def of_ended_jobs(state: State, archive: Iterable[ArchivePage], missing: set[Key
 def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Iterator[BackupProblem]:
     """Compare the CA certificates that the masters created with the certificates that were found. Empty bytes mean
     that there are no certificates, and None means that no key directory was specified."""
-    own, _, _ = expected.partition(b"-----END")  # during a rotation, the file also has the previous CA
-    if own in (found or b""):
+    from tiflow.security.certificates import predecessors_in  # a master without TLS never loads this module
+
+    known = {*fingerprints(found or b""), *predecessors_in(found or b"")}
+    # During a rotation, the backup also has the previous CA. A later CA is as good as the backup's own.
+    if known.issuperset(fingerprints(expected)[:1]):
         return
     reason = "its masters had their own CA, without which no executor or token is accepted, and "
     reason += "tls/ca.pem is another CA" if found else "that CA is in no backup"
     remedy = f"{_KEYS_REMEDY}, or let executors join again and create new tokens"
     yield BackupProblem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
+
+
+def of_tokens(state: State, authority: bytes | None) -> Iterator[BackupProblem]:
+    """Yield the valid tokens whose clients would not trust masters with these CA certificates."""
+    if not authority:
+        return
+    accepted = ("", *fingerprints(authority))
+    for token in filter(is_lasting, state.tokens.values()):
+        has_expired = 0 < token.expires_at_ms < state.clock.wall_ms
+        if token.authority not in accepted and not token.revoked_at_ms and not has_expired:
+            reason = "names an earlier CA, so its clients cannot connect"
+            create = f"tiflow token create {token.name} --role {token.role}"
+            create += "".join(f" --project {project}" for project in token.projects)
+            remedy = f"run `tiflow token revoke {token.id}` and `{create}` after the restore"
+            yield BackupProblem("token", "", token.name, reason, remedy, is_loss=False)
+
+
+def is_lasting(token: AccessToken) -> bool:
+    """Whether a token is of the kind that a web server keeps, and that someone would have to replace by hand."""
+    if token.is_login or token.is_in_file or token.role == JOIN:
+        return False
+    return not token.expires_at_ms or token.expires_at_ms - token.created_at_ms > DAY_MS
 
 
 def _of_needs(needs: Needs, locked: Container[str], available: Available) -> Iterator[BackupProblem]:

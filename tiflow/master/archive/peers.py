@@ -1,4 +1,4 @@
-"""Calls to the other masters for their archives."""
+"""Calls to the other masters for their archives and backups."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ from msgspec import Struct, msgpack
 
 from tiflow.errors import Unavailable
 from tiflow.meta.archive_file import ArchivePage
-from tiflow.rpc.api.cluster import ReadArchive
+from tiflow.rpc.api.cluster import CopyBackup, ReadArchive
 from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.status import reason
 from tiflow.rpc.to_peers import Channels
@@ -35,6 +35,10 @@ class Peers:
         with self._calling(address):
             parts = self._channels.stream(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
             return msgpack.decode(b"".join([part async for part in parts]), type=ArchiveReply)
+
+    async def copy_backup(self, address: str, request: CopyBackup) -> bool:
+        with self._calling(address):
+            return await self._channels.ask(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
 
     @contextmanager
     def _calling(self, address: str) -> Iterator[None]:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound, TiflowError
@@ -26,11 +27,17 @@ def describe_missing(key: Key) -> str:
     return f"no running executor or master has the data {key.blob.sha256} of project {key.project}"
 
 
-async def first_lost(replicator: BlobReplicator, uses: Mapping[Key, Use]) -> Key | None:
+async def first_lost(replicator: BlobReplicator, uses: Mapping[Key, Use], channels: Channels) -> Key | None:
     """Return a needed blob that no holder has. Return None if there is none, or if the leader does not know yet."""
     async for key, use in in_slices(uses.items()):
         if use >= Use.RESULT and not replicator.catalog.holders(*key):
-            return key if replicator.locate(key) else None
+            if not replicator.locate(key):
+                return None
+            try:
+                async with aclosing(from_cluster(key, lambda: replicator, channels)) as parts:
+                    await anext(parts)
+            except NotFound:
+                return key
     return None
 
 
@@ -43,7 +50,9 @@ async def from_cluster(
         blobs = replicator()
         holders = set(blobs.sources(key, blobs.places().live)) - failed
         if not holders and blobs.locate(key):
-            raise NotFound(describe_missing(key))
+            holders = blobs.unconfirmed_sources(key) - failed
+            if not holders:
+                raise NotFound(describe_missing(key))
         if not holders:
             await asyncio.sleep(HOLDERS_WAIT_S)
             continue

@@ -142,6 +142,17 @@ class BlobReplicator:
         their blobs, so that a caller who tries again need not wait for the end of these listings."""
         return self.catalog.ask(key, self._listings()) and self._has_met_holders
 
+    def unconfirmed_sources(self, key: Key) -> set[str]:
+        """Return the holders that may have a blob although their reports are late, unless they are down.
+
+        Empty holders never report, so a new leader can tell them from slow holders only by asking for the blob.
+        """
+        holders = set(self.catalog.holders(*key))
+        if monotonic() < self._began_s + FORGET_S:
+            everyone = {*self.masters, *self._replica.state.index.executors.values()}
+            holders |= everyone - self.catalog.inventories.keys()
+        return {holder for holder in holders if not self.is_down(holder)}
+
     def sources(self, key: Key, live: Collection[str]) -> list[str]:
         """Return the live holders of a blob. If none is known, `locate` the blob."""
         holders = [holder for holder in self.catalog.holders(*key) if holder in live]

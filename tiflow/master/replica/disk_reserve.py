@@ -25,6 +25,7 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         backfills.stop,
         cluster.count_down_hold,
         cluster.extend_hold,  # to move the cluster to larger disks
+        cluster.record_backup,
         definitions.delete_schedule,
         destinations.record_told,  # the next leader must announce that the disk has room again
         executors.drain,

@@ -149,3 +149,16 @@ class ReadArchive(Request[bytes], frozen=True):
     anywhere = True
     cluster_id: Text
     after: Count
+
+
+class CopyBackup(Request[bool], frozen=True):
+    """Store a part of a scheduled backup on the answering master. Return whether that master has the whole file."""
+
+    right = MASTERS_ONLY
+    if_unanswered = SAFE
+    anywhere = True
+    cluster_id: Text
+    name: Text
+    size_bytes: int
+    offset: int
+    data: bytes

@@ -58,6 +58,15 @@ class DisputedOutage(Record, frozen=True):
     uncounted_ms: Millis = 0  #: once the clocks agree, the time that a chore takes off the older deadlines
 
 
+class LastBackup(Record, frozen=True):
+    """The newest scheduled backup, and the outcome of the latest attempt to write one."""
+
+    at_ms: Millis = 0  #: wall clock
+    file: str = ""  #: its path or URL, without a login
+    masters: tuple[str, ...] = ()  #: the addresses of the masters that have the file; empty for a remote store
+    error: str = ""
+
+
 class Cluster(Record, frozen=True):
     """The facts about the whole cluster, such as its log format and its restores. This is its table's only row."""
 
@@ -81,6 +90,7 @@ class Cluster(Record, frozen=True):
     clock_offsets_ms: dict[str, int] = {}
     disputed_outage: DisputedOutage | None = None
     outbox_receipts_from_ms: Millis = 0  #: like `receipts_from_ms`; see `Receipt.is_of_outbox`
+    last_backup: Annotated[LastBackup | None, Since(4)] = None
 
 
 class KeyParameter(Record, frozen=True):

@@ -207,7 +207,7 @@ executorGroups: {}
 
 # Where to keep large results. Without a store, the large results of a batch exist only on the executor's volume.
 results:
-  # file:///results, with a volume in extraVolumes that all executors share; or s3://…, with an image that has s3fs
+  # file:///results, with a volume in extraVolumes that all executors share; or s3://…
   store: ""
   # true: allow autoscaling without a store. A task runs again if its result is read after its executor was removed.
   acceptReruns: false

@@ -340,3 +340,23 @@ def test_the_copied_keys_include_those_that_a_rotation_has_retired(tmp_path: Pat
         write_file(path, b"")
 
     assert {tmp_path / path for path in services.shared_keys(tmp_path)} == shared
+
+
+def test_a_destination_is_probed_before_the_master_restarts(server: FakeHost):
+    write(server.master_variables, "AWS_ACCESS_KEY_ID=key\n")
+    planned = steps(server, "--upgrade", backup_to="s3://bucket/tiflow")
+    assert [line.split()[0] for line in planned.splitlines()] == ["make", "check", "send", "start"]
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"backup_to": "/mnt/backups"}, "mount it at /var/backups/tiflow"),
+        ({"backup_to": "s3://key:hunter2@bucket"}, "must not contain a login"),
+        ({"restore": "s3://bucket"}, "already contains a cluster"),
+    ],
+)
+def test_unsafe_backup_options_are_refused(server: FakeHost, options: dict[str, str], reason: str):
+    with pytest.raises(TiflowError, match=reason) as refusal:
+        steps(server, "--single", **options)
+    assert "hunter2" not in str(refusal.value)

@@ -51,6 +51,7 @@ WRITES = {
     "RemoveDestination",
     "TestDestination",
     "WriteSecretKey",
+    "CopyBackup",
     "RotateSecretKey",
     "RevokeCertificates",
     "AdmitMaster",

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from pathlib import Path
+from time import monotonic
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -12,6 +13,7 @@ from tiflow.errors import NotFound
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs import for_backup
 from tiflow.master.blobs.catalog import RESTARTS_MAX
+from tiflow.master.blobs.replicator import START_S
 from tiflow.spec.data.blobs import BlobPart, Key, Use
 
 KEY = key_of(b"data")
@@ -159,3 +161,15 @@ async def test_a_holder_also_answers_for_the_blobs_that_it_does_not_have(tmp_pat
     await world.holder.store.announce([key, KEY])
 
     assert world.holder.store.take_changes(2) == {key: True, KEY: False}
+
+
+async def test_the_backup_of_a_new_leader_asks_a_holder_that_has_not_reported(world: World):
+    replicator = world.replicator
+    replicator._began_s = monotonic() - 2 * START_S
+    replicator._replica.state.index.executors["late"] = "late"
+    replicator.is_down = lambda holder: holder != "late"
+    channels = Mock(ask_holder=AsyncMock(return_value=[Mock(data=b"data")]))
+
+    assert await for_backup.first_lost(replicator, {KEY: Use.RESULT}, channels) is None
+    assert await anext(for_backup.from_cluster(KEY, lambda: replicator, channels)) == b"data"
+    replicator.route.assert_called_with("late")

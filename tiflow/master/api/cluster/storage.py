@@ -12,6 +12,7 @@ from msgspec import msgpack
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
+from tiflow.daemon.threads import in_daemon_thread
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, NotLeader, PermissionDenied, Unavailable
 from tiflow.master.archive import backup as backup_file
 from tiflow.master.archive.archive import Archive, Retention
@@ -23,7 +24,7 @@ from tiflow.master.context import Context
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.raft import backup
-from tiflow.rpc.api.cluster import BackupCluster, ReadArchive
+from tiflow.rpc.api.cluster import BackupCluster, CopyBackup, ReadArchive
 from tiflow.security.principal import Caller
 from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import DAY_MS
@@ -42,7 +43,7 @@ class StorageService:
             raise InvalidArgument("--restore-from-metadata: requires a database; set [metadata] url")
         self.archive: Archive | None = None  #: while this master is the leader
         self.before_backup: Callable[[], Awaitable[None]]  #: adds to the state what only this master's memory has
-        self.backups = ScheduledBackups(config, lambda: raft.cluster_id, self._backup_parts, replica.clocks)
+        self.backups = ScheduledBackups(replica, copy.peers, self._backup_parts)
         self._context = context
         self._config = config
         self._raft = raft
@@ -83,8 +84,10 @@ class StorageService:
             "archive_bytes": self._copy.size_bytes,
             "archive_bytes_max": self._retention.archive_bytes_max,
             "archive_error": self._copy.error or loss,
-            "backup_at_ms": self.backups.last_at_ms,
-            "backup_error": self.backups.error,
+            "backup_at_ms": self.backups.last.at_ms,
+            "backup_error": self.backups.last.error,
+            "backup_file": self.backups.last.file,
+            "backup_masters": self.backups.last.masters,
         }
         if self.archive.mirror is None:
             return status
@@ -116,6 +119,7 @@ class StorageService:
             TiflowError: The leadership was lost during the takeover.
         """
         archive = self._open(term)
+        self.backups.begin_term()
         async with Scope("storage") as scope:
             if self._database is not None:
                 await self._database.takeover().run(scope, wanted=self._restore)
@@ -159,7 +163,7 @@ class StorageService:
                     raise Unavailable("the leader cannot read its archive; `tiflow status` shows why") from None
 
             with blobs.needs.keeping(uses):
-                lost = await for_backup.first_lost(blobs, uses)
+                lost = await for_backup.first_lost(blobs, uses, self._context.channels)
                 if lost is not None:  # before the first part, a download can still report it
                     note_missing(for_backup.describe_missing(lost))
                 async for part in _state_parts(head, slices):
@@ -192,6 +196,13 @@ class StorageService:
         self._check_master(request.cluster_id, caller)
         for part in backup_file.chunks(msgpack.encode(await self._copy.answer(request.after))):
             yield part
+
+    async def copy_backup(self, request: CopyBackup, caller: Caller) -> bool:
+        self._check_master(request.cluster_id, caller)
+        try:
+            return await in_daemon_thread(partial(self.backups.receive, request))
+        except OSError as error:
+            raise FailedPrecondition(f"backup.to: {error}") from None
 
     def _check_master(self, cluster_id: str, caller: Caller) -> None:
         if not (caller.forwarded and cluster_id and cluster_id == self._raft.cluster_id):

@@ -1,10 +1,10 @@
-"""The origin and the format of the cluster, its holds, and the acknowledgements of failures."""
+"""The origin and the format of the cluster, its holds, its last backup, and the acknowledgements of failures."""
 
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.state import cluster
-from tiflow.sched.state.cluster import Acknowledgement, Hold, Subject
+from tiflow.sched.state.cluster import Acknowledgement, Hold, LastBackup, Subject
 from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 
@@ -59,6 +59,10 @@ def count_down_hold(state: State, revision: int, left_ms: Millis) -> None:
         state.cluster.put(replace(state.cluster_row, hold=replace(hold, left_ms=min(hold.left_ms, left_ms))))
     else:
         state.cluster.put(replace(state.cluster_row, hold=None))
+
+
+def record_backup(state: State, last: LastBackup) -> None:
+    state.cluster.put(replace(state.cluster_row, last_backup=last))
 
 
 def acknowledge(state: State, subject: Subject, revision: int, by: str = "") -> None:
