@@ -48,6 +48,9 @@ def source():
 def nested():
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         assert pool.apply(source) == source()
+    for python in {sys.executable, os.environ.get("BARE_PYTHON", sys.executable)}:
+        subprocess.run([python, "-c", "import tiflow; tiflow.current()"], check=True)
+    assert subprocess.run([sys.executable, "-m", "tiflow", "status"]).returncode
     return tiflow.task(lambda: look()).submit().result()
 
 @tiflow.workflow
@@ -89,7 +92,9 @@ def test_the_variables_that_a_process_reads_at_its_start_take_effect(cluster: Cl
     ctypes.CDLL("libz.so.1")
     maps = Path("/proc/self/maps").read_text().split()
     shutil.copy(next(path for path in maps if "/libz.so" in path), tmp_path / "libvendor.so")
-    deploy(cluster, tmp_path, f'env = {{ LD_LIBRARY_PATH = "{tmp_path}", PYTHONOPTIMIZE = "2" }}\n{settings}')
+    (tmp_path / "msgspec.py").touch()  # it must not shadow the worker's own import
+    env = f'LD_LIBRARY_PATH = "{tmp_path}", PYTHONOPTIMIZE = "2", PYTHONPATH = "{tmp_path}"'
+    deploy(cluster, tmp_path, f"env = {{ {env} }}\n{settings}")
 
     assert call(cluster, "look", "libvendor.so")["optimize"] == 2
 
@@ -99,7 +104,9 @@ def test_every_kind_of_call_runs_in_an_environment_built_offline(cluster: Cluste
     deploy(cluster, tmp_path, "")
     plain = call(cluster, "look")
 
-    assert deploy(cluster, tmp_path, f'packages = ["shop"]\nfork = {fork}') == ()
+    venv.create(tmp_path / "bare", symlinks=True)
+    settings = f'packages = ["shop"]\nfork = {fork}\nenv.BARE_PYTHON = "{tmp_path}/bare/bin/python"'
+    assert deploy(cluster, tmp_path, settings) == ()
 
     assert seen_by_all_calls(cluster) == plain | {"is_own": True, "packages": ["shop"]}
 

@@ -20,6 +20,7 @@ from tiflow.exec.supervisor.protocol import (
     Exited,
     StartFailed,
 )
+from tiflow.exec.worker import env_entry
 from tiflow.exec.worker.surroundings import task_paths
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import BROKER_VARIABLE, DEFAULT_BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE
@@ -221,9 +222,11 @@ def interpreter_variables(context: ExecutorContext, run: Run, sandbox: Sandbox) 
     if INTERPRETER not in assignment.variables:
         return None
     variables = batch_variables(context, run, assignment.spec.env) | sandbox.variables | assignment.secrets
-    paths = task_paths.completed(assignment.spec, sandbox.work_dir, variables, assignment.variables)
-    paths.pop("PYTHONPATH", None)  # the app's modules must not shadow the imports of tiflow
-    return variables | paths
+    variables |= task_paths.completed(assignment.spec, sandbox.work_dir, variables, assignment.variables)
+    variables.pop("PYTHONPATH", None)  # the app's modules must not shadow the imports of tiflow, so they come later
+    if assignment.variables[INTERPRETER]:
+        variables["PYTHONPATH"] = env_entry.STUB
+    return variables
 
 
 def identity_variables(run: Run) -> dict[str, str]:

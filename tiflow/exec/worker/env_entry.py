@@ -24,7 +24,6 @@ from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.model import TaskSpec
 
 STUB = f"{os.path.dirname(__file__)}/stub"
-APP_STUB = f"{os.path.dirname(__file__)}/app_stub"
 _STANDARD = os.path.dirname(os.__file__)
 
 

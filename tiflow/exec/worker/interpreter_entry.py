@@ -15,7 +15,6 @@ from msgspec import msgpack
 from tiflow.base.files import memory_file
 from tiflow.base.task_variables import INTERPRETER
 from tiflow.exec.linux import procs
-from tiflow.exec.worker import env_entry
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.python import running
@@ -41,16 +40,11 @@ def execute(variables_fd: int, fds: Sequence[int], settings: Settings) -> Never:
     for fd in (settings_fd, *fds, *settings.lent):
         os.set_inheritable(fd, True)
     env = {"PYTHONHASHSEED": "0"} | settings.env | variables  # see `SupervisorClient.start` for the seed
-    # Relative entries name files of the app, which `Modules` adds once they are unpacked.
-    python_path = list(filter(os.path.isabs, env.get("PYTHONPATH", "").split(os.pathsep)))
     argv = procs.tiflow_program("worker.interpreter_entry")
     if variables[INTERPRETER]:
         argv = [variables[INTERPRETER], "-sP", "-c", _START]
-        python_path.insert(0, env_entry.APP_STUB)
         if "PYTHONHOME" not in variables:  # it describes the executor's Python
             env.pop("PYTHONHOME", None)
-    if "PYTHONPATH" in env:
-        env["PYTHONPATH"] = os.pathsep.join(python_path)
     try:
         os.execve(argv[0], [*argv, *map(str, (settings_fd, *fds))], env)
     except OSError as error:

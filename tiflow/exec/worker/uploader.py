@@ -26,7 +26,8 @@ def put(settings: Settings, url: str, data: bytes) -> None:
     for _ in range(2):  # a task may have killed the child
         with _uploads, suppress(ConnectionError, DecodeError), _connect(settings) as sock:
             sock.settimeout(None)  # the app may have set a default
-            sock.sendall(msgpack.encode((url, data)))
+            sock.sendall(f"{len(data)} {url}\n".encode())
+            sock.sendall(data)  # apart, because a copy could exceed the task's memory limit
             sock.shutdown(socket.SHUT_WR)
             error = msgpack.decode(sock.makefile("rb").read())
             if error:
@@ -63,11 +64,16 @@ def main() -> None:
 
 
 def _upload(fd: int) -> None:
-    with socket.socket(fileno=fd) as sock, suppress(ConnectionError, DecodeError):  # the task was stopped
+    with socket.socket(fileno=fd) as sock, suppress(ConnectionError, ValueError):  # the task was stopped
         sock.settimeout(None)
         reply: tuple[object, ...] = ()
+        with sock.makefile("rb") as request:  # the connection stays open for as long as this file does
+            size, url = request.readline().decode().rstrip("\n").split(" ", 1)
+            data = request.read(int(size))
+        if len(data) < int(size):
+            return
         try:
-            shared_store.put(*msgpack.decode(sock.makefile("rb").read()))
+            shared_store.put(url, data)
         except OSError as error:
             reply = (error.errno, str(error)) if is_out_of_room(error) else (str(error),)
         sock.sendall(msgpack.encode(reply))

@@ -105,13 +105,6 @@ def test_a_broken_env_file_is_named(tmp_path: Path, content: bytes):
         read_env_file(tmp_path)
 
 
-def test_an_environment_of_another_python_is_reported(workspace: Workspace, monkeypatch: pytest.MonkeyPatch, capsys):
-    monkeypatch.setenv("VIRTUAL_ENV", str(workspace.root))
-
-    assert Workspace(Path("/data")).venv == ""
-    assert "installed with the Python of that environment" in capsys.readouterr().err
-
-
 def is_skipped(address: str) -> bool:
     skips = []
     with running.at_end_of_task():

@@ -61,7 +61,7 @@ class World:
             if name.startswith("tiflow.exec.") and hasattr(module, "boot_ns"):
                 patch.setattr(module, "boot_ns", lambda: int(self.now_s * 1e9))
 
-    def _start_worker(self, request: Any, fds: list[int]) -> None:
+    def _start_worker(self, request: Any, fds: list[int], variables: None = None) -> None:
         self._sockets[request.token] = socket.socket(fileno=os.dup(fds[0]))
         self._memories[request.token] = SharedMemory(fds[1])
 

@@ -53,7 +53,7 @@ class World:
         self.agent = Agent(1)
         self.fds: list[int] = []  #: the worker's socket and shared memory
         supervisor = Mock(kill_all=AsyncMock(), run_helper=AsyncMock(side_effect=OSError("full")))
-        supervisor.start_worker.side_effect = lambda _, fds: self.fds.extend(map(os.dup, fds[:2]))
+        supervisor.start_worker.side_effect = lambda _, fds, variables=None: self.fds.extend(map(os.dup, fds[:2]))
         context = context_in(directory, agent=self.agent, supervisor=supervisor)
         context.spool.begin(pb.Hello(incarnation=1))
         self.spool = context.spool

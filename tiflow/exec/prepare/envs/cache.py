@@ -115,7 +115,7 @@ class Environments:
         """Return the variables of tasks in an environment, given the result of `_obstacle`."""
         variables = env_entry.variables(directory, self._variables.get("PATH", os.defpath))
         if obstacle == "":
-            variables |= {INTERPRETER: f"{directory}/bin/python", "PYTHONPATH": env_entry.APP_STUB}
+            variables[INTERPRETER] = f"{directory}/bin/python"
             if assignment.user is not None:  # not $HOME, which an app may set to a directory such as /tmp
                 variables["TIFLOW_BYTECODE_DIR"] = f"{assignment.user.home}/.cache/tiflow/bytecode"
         return variables
