@@ -19,6 +19,7 @@ from tests.support.apps import write_app
 from tests.support.calls import start_command
 from tests.support.cluster import descendants, eventually
 from tests.support.ports import free_ports
+from tests.system.upgrade.releases import PREVIOUS, extract, patch, restart
 from tiflow.errors import AlreadyExists, InvalidArgument
 from tiflow.master.alerts.delivery import Courier
 from tiflow.master.alerts.messages import Message
@@ -212,3 +213,22 @@ async def test_one_process_sends_all_messages_until_a_message_hangs(inbox: Inbox
         await asyncio.to_thread(eventually, lambda: process not in descendants(os.getpid()))
     assert not await courier.send(inbox.hook_url, message, 60)
     courier.stop()
+
+
+@pytest.mark.tier(3)
+def test_an_upgrade_repeats_a_problem_once_and_a_restart_does_not(new_cluster, inbox: Inbox, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=0, patches={"m1": patch(extract(PREVIOUS, tmp_path)) + QUICK})
+    client = cluster.client(timeout=120)
+    client.alerts.add(inbox.hook_url)
+    arrives(inbox.posts, "no executor is alive")
+    inbox.posts.clear()
+
+    restart(cluster, "m1", QUICK)
+    arrives(inbox.posts, "no executor is alive")
+    cluster.cli("cluster", "finalize-upgrade", check=True)
+    eventually(lambda: client.alerts.list()[0].ongoing)
+    restart(cluster, "m1", QUICK + "rules.TAKEOVER_S = 0")
+    cluster.add_executor("e1")
+
+    arrives(inbox.posts, "Ended: no executor is alive")
+    assert "".join(inbox.posts).count("no executor is alive") == 2
