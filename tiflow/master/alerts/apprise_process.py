@@ -5,7 +5,6 @@ reads a line of JSON with `url` and the fields of a `Message`. It answers with t
 ends once the master has closed all sockets, even if a delivery hangs.
 """
 
-import inspect
 import io
 import json
 import logging
@@ -14,7 +13,6 @@ import signal
 import socket
 from contextlib import suppress
 from threading import Thread, get_ident
-from typing import Any
 
 FROZEN_S_MAX = 120  #: ends the process if a delivery never lets the other threads run
 REASON_CHARS_MAX = 4_000
@@ -25,10 +23,11 @@ def _deliver(order: dict[str, str], warnings: io.StringIO) -> str:
     import apprise
 
     # Apprise must stay in this thread. Hanging messages would use up its own threads, and keep the process alive.
-    settings: dict[str, Any] = {"async_mode": False}
-    if "service_timeout" in inspect.signature(apprise.AppriseAsset).parameters:
-        settings["service_timeout"] = 0
-    services = apprise.Apprise(asset=apprise.AppriseAsset(**settings))
+    try:
+        asset = apprise.AppriseAsset(async_mode=False, service_timeout=0)
+    except (AttributeError, TypeError):  # older releases have no such timeout
+        asset = apprise.AppriseAsset(async_mode=False)
+    services = apprise.Apprise(asset=asset)
     if not services.add([order["url"]]):
         return f"Apprise does not accept this URL: {warnings.getvalue()}"
     if "body" not in order:
