@@ -61,7 +61,7 @@ COMMON_OPTIONS = {
 }
 OPTION_GROUPS = {
     "Retries and outcomes": "retries retry_on backoff backoff_max max_failures at_most_once on_failure on_success",
-    "Time limits": "timeout heartbeat deadline expires grace lease",
+    "Time limits": "timeout heartbeat deadline expires warn_after grace lease",
     "Delays and schedules": "delay cron timezone overlap missed",
     "Ids and duplicates": "id unique if_exists signal",
     "Limits and priorities": "concurrency limit priority preemptible",

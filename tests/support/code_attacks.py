@@ -54,7 +54,7 @@ BODIES = {
 }
 ALLOWED_OPTIONS = (
     "id project unique if_exists signal delay deadline expires priority labels headers timeout retries backoff "
-    "backoff_max max_failures"
+    "backoff_max max_failures warn_after"
 )
 REFUSED_OPTIONS = (
     "retry_on heartbeat grace lease cpu memory gpu resources selectors placement ulimits packages image env secrets "

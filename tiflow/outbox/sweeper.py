@@ -143,7 +143,7 @@ def tasks_to_deploy() -> Iterator[Function]:
 
     # These options override the app's defaults. The priority keeps the tasks ahead of a backlog of jobs.
     options: dict[str, Any] = dict.fromkeys(("retries", "heartbeat", "deadline", "expires", "on_success"))
-    options |= {"priority": 100, "timeout": "15m"}
+    options |= {"priority": 100, "timeout": "15m", "warn_after": None}
     for outbox, path in paths.items():
         yield task(f"{path}._retry", name=f"{outbox._name}_retry", **options)
         yield task(

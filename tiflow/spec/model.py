@@ -9,7 +9,7 @@ from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 from tiflow.spec.rules import Between, Id, InProject, Length, OneOf, OptionalId
 
 Millis: TypeAlias = int  #: milliseconds; since the Unix epoch if the name ends in `at_ms` or `now_ms`
@@ -586,6 +586,10 @@ class JobSpec(Record, frozen=True):
     headers: Annotated[dict[str, str], Length(0, HEADERS_MAX)] = {}  #: see the option of this name
     if_exists: IfExists = "join"  #: what happens if an unfinished job has the same `unique` key
     signal: StartSignal | None = None  #: a signal for the workflow that is started or joined
+    #: time from when the job is due until it needs attention, unless it has ended; 0 means never
+    warn_after_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX), Since(4)] = 0
+
+    __added_fields__ = ("warn_after_ms",)  # see `digests._record_values`
 
     @property
     def is_workflow(self) -> bool:

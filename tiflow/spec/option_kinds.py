@@ -324,6 +324,7 @@ JOB_KINDS = {
     "headers": Option(_HEADERS, "headers", On.JOBS | On.SUBMIT, Caller.TRAVELS, Table.DEFAULTS, Steps.INHERIT),
     "deadline": Option(_duration(1), "job_timeout_ms", On.JOBS, Caller.MAY, Table.DEFAULTS, Steps.OWN),
     "expires": Option(_duration(1), "queue_timeout_ms", On.JOBS, Caller.MAY, Table.DEFAULTS, Steps.OWN),
+    "warn_after": Option(_duration(1), "warn_after_ms", On.JOBS, Caller.MAY, Table.DEFAULTS, Steps.OWN),
     "max_failures": Option(_FAILURES, "max_failures", On.START | On.COMMAND, Caller.MAY, Table.DEFAULTS, Steps.OWN),
     "keep": Option(_duration(0, KEEP_MS_MAX), "keep_ms", On.JOBS | On.SUBMIT, Caller.MAY, Table.SHARED, Steps.OWN),
     "on_failure": Option(_FOLLOW_UP, "", On.JOBS, Caller.MAY, Table.DEFAULTS, Steps.OWN),
@@ -343,7 +344,7 @@ KINDS = CALL_KINDS | JOB_KINDS | SCHEDULE_KINDS | DEPLOY_KINDS
 #: evades a limit. A new option is refused until it is added here.
 DATA_OPTIONS = frozenset((
     "id", "project", "unique", "if_exists", "signal", "delay", "deadline", "expires", "priority", "labels",
-    "headers", "timeout", "retries", "backoff", "backoff_max", "max_failures",
+    "headers", "timeout", "retries", "backoff", "backoff_max", "max_failures", "warn_after",
 ))  # fmt: skip
 MERGED = ("env", "secrets", "resources")  #: options whose entries are overridden one by one
 

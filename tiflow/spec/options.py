@@ -236,6 +236,10 @@ class Options(TypedDict, total=False):
     #: How long the job may wait to start, as a duration counted from its submission or from the end of its `delay`.
     #: The job fails if none of its tasks has got a slot by then. By default, there is no limit.
     expires: Duration | None
+    #: The job needs attention if it is unfinished this long after it was due, but it is not stopped. A job is due at
+    #: its submission, at its scheduled time, or at the end of its `delay`. Without this option, a job needs attention
+    #: once one of its calls has kept snoozing for an hour.
+    warn_after: Duration | None
     #: The job fails as soon as this many calls have failed their last attempt. The default is 0, which lets all calls
     #: run regardless of failures.
     max_failures: int | None

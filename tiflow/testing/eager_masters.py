@@ -15,7 +15,7 @@ from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
 from tiflow.master.views import history, results, tasks
 from tiflow.master.views.job_matcher import JobMatcher
-from tiflow.master.views.jobs import end_of_snooze, full_error, job_info
+from tiflow.master.views.jobs import end_of_snooze, full_error, is_snoozed, job_info
 from tiflow.master.views.published import has_value, page_of, with_previews
 from tiflow.master.work import admission, outcomes, payloads, published, steps
 from tiflow.master.work.locations import running_call
@@ -193,6 +193,7 @@ class EagerMasters:
                 job = self._look_at(request.id, request.uid)
                 spec = payloads.spec_of(state, job) if request.with_spec else None
                 info = with_previews(state, job, job_info(state, job))
+                info = replace(info, is_snoozed=is_snoozed(state, job))
                 return replace(
                     info, error=full_error(state, job), spec=spec, snoozed_until_ms=end_of_snooze(state, job)
                 )

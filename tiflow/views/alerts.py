@@ -37,6 +37,8 @@ _PROBLEMS = {
     "retrying": ("is retrying", "job get", "job list --state retrying"),
     "undelivered": ("needs attention", "job get", "job list --type notification"),
     "failing": ("is failing", "job get", "job list --state running,retrying"),
+    "overdue": ("is overdue", "job get", "job list --state waiting,running,retrying,paused"),
+    "snoozing": ("keeps snoozing", "job get", "job list --state running"),
     "waiting": ("waits", "job get", "job list"),
 }
 

@@ -21,7 +21,7 @@ def leader_of(masters: Sequence[MasterInfo]) -> MasterInfo | None:
 
     A leader from an earlier term, or without a majority, is about to step down and is ignored.
     """
-    if sum(master.reachable for master in masters) < majority_of(masters):
+    if sum(master.reachable or master.is_slow for master in masters) < majority_of(masters):
         return None
     newest = max(master.term for master in masters)
     return next((master for master in masters if master.role == "leader" and master.term == newest), None)
@@ -57,12 +57,15 @@ def diagnose(masters: Sequence[MasterInfo]) -> str:
     down = [master.name or master.address for master in masters if not master.reachable]
     if unformed := _why_not_formed(reachable, down):
         return unformed
-    if len(reachable) < majority:
+    leader = leader_of(masters)
+    for master in masters:
+        if master.is_slow and not any(one.role == "leader" for one in masters):  # a follower hears only its leader
+            return f"the leader {master.name} is slow to answer; check the load of its machine"
+    if leader is None and len(reachable) < majority:
         return (
             f"no quorum: {len(reachable)} of {len(masters)} masters respond, {majority} are needed; "
             f"start {majority - len(reachable)} of {', '.join(down)}"
         )
-    leader = leader_of(masters)
     learners = [master.name or master.address for master in reachable if master.learner]
     if leader is None and len(reachable) - len(learners) < majority:
         return (
@@ -116,7 +119,9 @@ def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[tuple[str, str]]:
     for one in masters:
         # A master that is down cannot tell its name, so only its address identifies it.
         owner = f"master {one.address}"
-        if not can_vote(one):
+        if one.is_slow:
+            yield owner, f"master {one.name} follows the leader, but has not answered in time; check the load of both"
+        elif not can_vote(one):
             yield owner, f"master {one.name} {_why_no_vote(one)}; {_describe_majority(masters)}"
         if one.silent:
             yield f"the log of {owner}", f"master {one.name} runs, but does not store the log; {SILENT_REMEDY}"

@@ -11,13 +11,13 @@ class SimilarFailures(Struct, frozen=True):
     """The jobs that ran the same function or command, and failed with the same error in the last 24 hours.
     Jobs that wait for a retry form groups of their own.
 
-    Errors are the same if they differ only in numbers and paths. The runs of each schedule are counted separately.
+    Errors are the same if they differ only in numbers and paths. Commands are counted separately for each schedule.
     """
 
     signature: str  #: a hash of what the jobs have in common
     project: str  #: project of the jobs
     function: str  #: see `JobInfo.function`; "" for commands
-    schedule: str  #: name of the schedule without its project; "" if the jobs are not scheduled runs
+    schedule: str  #: name of the schedule without its project; "" if the jobs are not scheduled commands
     error: str  #: a text that the errors of all these jobs contain
     since_ms: Millis  #: time at which the first of the jobs was submitted
     count: int = 1  #: number of jobs
@@ -32,8 +32,9 @@ class Problem(Struct, frozen=True):
 
     kind: str  #: one of "job", "executor", "schedule", "project" or "data"
     name: str  #: id of the job, or name of the executor, the schedule or the project
-    #: One of failed, retrying, failing, waiting, unhealthy, gone, stopped, blocked, full, degraded, lost or
-    #: undelivered. A job is stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked
+    #: One of failed, retrying, failing, overdue, snoozing, waiting, unhealthy, gone, stopped, blocked, full,
+    #: degraded, lost or undelivered. A job is overdue after its `warn_after`, and snoozing after an hour.
+    #: A job is stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked
     #: if it could not start a run. Data is degraded if it has too few copies, and lost if no copy is left. A job or a
     #: schedule is undelivered if its notification failed, even while the delivery is still being retried. A project
     #: is full if its begun work alone has nearly used up its memory quota. The state is retrying if a call of a job
@@ -55,8 +56,15 @@ class Problem(Struct, frozen=True):
     is_minor: bool = False  #: whether the jobs have made so few retries that they need no attention
     continued_as: str = ""  #: for a Celery task that is retrying, the id of the job that makes the next attempt
     show_values: bool = False  #: True if the job has failed, and its option `show_values` is known to be on
+    function: str = ""  #: if `state` is "overdue" or "snoozing", the function or command of the job
 
-    __added_fields__ = ("is_kept", "is_minor", "continued_as", "show_values")  # see `digests._record_values`
+    __added_fields__ = (
+        "is_kept",
+        "is_minor",
+        "continued_as",
+        "show_values",
+        "function",
+    )  # see `digests._record_values`
 
 
 class Throughput(Struct, frozen=True):
@@ -118,6 +126,7 @@ class Overview(Struct, frozen=True):
     waiting_workflows: int = 0
     destination_errors: dict[str, str] = {}  #: why alerts do not reach a destination, by its name
     projects_sharing_user: tuple[str, ...] = ()  #: the projects that still have the Unix user of `default`
+    snoozed_jobs: int = 0  #: how many of the running `jobs` are snoozed; see `JobInfo.is_snoozed`
 
 
 class RebuildReport(Struct, frozen=True):
@@ -195,7 +204,7 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
     health: Health = Health("ok", "healthy")  #: the verdict that follows from `alerts`
 
     # see `digests._record_values`
-    __added_fields__ = ("waiting_workflows", "destination_errors", "projects_sharing_user")
+    __added_fields__ = ("waiting_workflows", "destination_errors", "projects_sharing_user", "snoozed_jobs")
 
 
 class Diagnosis(Struct, frozen=True):

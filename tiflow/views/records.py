@@ -178,8 +178,12 @@ class _NewerJobFields(Struct, frozen=True, kw_only=True):
     continued_as: str = ""
     #: when the next snooze of the job, its steps or its items ends; None if none. Only from `Job.info` and lists
     snoozed_until_ms: Millis | None = None
+    #: whether a call snoozes and no other call of the job runs; `state` is "running". Only from `Job.info` and lists
+    is_snoozed: bool = False
+    warn_after_ms: Millis = 0  #: the option `warn_after`, which `spec` omits; 0 if unset. Only from `Job.info`
 
-    __added_fields__ = ("retrying", "step_counts", "continued_as", "snoozed_until_ms")  # see `digests._record_values`
+    # see `digests._record_values`
+    __added_fields__ = ("retrying", "step_counts", "continued_as", "snoozed_until_ms", "is_snoozed", "warn_after_ms")
 
 
 class JobInfo(_NewerJobFields, frozen=True):
@@ -261,6 +265,11 @@ class JobInfo(_NewerJobFields, frozen=True):
         else:
             name = self.function.rpartition(":")[2]
         return f"{name}({self.arguments})"
+
+    @property
+    def shown_state(self) -> str:
+        """The state that the command line and the dashboard show, which is either "snoozed" or `state`."""
+        return "snoozed" if self.is_snoozed else self.state
 
     @property
     def is_single_call(self) -> bool:
@@ -640,6 +649,7 @@ class MasterInfo(Struct, frozen=True):
     dashboard_url: str = ""  #: the master's setting ``dashboard-url``; "" if it is not set
     disk_filling: bool = False  #: whether so little disk space is free that someone should act
     filling_executors: dict[str, int] = {}  #: on the leader, the free bytes of the executors with such disks, by name
+    is_slow: bool = False  #: whether the master has not answered in time, although it still takes part in Raft
 
     # see `digests._record_values`
     __added_fields__ = (
@@ -648,6 +658,7 @@ class MasterInfo(Struct, frozen=True):
         "dashboard_url",
         "disk_filling",
         "filling_executors",
+        "is_slow",
     )
 
     @property

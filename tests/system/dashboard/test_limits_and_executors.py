@@ -42,8 +42,6 @@ def test_a_rate_limit_is_found_as_the_reason_for_a_queue_and_raised(person: Pers
 
     with cluster.client():
         job = billing.options(id="billing").start()
-        person.opens("", "Needs attention*billing*limit mail")
-        expect(person.main.get_by_role("link", name="Open the limit")).to_have_attribute("href", "#/limits?name=mail")
         person.opens("jobs/billing", "Limit mail: its rate of 2 per 1h is used up")
         person.chooses("Open limit mail", "link")
         person.sees("The rate holds back the queue of 6 calls", "2 of 2/h", "Queue clears in 2 h 5", "send billing")
@@ -53,6 +51,9 @@ def test_a_rate_limit_is_found_as_the_reason_for_a_queue_and_raised(person: Pers
         person.chooses("Pause…")
         person.chooses("Pause limit")
         person.sees("This limit is paused")
+        person.opens("", "Needs attention*billing*limit mail")
+        expect(person.main.get_by_role("link", name="Open the limit")).to_have_attribute("href", "#/limits?name=mail")
+        person.chooses("Open the limit", "link")
         person.chooses("Change…")
         person.main.get_by_label("Rate, such as").fill("100/s")
         person.presses("Enter")
@@ -78,6 +79,7 @@ def test_a_snoozed_call_runs_now_and_one_key_gets_its_own_limit(person: Person, 
 
     with cluster.client():
         job = summarize.options(id="summary").start("acme", 1_200)
+        person.opens("", "1 snoozed")
         person.opens("jobs/summary", "Snoozed for another*status 429")
         person.chooses("Run now…")
         person.main.get_by_role("dialog").get_by_role("button", name="Run").click()

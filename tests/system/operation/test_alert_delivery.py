@@ -48,6 +48,10 @@ def convert(name):
 @tiflow.task(show_values=False)
 def pay(card):
     raise KeyError(card)
+
+@tiflow.task(show_values=False)
+def poll(card):
+    raise tiflow.Snooze("1h", reason=card)
 """
 
 
@@ -194,6 +198,21 @@ def test_each_disk_is_announced_once_and_another_leader_announces_its_end(new_cl
     eventually(lambda: not client.alerts.list()[0].ongoing, within_s=60)
 
     assert ["".join(inbox.posts).count(text) for text in disks.values()] == [2, 2, 2, 2]
+
+
+def test_overdue_and_snoozing_jobs_are_announced_and_so_are_their_ends(new_cluster, inbox: Inbox, tmp_path: Path):
+    master = (
+        QUICK + "from tiflow.master.monitoring import stuck_jobs; stuck_jobs.LONG_SNOOZE_MS = rules.TAKEOVER_S = 0"
+    )
+    client = new_cluster(masters=1, executors=1, patches={"m1": master}).client(timeout=120)
+    client.alerts.add(inbox.hook_url)
+    client.apps.deploy(write_app(tmp_path, TASKS, app="docs"))
+
+    for verb, warn_after in (("keeps snoozing", None), ("is overdue", 0.001)):
+        job = client.function("docs/poll").options(warn_after=warn_after).start("card-number")
+        assert "card-number" not in arrives(inbox.posts, f"job {job.id} {verb}")
+        job.cancel()
+        arrives(inbox.posts, f"Ended: job {job.id} {verb}")
 
 
 async def test_one_process_sends_all_messages_until_a_message_hangs(inbox: Inbox):

@@ -20,6 +20,7 @@ from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.system.upgrade.releases import (
     PREVIOUS,
     RELEASES,
+    cli,
     extract,
     patch,
     restart,
@@ -146,3 +147,13 @@ def test_a_rolling_upgrade_from_the_previous_release_and_back(new_cluster: Calla
         assert start_command(client, ["true"], count=20).wait(timeout=120).state == "succeeded"
         check_large_values(cluster)
         assert "earlier" in cluster.cli("job", "logs", earlier.id).stdout
+
+
+def test_an_old_client_reads_a_job_with_warn_after(old: Path, new_cluster: Callable[..., Cluster]):
+    cluster = new_cluster(masters=1, executors=0)
+    job = start_command(cluster.client(), ["true"], warn_after=0.001)
+    address = ("--master-addrs", cluster.addresses["m1"])
+
+    assert job.info().warn_after_ms == 1
+    assert job.id in cli(old, *address, "job", "get", job.id).stdout
+    assert "is overdue" in cli(old, *address, "status").stdout

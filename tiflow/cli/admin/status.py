@@ -185,7 +185,8 @@ def _show_work(overview: "ClusterOverview") -> None:
         if others:
             usage += f", {others}"
     _field("Slots", usage)
-    jobs = {name: overview.jobs.get(name, 0) for name in JOB_STATES}
+    jobs = {"running": overview.jobs.get("running", 0) - overview.snoozed_jobs, "snoozed": overview.snoozed_jobs}
+    jobs |= {name: overview.jobs.get(name, 0) for name in JOB_STATES if name != "running"}
     _field("Jobs", _counts(jobs) or "0 running")
     _field("Tasks", f"{overview.tasks_waiting:,} waiting")
     if overview.stale:

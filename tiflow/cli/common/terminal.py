@@ -15,9 +15,8 @@ _STATE_COLUMNS = ("STATE", "OUTCOME", "ROLE", "EVENT", "LAST RUN")
 _COLORS = {
     **dict.fromkeys(("succeeded", "alive", "leader", "valid", "ok", "intact"), "green"),
     **dict.fromkeys(("running", "placed", "started"), "cyan"),
-    **dict.fromkeys(
-        ("waiting", "retrying", "pausing", "paused", "canceling", "draining", "drained", "warning"), "yellow"
-    ),
+    **dict.fromkeys(("waiting", "retrying", "snoozed", "pausing", "paused", "canceling"), "yellow"),
+    **dict.fromkeys(("draining", "drained", "warning"), "yellow"),
     **dict.fromkeys(("failed", "lost", "stuck", "timed-out", "gone", "unreachable", "expired"), "red"),
     **dict.fromkeys(("canceled", "skipped", "revoked"), "dim"),
 }

@@ -94,7 +94,7 @@ def _show_job(info: JobDetails) -> None:
     )
     fields = [
         ("id", info.id),
-        ("state", info.state),
+        ("state", info.shown_state),
         ("type", info.type),
         ("function", info.function),
         ("command", info.command),
@@ -108,6 +108,7 @@ def _show_job(info: JobDetails) -> None:
         ("scheduled for", info.scheduled_at),
         ("submitted", when(info.submitted_at_ms)),
         ("delayed until", when(info.start_at_ms)),
+        ("warn after", span(info.warn_after_ms / 1_000) if info.warn_after_ms else ""),
         ("started", when(info.started_at_ms)),
         ("ended", when(info.ended_at_ms)),
         ("took", took(info)),

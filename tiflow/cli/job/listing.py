@@ -23,7 +23,7 @@ ORDERS: dict[str, Callable[[JobInfo], Any]] = {
     "running": lambda job: -job.running,
     "tasks": lambda job: -job.total,
     "id": lambda job: job.id,
-    "state": lambda job: job.state,
+    "state": lambda job: job.shown_state,
     "project": lambda job: job.project,
 }
 
@@ -93,7 +93,7 @@ def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
         "UID": lambda job: job.uid,
         "PROJECT": lambda job: job.project or "-",
         "TYPE": lambda job: job.type,
-        "STATE": lambda job: job.state,
+        "STATE": lambda job: job.shown_state,
         "PROGRESS": _progress,
         "FAILED": lambda job: job.failed,
         "RUNNING": lambda job: job.running,

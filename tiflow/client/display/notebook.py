@@ -80,7 +80,7 @@ def show_futures(futures: Iterable[Future[Any]]) -> "_Display":
 
 def _job_table(job: JobInfo) -> NotebookTable:
     rows = [Row("tasks", job.total, job.running, job.succeeded, job.failed, job.canceled + job.skipped)]
-    return NotebookTable(f"job {job.id}: {job.state}", rows, [*job.waiting[:ROWS_MAX], job.error], job.ended)
+    return NotebookTable(f"job {job.id}: {job.shown_state}", rows, [*job.waiting[:ROWS_MAX], job.error], job.ended)
 
 
 def render(table: NotebookTable) -> dict[str, str]:

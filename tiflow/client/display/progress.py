@@ -80,7 +80,7 @@ def how_far(info: JobInfo) -> str:
 
 def _measure(info: JobInfo) -> tuple[float, float | None, str]:
     """Return how much is done, the total if there is one, and a description."""
-    text = f"{info.state}: {info.progress or counts(info)}"
+    text = f"{info.shown_state}: {info.progress or counts(info)}"
     if info.progress:
         return info.progress.done, info.progress.total, text
     if info.explanations and not _is_busy(info):

@@ -65,6 +65,7 @@ from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import cancel_and_pause, workflows
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.inputs import InputSource, failed_inputs
+from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.repairs import manual_retries, run_now
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state.calls import Call, Kind
@@ -155,6 +156,7 @@ class JobService:
             shown_job(with_previews(state, job, info), caller.principal),
             progress=self._context.progress_of(job.uid),
             data_bytes=views.data_bytes(state, job),
+            warn_after_ms=options_of(state, job).warn_after_ms,
         )
         failure = failure_of(info)
         if failure is not None:

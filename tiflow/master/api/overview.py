@@ -23,6 +23,7 @@ from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
+from tiflow.master.monitoring.stuck_jobs import StuckJobs
 from tiflow.master.views.executors import count_unhealthy, trouble_of
 from tiflow.master.views.failed_jobs import full_failure
 from tiflow.master.views.job_index import JobIndex
@@ -48,6 +49,7 @@ from tiflow.rpc.api.overview import Acknowledge, AcknowledgeAll, AcknowledgeExec
 from tiflow.sched.actions.admin.cluster import acknowledge
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.access import AccessToken
+from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.cluster import Ending, Subject
 from tiflow.sched.state.schedules import Schedule
 from tiflow.sched.state.state import State
@@ -58,7 +60,7 @@ from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, JobPage, MetadataInfo
 
-_JOB_STATES = ("stopped", "failed", "retrying", "undelivered", "failing", "waiting")
+_JOB_STATES = ("stopped", "failed", "retrying", "undelivered", "failing", "overdue", "snoozing", "waiting")
 STATES = (*RISKS, "gone", "unhealthy", "full", "blocked", *_JOB_STATES)
 EACH_MAX = 5  #: maximum number of problems shown per state
 JOBS_MAX = 100  #: maximum number of jobs examined per state
@@ -82,6 +84,7 @@ class OverviewService:
         self._jobs = jobs
         self._failed = context.job_index.failed
         self._retrying = RetryingJobs()
+        self._stuck = StuckJobs(context.machine)
         self._activity = activity
         self._storage = storage
         self._open_join = open_join
@@ -135,7 +138,8 @@ class OverviewService:
             acknowledged=tuple(seen[:EACH_MAX]),
             paused=cluster.is_paused,
             unhealthy_executors=count_unhealthy(state, sessions) if leader else 0,
-            waiting_workflows=self._context.job_index.waiting_workflows(principal.projects),
+            waiting_workflows=self._context.job_index.count(principal.projects, "waiting", Phase.SUSPENDED),
+            snoozed_jobs=self._context.job_index.count(principal.projects, "running", Phase.BACKING_OFF),
             destination_errors=errors_of(self._context, principal),
             projects_sharing_user=tuple(sorted(filter(principal.sees, sharing))),
         )
@@ -190,6 +194,7 @@ class OverviewService:
             *_stopped_jobs(state, self._context.job_index, principal),
             *failed,
             *await self._retrying.problems(state, principal, self._failed.retries(state), now_ms),
+            *await self._stuck.problems(principal, now_ms),
             *await self._active_jobs(state, now_ms, principal),
             *await _executors(state, leader, now_ms, principal),
             *await _schedules(state, principal, now_ms),
@@ -268,10 +273,13 @@ class OverviewService:
                 continue
             if reason.explanation.cause == "backoff" and job.retrying is not None:
                 continue  # it is listed as retrying
-            if reason.explanation.cause == "snooze":
-                continue  # the task has chosen to wait
+            if reason.explanation.cause in ("snooze", "placement"):
+                continue  # the task has chosen to wait, or is about to start
             since_ms = _progress_ms(state, job)
-            if now_ms - since_ms > LONG_WAIT_MS or reason.is_urgent:
+            is_stuck = now_ms - since_ms > LONG_WAIT_MS
+            if is_stuck and reason.explanation.cause in ("limit", "executors", "inputs"):
+                is_stuck = not self._stuck.advances_under_limit(job.uid, now_ms)
+            if is_stuck or reason.is_urgent:
                 problem = Problem("job", job.id, "waiting", reason.text, since_ms, reason.explanation)
                 if job.type == NOTIFICATION:
                     problem = replace(problem, reason=f"its notification: {reason.text}", explanation=None)

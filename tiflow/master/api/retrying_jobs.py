@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.views.jobs import failing_call, job_info, listed_info, retrying_count, with_running_retry
 from tiflow.master.views.problems import merge_similar, retry_of
-from tiflow.sched.state.calls import MANY_FAILURES, Call
+from tiflow.sched.state.calls import MANY_FAILURES, RECOVERED_MS, Call
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Principal
 from tiflow.spec.names import project_in
@@ -20,7 +20,6 @@ GROUPED_MAX = 2_000  #: jobs that one overview counts
 SEARCHED_MAX = 50_000  #: jobs that are examined to find the jobs in the caller's projects
 #: Occasional retries are normal. Similar retrying jobs need attention once they have made this many attempts.
 ATTEMPTS_MIN = MANY_FAILURES
-RECOVERED_MS = 900_000  #: an attempt that runs this long after the last failure needs no attention
 
 
 class RetryingJobs:

@@ -33,6 +33,7 @@ def _shown(spec: JobSpec, principal: Principal) -> JobSpec:
         task = _for_viewers(task)
     if not principal.has_role(CALLER):
         spec = replace(spec, arguments="")
+    spec = replace(spec, warn_after_ms=0)  # clients of 0.3 refuse this field, so `JobInfo` carries it instead
     return replace(spec, task=task, call=None)  # `call` has parts of the arguments and of `env`
 
 

@@ -12,6 +12,8 @@ Each master keeps its own metrics in memory, and starts from zero after a restar
 - `refusals` regularly picks a waiting job and finds out why no executor takes its tasks. It asks `wait_reasons`,
   which also explains the waiting jobs in lists and in the overview.
 
+`stuck_jobs` follows the log too, and tells the overview which jobs are overdue or keep snoozing.
+
 Counting happens in the event loop that Raft shares, so it only adds to plain numbers. A scrape of /metrics copies
 these numbers into a `tiflow.daemon.metrics.MetricsPage`, and prometheus-client formats that page in a thread.
 """

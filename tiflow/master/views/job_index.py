@@ -13,7 +13,7 @@ from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views.celery_queues import CeleryQueues
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.job_properties import Change, JobProperties, update_sets
-from tiflow.master.views.jobs import job_state, job_type
+from tiflow.master.views.jobs import is_snoozed, job_state, job_type
 from tiflow.master.work import payloads
 from tiflow.master.work.round_versions import arguments_of_round
 from tiflow.sched.machine import Applied
@@ -80,7 +80,7 @@ class JobIndex:
         self._uids: dict[_Key, SortedSet[int]] = {}
         self._properties = JobProperties()
         self._queues = CeleryQueues()
-        #: The workflows and maps that are indexed as "running" or "retrying". Their calls can change that state.
+        #: The workflows and maps that are indexed as "running", "snoozed" or "retrying", which their calls decide.
         self._active_states: dict[int, str] = {}
         self._notifications: set[int] = set()
         self._notification_counts = Counter[tuple[str, str]]()  #: by project and state
@@ -142,14 +142,18 @@ class JobIndex:
         name = job_state(state, job)
         if name == "pausing":
             name = "paused"
+        elif name == "running" and (job.retry_at_ms or state.index.snoozed.size) and is_snoozed(state, job):
+            name = "snoozed"
         depends_on_other_rows = job.kind is not Kind.CALL and job.kind is not Kind.SUBMISSIONS
-        if depends_on_other_rows and name in ("waiting", "running", "retrying"):
+        if depends_on_other_rows and name in ("waiting", "running", "retrying", "snoozed"):
             if sign < 0:
                 name = self._active_states.pop(job.uid, "waiting")
             elif name != "waiting":
                 self._active_states[job.uid] = name
-        key = (request.project, name, job.phase if job.phase in _ASLEEP else None)
-        of_states.append((key, job.uid, sign))
+        phase = job.phase if job.phase in _ASLEEP else None
+        if name == "snoozed":
+            name, phase = "running", Phase.BACKING_OFF
+        of_states.append(((request.project, name, phase), job.uid, sign))
         of_properties.append((job, name, sign))
 
         if request.cause is not None:
@@ -211,13 +215,13 @@ class JobIndex:
                 counts[name] -= count
         return +counts
 
-    def waiting_workflows(self, projects: Collection[str]) -> int:
-        """Return how many of the "waiting" jobs have started, and wait for a signal, a timer or another job."""
+    def count(self, projects: Collection[str], wanted: str, sleeps_in: Phase) -> int:
+        """Return how many jobs of a state sleep in a phase. All snoozed jobs count as BACKING_OFF."""
         self._index()
         return sum(
             uids.size
             for (project, name, phase), uids in self._uids.items()
-            if name == "waiting" and phase is Phase.SUSPENDED and (not projects or project in projects)
+            if name == wanted and phase is sleeps_in and (not projects or project in projects)
         )
 
     def newest(self, wanted: JobFilter, states: Collection[str], before_uid: int, most: int) -> list[int]:
@@ -246,7 +250,7 @@ class JobIndex:
     def _sets(self, projects: Collection[str], states: Collection[str]) -> list[tuple[bool, SortedSet[int]]]:
         self._index()
         return [
-            (phase is not None, uids)
+            (phase in _ASLEEP, uids)
             for (project, name, phase), uids in self._uids.items()
             if name in states and (not projects or project in projects)
         ]

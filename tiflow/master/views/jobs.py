@@ -119,7 +119,7 @@ def listed_info(state: State, job: Call, info: JobInfo) -> JobInfo:
         retrying = _retry_info(state, job, next_retry(state, job))
         info = replace(info, retrying=retrying, step_counts=_step_counts(state, job))
         if job.retry_at_ms or state.index.snoozed.size:
-            info = replace(info, snoozed_until_ms=end_of_snooze(state, job))
+            info = replace(info, snoozed_until_ms=end_of_snooze(state, job), is_snoozed=is_snoozed(state, job))
     elif job.phase is Phase.FAILED:
         info = replace(info, continued_as=continued_as(state, job))
     error = "" if job.phase is Phase.SUCCEEDED else full_error(state, job)
@@ -423,6 +423,11 @@ def _retry_info(state: State, job: Call, call: Call | None) -> RetryInfo | None:
         step=step,
         count=max(1, retrying_count(state, job)),
     )
+
+
+def is_snoozed(state: State, job: Call) -> bool:
+    """Whether a call of a job waits for the end of a snooze, and no other call of the job runs."""
+    return end_of_snooze(state, job) is not None and _is_idle(state, job) and job_state(state, job) == "running"
 
 
 def end_of_snooze(state: State, job: Call) -> Millis | None:

@@ -75,7 +75,9 @@ def has_signature(job: JobInfo, signature: str) -> bool:
 def similar_to(job: JobInfo) -> SimilarFailures:
     """Return the group of a failed or retrying job, as if the job were its only member."""
     message = job.error if job.retrying is None else job.retrying.error
-    pattern, schedule = pattern_of(message), names.bare(schedule_of(job.id) or "")
+    pattern, schedule = pattern_of(message), ""
+    if not job.function:  # only its schedule gives a command a name
+        schedule = names.bare(schedule_of(job.id) or "")
     common = repr((job.project, job.function or job.command, schedule, pattern))
     if job.retrying is not None:
         common += f" retrying {job.retrying.step}"
@@ -149,6 +151,8 @@ def subject_of(problem: Problem) -> Subject:
     notifications for the runs of a schedule, so an acknowledgement covers the earlier ones too."""
     if problem.similar is not None:
         return "failures", names.key_of(problem.similar.project, problem.similar.signature), problem.state
+    if problem.function:
+        return "function", names.key_of(names.project_in(problem.name), problem.function), problem.state
     schedule = schedule_of(problem.name)
     if schedule and problem.state == "undelivered":
         return "schedule", schedule, problem.state

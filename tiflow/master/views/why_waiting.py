@@ -94,7 +94,7 @@ def explain_job(state: State, conditions: Conditions, job: Call, clock: Clock) -
         for explanation in _explain_workflow(state, conditions, job, subject, clock):
             yield _with_paused_grace(state, job, explanation)
     elif counts.waiting:
-        call = _waiting_call(state, job)
+        call = waiting_call(state, job)
         if call is not None:
             yield from _explain_call(state, conditions, call, subject, clock)
         if call is not None and not call.is_snoozed:  # the reason of a snooze may explain a paused limit
@@ -141,9 +141,9 @@ def _held_explanation(subject: _Subject, held: _Held) -> Explanation:
     )
 
 
-def _waiting_call(state: State, call: Call) -> Call | None:
+def waiting_call(state: State, call: Call) -> Call | None:
     """Choose the call by which to explain why a job waits. A queued call is preferred, as it may be stuck."""
-    if call.uid not in state.maps:
+    if call.uid not in state.maps and call.phase is not Phase.SUSPENDED:
         return call
     keys = state.index.owned.with_prefix((call.uid,), ROWS_MAX)
     last = state.index.owned.last_below((call.uid + 1, 0, 0))  # the items that were never placed
@@ -154,7 +154,7 @@ def _waiting_call(state: State, call: Call) -> Call | None:
     for _, _, uid in keys:
         row: Call | None = state.calls[uid]
         if row is not None and row.phase is Phase.OPEN:
-            row = _waiting_call(state, row)
+            row = waiting_call(state, row)
         if row is None or row.outcome is not None or row.phase is Phase.AWAITING_PEERS:
             continue
         if row.lease is not None and not row.is_prefetched:

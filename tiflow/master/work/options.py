@@ -31,6 +31,7 @@ JOB_OPTIONS = {
     "headers": "headers",
     "deadline_ms": "job_timeout_ms",
     "expires_ms": "queue_timeout_ms",
+    "warn_after_ms": "warn_after_ms",
     "max_failures": "max_failures",
     "keep_ms": "keep_ms",
     "if_exists": "if_exists",

@@ -9,12 +9,7 @@ from tiflow.sched.actions.data.published import note_forgiven_losses
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.actions.quotas import is_short_of_memory
 from tiflow.sched.state import sizes
-from tiflow.sched.state.calls import (
-    LEASE_ITEMS_MAX,
-    Call,
-    Code,
-    Outcome,
-)
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, RECOVERED_MS, Call, Code, Outcome
 from tiflow.sched.state.cluster import Ending
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
@@ -52,6 +47,7 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         note_forgiven_losses(state, call, 1)
         _wait_again(state, call, 0)
     elif code is Code.SNOOZED:  # a call that polls for weeks must not fail because its rare losses add up
+        call = _with_first_snooze(state, call)
         _wait_again(state, replace(call, lost_on=()), outcome.retry_after_ms)
     elif code is Code.LOST:
         _retry_lost(state, call, outcome, options)
@@ -72,6 +68,16 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
             _wait_again(state, call, backoff_ms(call, options, call.failures - call.excused_failures))
     else:
         _wait_again(state, replace(call, is_alone=call.is_alone or code is Code.RUN_ALONE), 0)
+
+
+def _with_first_snooze(state: State, call: Call) -> Call:
+    """Note in the attempt that has just snoozed since when the call has kept snoozing."""
+    *earlier, newest = call.attempts
+    snoozes = [one for one in earlier if one.code is Code.SNOOZED]
+    if not snoozes or newest.run_us >= 1_000 * RECOVERED_MS or state.cluster_row.format < 4:
+        return call
+    newest = replace(newest, first_snooze_ms=snoozes[-1].first_snooze_ms or snoozes[-1].ended_at_ms)
+    return replace(call, attempts=(*earlier, newest))
 
 
 def _retry_lost(state: State, call: Call, outcome: Outcome, options: CallOptions) -> None:

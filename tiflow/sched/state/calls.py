@@ -116,6 +116,8 @@ ATTEMPT_FAILURES = frozenset(
     {Code.RAISED, Code.CRASHED, Code.TIMED_OUT, Code.NOT_STARTED, Code.EXECUTOR_FAULT, Code.LOST}
 )
 MANY_FAILURES = 5  #: more than occasional retries explain
+LONG_SNOOZE_MS = 3_600_000  #: a call that has kept snoozing for this long needs attention
+RECOVERED_MS = 900_000  #: an attempt that runs this long has overcome the earlier failures or snoozes
 CANCELLATIONS = frozenset({Code.CANCELED, Code.KILLED, Code.OWNER_ENDED, Code.OWNER_CANCELED, Code.FUTURE_CANCELED})
 
 
@@ -316,6 +318,8 @@ class PastAttempt(Record, frozen=True):
     exit_code: int = 0
     version: str = ""
     workflow_attempt: int = 0  #: for a task's attempt in its workflow's process, the attempt that has its output
+    #: For a snooze that continues a series of snoozes, when the first one began. A call keeps only a few attempts.
+    first_snooze_ms: Annotated[Millis, Since(4)] = 0
 
 
 class Event(IntEnum):
@@ -463,6 +467,17 @@ class Call(Record, frozen=True):
     def is_snoozed(self) -> bool:
         """Whether the call waits for the time that its last attempt has asked for."""
         return bool(self.retry_at_ms and self.attempts) and self.attempts[-1].code is Code.SNOOZED
+
+    @property
+    def snoozing_since_ms(self) -> Millis:
+        """The wall clock at which the current series of snoozes began; 0 if there is none. A long series also counts
+        between two snoozes, so that its alert does not end with each attempt."""
+        if not self.attempts or self.attempts[-1].code is not Code.SNOOZED:
+            return 0
+        last = self.attempts[-1]
+        since_ms = last.first_snooze_ms or last.ended_at_ms
+        is_long = last.ended_at_ms - since_ms >= LONG_SNOOZE_MS
+        return since_ms if self.retry_at_ms or is_long else 0
 
     @property
     def keeps_failing(self) -> bool:

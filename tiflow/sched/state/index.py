@@ -194,6 +194,7 @@ class Index:
         self.retrying: SortedSet[tuple[int, Millis, int]] = SortedSet()
         self.retrying_items = Counter[int]()  #: by owner, the number of items of these calls
         self.snoozed: SortedSet[tuple[int, Millis, int]] = SortedSet()  #: like `retrying`, for `is_snoozed`
+        self.snoozing: SortedSet[tuple[int, Millis, int]] = SortedSet()  #: likewise, with `snoozing_since_ms`
         self.failing: SortedSet[tuple[int, int]] = SortedSet()  #: job and uid of each call that `keeps_failing`
         self.cleanups: dict[int, None] = {}  #: the uids of the canceled workflows that may still clean up
         self.owned_in_line = Counter[int]()  #: by workflow, the number of its steps and children that are IN_LINE
@@ -248,6 +249,7 @@ class Index:
         self.limit_key_counts = Counter[tuple[str, bool]]()  #: by limit and `is_set`
 
         self.current: dict[str, Template] = {}  #: by name
+        self.with_warn_after = Counter[str]()  #: by name, the number of templates that have this option
         #: What the templates of scripts run. A start compares its callee with every job that has its `unique` key.
         self.callees: dict[str, Callee] = {}
         #: By the key of a template, the number of rows that refer to it. The version "" means whichever is current.
@@ -409,6 +411,8 @@ class Index:
                     add_to(self.retrying_items, call.owner, items)
         if call.failures and call.keeps_failing:
             self.failing.update((call.uid if request.id else call.owner, call.uid), sign)
+        if call.attempts and not request.id and call.snoozing_since_ms:
+            self.snoozing.update((call.owner, call.snoozing_since_ms, call.uid), sign)
         if request.unique:
             self.unique.update((request.project, request.unique, call.uid), sign)
         if request.client:
@@ -695,6 +699,8 @@ class Index:
         self._charge_code(template.project, sign * (sizes.CALL_BYTES + template.size_bytes))
         self.count_references(template.options, sign)
         self._count_timer(template.check_at_ms, Timer.TEMPLATE, (template.name, template.version), sign)
+        if template.options.warn_after_ms:
+            add_to(self.with_warn_after, template.name, sign)
         if template.is_current:
             _set_entry(self.current, template.name, template, sign)
         if template.is_current and not template.version:

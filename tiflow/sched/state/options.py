@@ -1,12 +1,12 @@
 """The options that the scheduler acts on, and the rule by which a caller overrides the options of a template."""
 
-from typing import Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec.structs import replace
 
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import GRACE_MS, Blob, IfExists, Millis, Selector
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 #: Pairs of a resource and an amount, sorted by name: cpu and gpu in thousandths, memory in bytes, others in units.
 Resources: TypeAlias = tuple[tuple[str, int], ...]
@@ -65,6 +65,7 @@ class CallOptions(Record, frozen=True):
 
     lease_ms: Millis = 0  #: 0 if the option is not set
     at_most_once: bool = False
+    warn_after_ms: Annotated[Millis, Since(4)] = 0
 
 
 class Overrides(Record, frozen=True):

@@ -30,7 +30,7 @@ const ICONS = {
 const STATES = {
   ok: "succeeded alive healthy active follower leader",
   bad: "failed lost unreachable down gone result-lost blocked full stopped undelivered",
-  warn: "unhealthy failing stuck degraded unknown retry retrying candidate",
+  warn: "unhealthy failing overdue snoozing stuck degraded unknown retry retrying candidate",
   run: "running placed",
   pause: "paused pausing draining drained",
   off: "canceled canceling skipped released preempted",
@@ -65,6 +65,7 @@ export function Bar({ parts, total }) {
 export const Meter = ({ parts, total, title, children }) =>
   html`<span class="meter"><${Bar} parts=${parts} total=${total} /><span title=${title}>${children}</span></span>`;
 
+export const shownState = (job) => (job.is_snoozed ? "snoozed" : job.state);
 export const isWorkflow = (job) => job.type === "workflow";
 export const isSingleCall = (job) => !job.is_map && !isWorkflow(job);
 

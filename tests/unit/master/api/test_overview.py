@@ -6,13 +6,13 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from tests.support.replica import context_of, lone_replica
+from tests.unit.master.api.overviews import CALLER, explaining_service
 from tests.unit.master.views.support import Viewed
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.context import Context, reads_stale
 from tiflow.master.monitoring.activity import Activity
-from tiflow.master.monitoring.wait_reasons import WaitReasons
 from tiflow.master.views.item_pages import Pages
 from tiflow.master.views.problems import ALL_PROJECTS, subject_of
 from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetTimeline, ListExecutorTasks, ListTasks
@@ -23,11 +23,8 @@ from tiflow.sched.actions.admin.cluster import acknowledge
 from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.state.calls import Code
 from tiflow.sched.state.options import CallOptions, Overrides
-from tiflow.security.principal import USER, Principal
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import Problem
-
-CALLER = Mock(principal=Principal(USER, "ada", "admin"))
 
 
 @pytest.fixture
@@ -94,14 +91,6 @@ async def test_the_failures_from_before_a_restart_are_listed_once(cluster: Viewe
         cluster.run(archive.delete_job, "deleted")
         assert await failures() == [1]
     assert listing.call_count == 1
-
-
-def explaining_service(cluster: Viewed, context: Context) -> OverviewService:
-    reads_stale.set(True)
-    leader = Mock(conditions=cluster.conditions, waits=Mock(stalled_jobs=set, stall_reason=lambda uid: ""))
-    leader.term.state, leader.term.proposer = cluster.state, Mock(now_ms=int, wall_ms=int)
-    jobs = Mock(wait_reasons=lambda infos: WaitReasons().of(leader, infos))
-    return OverviewService(context, jobs, Activity(), Mock(status=dict), Mock())
 
 
 async def test_a_job_in_its_backoff_is_listed_once(cluster: Viewed, context: Context):

@@ -16,7 +16,7 @@ from tiflow.master.views.naming import with_names
 from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.actions.data import published
 from tiflow.sched.actions.repairs import manual_retries
-from tiflow.sched.state.calls import Code
+from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Published
@@ -68,7 +68,7 @@ def test_a_suspended_workflow_is_waiting_once_none_of_its_steps_is_at_work():
     def listed_as() -> str:
         state = cluster.info(run.uid).state
         assert (index.counts(), index.newest(JobFilter(), [state], 0, 9)) == ({state: 1}, [run.uid])
-        assert index.waiting_workflows(()) == (state == "waiting")
+        assert index.count((), "waiting", Phase.SUSPENDED) == (state == "waiting")
         return state
 
     step = run.call(1, cluster.function())

@@ -17,6 +17,7 @@ import {
   isWorkflow,
   loaded,
   useStyle,
+  shownState,
 } from "../ui.js";
 import { JobActions } from "./actions.js";
 import { Errors } from "./errors.js";
@@ -169,7 +170,7 @@ export default function Job({ name, query }) {
     : html`<${Empty} title="Not found">
         A job id consists of up to 128 letters, digits, dots, dashes and underscores.
       <//>`;
-  return html`<${Heading} parent="jobs" title=${name} state=${job?.state}>
+  return html`<${Heading} parent="jobs" title=${name} state=${job && shownState(job)}>
       ${job && html`<${JobActions} job=${job} />`}
     <//>
     ${content}`;

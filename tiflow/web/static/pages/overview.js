@@ -23,6 +23,7 @@ import {
   isWorkflow,
   loaded,
   shortReason,
+  shownState,
 } from "../ui.js";
 
 /** `error` is the most frequent error of the tasks of a job. */
@@ -104,7 +105,8 @@ function More({ state }) {
   }
   const ofData = { lost: "projects", degraded: "projects", full: "projects" };
   const page = { gone: "executors", unhealthy: "executors", blocked: "schedules", ...ofData }[state] ?? "jobs";
-  const listed = { failing: "running,retrying", stopped: "paused", blocked: "" }[state] ?? state;
+  const late = { overdue: "waiting,running,retrying,paused", snoozing: "running" };
+  const listed = { failing: "running,retrying", stopped: "paused", blocked: "", ...late }[state] ?? state;
   const target = href(page, "", { state: listed });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
 }
@@ -172,7 +174,9 @@ function tasksPerSecond({ succeeded, failed, period_ms }, nowMs) {
   return (1000 * ended) / (period_ms + (nowMs % period_ms));
 }
 
-function Work({ throughput, now_ms, tasks_waiting, jobs, waiting_workflows }) {
+function Work({ throughput, now_ms, tasks_waiting, jobs, waiting_workflows, snoozed_jobs }) {
+  const running = plural((jobs.running ?? 0) - snoozed_jobs, "job");
+  const snoozed = snoozed_jobs > 0 && `, ${number(snoozed_jobs)} snoozed`;
   const notStarted = (jobs.waiting ?? 0) - waiting_workflows;
   const workflows = plural(waiting_workflows, "workflow");
   const failed = sum(throughput.failed);
@@ -181,7 +185,7 @@ function Work({ throughput, now_ms, tasks_waiting, jobs, waiting_workflows }) {
   return html`<div class="card">
     <dl class="stats">
       <${Stat} label="Tasks per second" value=${number(tasksPerSecond(throughput, now_ms))}>
-        ${plural(jobs.running ?? 0, "job")} running${jobs.retrying > 0 && `, ${number(jobs.retrying)} retrying`}
+        ${running} running${snoozed}${jobs.retrying > 0 && `, ${number(jobs.retrying)} retrying`}
       <//>
       <${Stat} label="Tasks waiting" value=${number(tasks_waiting)}>
         ${plural(notStarted, "job")} not started${waiting_workflows > 0 && `, ${workflows} waiting`}
@@ -261,7 +265,7 @@ const jobCell = (job) =>
 export const JOB_COLUMNS = [
   ["Job", "job", jobCell],
   ["Call", "wide", (job) => [callCell(job), errorOf(job)]],
-  ["State", "w3 shape", (job) => html`<${State} of=${job.state} />`],
+  ["State", "w3 shape", (job) => html`<${State} of=${shownState(job)} />`],
   ["Progress", "w5 progress", progressCell],
   ["Submitted", "w2 number muted wide", (job) => html`<${Time} ms=${job.submitted_at_ms} />`],
   ["Took", "w2 number muted wide", (job) => html`<${Took} job=${job} />`],
