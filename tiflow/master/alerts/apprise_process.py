@@ -32,7 +32,7 @@ def _deliver(order: dict[str, str], warnings: io.StringIO) -> str:
         return f"Apprise does not accept this URL: {warnings.getvalue()}"
     if "body" not in order:
         return ""
-    kind = apprise.NotifyType(order["kind"])
+    kind = getattr(apprise.NotifyType, order["kind"].upper())  # it is not an enum in Apprise 1.9.0
     if services.notify(order["body"], order["title"], kind, body_format=apprise.NotifyFormat.TEXT):
         return ""
     return warnings.getvalue() or "Apprise could not deliver the message"
