@@ -702,6 +702,11 @@ def test_a_lost_cluster_returns_from_its_bucket_with_keys_of_a_later_ca(network:
     assert "warning" not in install(second, "--join tiflow-join.tar")
     finish_work(second)
     eventually(lambda: "s3://safe/new/tiflow-" in second.shell("tiflow status -o wide"), WITHIN_S)
+    third = network.add()
+    copy_software(third, "this")
+    copy_keys(first, third)
+    assert "warning" not in install(third, "--replace-master 10.0.0.12,10.0.0.13,10.0.0.14")
+    assert "minioadmin" in third.shell("cat /etc/tiflow/master.env")
 
 
 def test_a_task_cannot_make_another_service_run_its_code(network: Network):
