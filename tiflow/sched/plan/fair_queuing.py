@@ -25,7 +25,7 @@ from typing import Any, TypeAlias
 
 Path: TypeAlias = tuple[Any, ...]  #: the names of the nodes from the root down
 ChannelGroup: TypeAlias = Hashable  #: names the wait channels that one event wakes, such as all buckets of a limit
-WaitChannel: TypeAlias = tuple[ChannelGroup, Hashable]
+WaitChannel: TypeAlias = tuple[ChannelGroup, Any]
 #: Only this many children are compared by their slots. A served child goes to the back, so all children move up.
 COMPARED_MAX = 64
 #: Longer use is forgiven, so that one call that hung for a day does not cost its function another day.

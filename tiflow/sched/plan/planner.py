@@ -357,7 +357,7 @@ class Planner:
                 self.wake_all()
             elif table is state.limits:
                 # A scheduling class that is blocked now must release its reservation.
-                self._waker.wake_groups(key, Awaited.ROOM)
+                self._waker.wake_groups(key, Awaited.ROOM, Awaited.RATES)
             elif table is state.limit_keys:
                 self._follow_key(key, old)
             elif table is state.secrets:
@@ -388,7 +388,7 @@ class Planner:
         if Awaited.MEMORY in self._tree.closed and (old.lease is not None or new is None):
             self._waker.wake_groups(Awaited.MEMORY)
         for bucket in old.holds:
-            if bucket[0] in self._tree.closed:
+            if bucket[0] in self._tree.closed or Awaited.RATES in self._tree.closed:
                 self._wake_bucket(bucket)
 
     def _follow_key(self, bucket: Bucket, old: KeySettings | None) -> None:
@@ -408,6 +408,10 @@ class Planner:
     def _wake_bucket(self, bucket: Bucket) -> None:
         if bucket[0] in self._state.index.limits_with_cost:
             self._tree.wake(claim_channel(bucket))
+            for group, buckets in list(self._tree.closed.get(Awaited.RATES, ())):
+                if bucket in buckets:
+                    self._lifted.add(bucket)
+                    self._tree.wake((group, buckets))
         if bucket in self._tree.closed.get(bucket[0], ()):
             self._lifted.add(bucket)
             self._tree.wake(bucket)

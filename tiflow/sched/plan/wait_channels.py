@@ -40,6 +40,7 @@ class Awaited(Enum):
     ROOM = auto()  #: the end of a lease or of a reservation
     EXECUTOR = auto()  #: an executor that could run the call at all
     MEMORY = auto()  #: the end of a lease or the removal of a call, either of which may let a held run begin
+    RATES = auto()  #: room in all of several rates that count a cost and have no key
     OTHER = auto()
 
 
@@ -47,8 +48,7 @@ def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
     """Return what a queue with this obstacle waits for."""
     sched_class, options = demand.sched_class, demand.options
     if obstacle.reason in LIMIT_REASONS:
-        bucket: Bucket = obstacle.subject
-        return bucket
+        return _limit_channel(state, demand, obstacle)
     if obstacle.reason is Reason.COST:
         return claim_channel(obstacle.subject)
     if obstacle.reason is Reason.TOO_COSTLY:
@@ -78,6 +78,20 @@ def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
     resources = tuple((name, _rounded(amount)) for name, amount in options.resources)
     avoided = sched_class.avoided, conditions.refusing.get(sched_class.function)
     return Awaited.ROOM, (shape, resources, avoided, options.preemptible, _rounded(options.timeout_ms))
+
+
+def _limit_channel(state: State, demand: Demand, obstacle: Obstacle) -> WaitChannel:
+    """Return the bucket that a queue waits for, or one channel for all rates with a cost that its keys share.
+
+    Such a rate refuses each key's queue separately. If each rate had its own line, all these queues would move to the
+    other line whenever another rate became the scarce one."""
+    bucket: Bucket = obstacle.subject
+    if obstacle.reason is not Reason.RATE or not demand.call.keys:
+        return bucket
+    shared = tuple((limit, key) for limit, key in demand.buckets if not key and limit in state.index.limits_with_cost)
+    if len(shared) > 1 and bucket in shared:
+        return Awaited.RATES, shared
+    return bucket
 
 
 def claim_channel(bucket: Bucket) -> WaitChannel:
@@ -130,7 +144,7 @@ class Waker:
                 break
             _, _, channel = heappop(self.alarms)
             self._alarm_times.pop(channel, None)
-            timed.add(channel)
+            timed.update(channel[1] if channel[0] is Awaited.RATES else [channel])
             self._tree.wake(channel)
 
         # Room comes first, because a lower priority would take the room while a large group is being woken.

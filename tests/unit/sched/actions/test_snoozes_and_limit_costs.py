@@ -1,6 +1,7 @@
 """Snoozes, costs and the settings of single keys. The simulation checks that no rate or pause is ever broken."""
 
 from collections import Counter
+from random import Random
 
 import pytest
 
@@ -247,3 +248,30 @@ def test_a_paused_key_gives_up_its_claim_on_the_tokens_of_all_keys(site: Site):
     change(site, renamed, key="bob", is_paused=True)
 
     assert site.is_running(cheap)
+
+
+def serve_under_two_rates(customers: int) -> tuple[float, Counter[str]]:
+    """Return the planner's visits for each call, and the calls of each function, while two rates are scarce."""
+    site, rng = Site(), Random(1)
+    site.run(raise_format, FORMAT)
+    site.join(slots=50)
+    output = LimitSpec("default:output", rate=Rate(100, 1_000), cost="written")
+    site.function("both", limits=(MODEL, output, CUSTOMERS))
+    site.function("one", limits=(MODEL,))
+    for number in range(400):
+        costs = {name: str(rng.randrange(5, 45)) for name in ("tokens", "written")}
+        site.start("both", limit_keys=keys(customer=str(number % customers), **costs))
+    visits = site.leader.planner.visits
+    count = len(run_for(site, 20_000))
+    visits = site.leader.planner.visits - visits
+    for _ in range(100):
+        site.start("one", limit_keys=keys(tokens="25"))
+    return visits / count, Counter(call.request.function for call in run_for(site, 20_000))
+
+
+def test_two_rates_with_costs_do_not_visit_every_key_and_starve_no_function():
+    few, _ = serve_under_two_rates(20)
+    many, served = serve_under_two_rates(400)
+
+    assert many <= 1.5 * few
+    assert min(served["both"], served["one"]) >= 10
