@@ -6,6 +6,7 @@ received. Every sender imports this module, so it imports what only monitoring n
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
@@ -13,13 +14,23 @@ from kombu.utils.encoding import bytes_to_str
 
 from tiflow.celery.broker import Broker, broker_for
 from tiflow.celery.messages import ID_LABEL, QUEUE_LABEL
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, NotFound, Unauthenticated
+from tiflow.python import running
 from tiflow.rpc.api.apps import LISTED_MESSAGES_MAX, ListedMessage, ListMessages, MessageList, Stage
 from tiflow.spec.deployed.celery_messages import function_name
 
 
+def lenient_at_import() -> suppress:
+    """Let an application's check of its broker pass while an executor imports the application.
+
+    At its first deploy the app does not exist yet, and an import that serves no call has no valid token."""
+    return suppress(NotFound, Unauthenticated) if running.is_importing else suppress()
+
+
 def length(broker: Broker, queue: str) -> int:
-    return _queued(broker, queue, 0).total
+    with lenient_at_import():
+        return _queued(broker, queue, 0).total
+    return 0
 
 
 def _queued(broker: Broker, queue: str, limit: int) -> MessageList:
@@ -108,7 +119,8 @@ class RedisClient:
 
     def ping(self) -> bool:
         """Return True if a leader answers, and otherwise raise."""
-        _ask(self._broker, ListMessages(self._broker.app, "queued", limit=0))
+        with lenient_at_import():
+            _ask(self._broker, ListMessages(self._broker.app, "queued", limit=0))
         return True
 
     def llen(self, name: str | bytes) -> int:

@@ -13,7 +13,7 @@ from tiflow.celery import capturing, groups, sending
 from tiflow.celery.broker import Broker, broker_for
 from tiflow.celery.catalog import bindings_of
 from tiflow.celery.messages import Message
-from tiflow.celery.queues import Declared, RedisClient, length, purge
+from tiflow.celery.queues import Declared, RedisClient, length, lenient_at_import, purge
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.spec.deployed.celery_messages import Binding
 
@@ -156,7 +156,8 @@ class Transport(memory.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Any:
         if capturing.current.get() is None:  # an outbox must work during an outage
-            broker_for(self.client.hostname).catalog()  # health checks expect that connecting can fail
+            with lenient_at_import():
+                broker_for(self.client.hostname).catalog()  # health checks expect that connecting can fail
         return super().establish_connection()
 
 

@@ -50,7 +50,9 @@ def nested():
         assert pool.apply(source) == source()
     for python in {sys.executable, os.environ.get("BARE_PYTHON", sys.executable)}:
         subprocess.run([python, "-c", "import tiflow; tiflow.current()"], check=True)
-    assert subprocess.run([sys.executable, "-m", "tiflow", "status"]).returncode
+    if "FULL_PYTHON" in os.environ:
+        assert subprocess.check_output([os.environ["FULL_PYTHON"], "-m", "tiflow", "--version"])
+        assert sys.is_instrumented
     return tiflow.task(lambda: look()).submit().result()
 
 @tiflow.workflow
@@ -106,6 +108,8 @@ def test_every_kind_of_call_runs_in_an_environment_built_offline(cluster: Cluste
 
     venv.create(tmp_path / "bare", symlinks=True)
     settings = f'packages = ["shop"]\nfork = {fork}\nenv.BARE_PYTHON = "{tmp_path}/bare/bin/python"'
+    settings += f'\nenv.FULL_PYTHON = "{sys.executable}"\nenv.PYTHONPATH = "lib:{tmp_path}"'
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.is_instrumented = True")
     assert deploy(cluster, tmp_path, settings) == ()
 
     assert seen_by_all_calls(cluster) == plain | {"is_own": True, "packages": ["shop"]}

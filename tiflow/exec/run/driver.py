@@ -1,5 +1,6 @@
 """The interface between the runner and the kinds of work: commands and Python functions."""
 
+import os
 import signal
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
@@ -20,7 +21,6 @@ from tiflow.exec.supervisor.protocol import (
     Exited,
     StartFailed,
 )
-from tiflow.exec.worker import env_entry
 from tiflow.exec.worker.surroundings import task_paths
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import BROKER_VARIABLE, DEFAULT_BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE
@@ -223,9 +223,11 @@ def interpreter_variables(context: ExecutorContext, run: Run, sandbox: Sandbox) 
         return None
     variables = batch_variables(context, run, assignment.spec.env) | sandbox.variables | assignment.secrets
     variables |= task_paths.completed(assignment.spec, sandbox.work_dir, variables, assignment.variables)
-    variables.pop("PYTHONPATH", None)  # the app's modules must not shadow the imports of tiflow, so they come later
+    variables.pop("PYTHONPATH", None)
     if assignment.variables[INTERPRETER]:
-        variables["PYTHONPATH"] = env_entry.STUB
+        # Relative entries name files of the app, which are not unpacked yet. The stub is the first entry.
+        entries = f"{assignment.variables['PYTHONPATH']}:{assignment.spec.env.get('PYTHONPATH', '')}".split(":")
+        variables["PYTHONPATH"] = ":".join(filter(os.path.isabs, entries))
     return variables
 
 

@@ -72,6 +72,8 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         except (Exception, SystemExit) as error:  # noqa: BLE001  the user's code may raise anything
             raised = Raised.capture(error)
             reason = f"module {name} cannot be imported: {raised.description}"
+            if isinstance(error, PermissionError):
+                reason += f"; tasks run as uid {os.getuid()}, so let it use the file, or see `install.sh --task-user`"
             return msgpack.encode(Description(error=reason, traceback=raised.trace))
         if middleware.has_sentry() and not had_sentry:  # otherwise the tasks of other modules would report nothing
             middleware.installing_modules[name] = None

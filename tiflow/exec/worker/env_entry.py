@@ -23,7 +23,6 @@ from tiflow.python.pickling.versions import PYTHON
 from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.model import TaskSpec
 
-STUB = f"{os.path.dirname(__file__)}/stub"
 _STANDARD = os.path.dirname(os.__file__)
 
 
@@ -32,7 +31,7 @@ def variables(directory: str, search_path: str) -> dict[str, str]:
     return {
         "VIRTUAL_ENV": directory,
         "PATH": f"{directory}/bin:{search_path}",
-        "PYTHONPATH": STUB,
+        "PYTHONPATH": task_paths.STUB,
         "TIFLOW_OWN_PATH": ":".join([PYTHON, *own_path()]),
     }
 
@@ -95,7 +94,7 @@ def _enter(directory: str) -> None:
     """Make the packages of an environment the only ones that this process can import, besides tiflow."""
     sys.meta_path[:] = [BuiltinImporter, FrozenImporter, PathFinder]
     env_imports.separate(own_path(), keep=lambda name: name.startswith("_sysconfigdata"))
-    sys.path[:] = [STUB, *filter(_is_standard, sys.path)]
+    sys.path[:] = [task_paths.STUB, *filter(_is_standard, sys.path)]
     sys.prefix = sys.exec_prefix = directory
     sys.executable = f"{directory}/bin/python"
     sys.modules.pop("sysconfig", None)  # it caches these values

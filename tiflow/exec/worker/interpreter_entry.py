@@ -17,13 +17,17 @@ from tiflow.base.task_variables import INTERPRETER
 from tiflow.exec.linux import procs
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker.protocol.settings import Settings
+from tiflow.exec.worker.surroundings.task_paths import STUB
 from tiflow.python import running
 
-#: Images often set PYTHONDONTWRITEBYTECODE, and each new process would then compile tiflow again.
-_START = """import sys
+#: The app's PYTHONPATH may provide a `sitecustomize`, but must not shadow the imports of tiflow. Images often set
+#: PYTHONDONTWRITEBYTECODE, and each new process would then compile tiflow again.
+_START = f"""import os, sys
+path, of_app = sys.path[:], set(map(os.path.abspath, os.environ.get("PYTHONPATH", "").split(":")))
+sys.path[:] = [{STUB!r}] + [one for one in path if one not in of_app or one.endswith("-packages")]
 sys.dont_write_bytecode = False
 from tiflow.exec.worker.interpreter_entry import main
-main()
+main(path)
 """
 
 
@@ -52,8 +56,8 @@ def execute(variables_fd: int, fds: Sequence[int], settings: Settings) -> Never:
         os._exit(1)
 
 
-def main() -> Never:
-    """Continue `execute` in the new interpreter."""
+def main(path: Sequence[str] = ()) -> Never:
+    """Continue `execute` in the new interpreter. `path` becomes `sys.path` once tiflow is imported."""
     settings_fd, *fds = map(int, sys.argv[1:])
     del sys.argv[1:]
     settings, base_prefix = msgpack.decode(_read(settings_fd), type=tuple[Settings, str])
@@ -67,6 +71,7 @@ def main() -> Never:
     import_module("tiflow.replay.entry")
     from tiflow.exec.worker.fork_server import ForkServer  # late, because the supervisor does not need asyncio
 
+    sys.path[:] = path or sys.path
     sys.dont_write_bytecode = bool(sys.flags.dont_write_bytecode)
     if len(fds) == 2:
         worker.serve(fds[0], fds[1], settings)

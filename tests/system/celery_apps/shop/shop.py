@@ -37,8 +37,10 @@ def wait_for(gate):
 
 @signals.worker_init.connect
 def check_broker(**_):
-    with suppress(Exception):
+    try:
         app.connection_for_write().channel().client.llen("celery")
+    except Exception as error:  # Celery would only log it, but it stops an app whose Django checks do the same
+        raise SystemExit(repr(error)) from error
 
 
 @signals.task_received.connect

@@ -214,6 +214,8 @@ class Build:
         reason = re.sub(rf"(file://)?{re.escape(self._sandbox.work_dir)}/({TREE})?", ".", reason)
         is_temporary = exit_code < 0 or _TEMPORARY.search(output)
         message = f"{self._name} cannot be built: uv: {reason}"
+        if "current Python version" in reason:
+            message += "; a deployed app chooses its Python with requires-python in the table [project]"
         if _FULL.search(output):
             raise NoSpace(message)
         if is_temporary:

@@ -56,9 +56,10 @@ def _load_with_dependencies() -> None:
         sys.path[:] = path
 
 
-if __name__ == "__main__":
-    sys.exit("tiflow: error: `python -m tiflow` does not work in the environment of a task; run the command `tiflow`")
-if os.environ.get("TIFLOW_INTERPRETER") and find_spec("msgspec") and find_spec("cloudpickle"):
+if __name__ == "__main__":  # the command `tiflow` of an installed machine has its own environment
+    sys.path.remove(_STUB)
+    import_module("runpy").run_module("tiflow", run_name="__main__", alter_sys=True)
+elif os.environ.get("TIFLOW_INTERPRETER") and find_spec("msgspec") and find_spec("cloudpickle"):
     _load_alone()
 else:
     _load_with_dependencies()

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 
 from tiflow.spec.model import TaskSpec
 
+STUB = os.path.normpath(f"{__file__}/../../stub")  #: on PYTHONPATH, it provides the executor's tiflow
+
 
 def completed(
     spec: TaskSpec, work_dir: str, variables: Mapping[str, str], prepared: Mapping[str, str]
@@ -18,7 +20,7 @@ def completed(
         programs = f"{prepared['VIRTUAL_ENV']}/bin"
         if not variables["PATH"].startswith(f"{programs}:"):
             added["PATH"] = f"{programs}:{variables['PATH']}"
-        python_path.append(prepared["PYTHONPATH"])
+        python_path.append(STUB)
     if spec.files is not None and spec.files.working_dir:
         added["TIFLOW_WORKING_DIR"] = work_dir
         if spec.files.has_src:
