@@ -24,7 +24,8 @@ def lenient_at_import() -> suppress:
     """Let an application's check of its broker pass while an executor imports the application.
 
     At its first deploy the app does not exist yet, and an import that serves no call has no valid token."""
-    return suppress(NotFound, Unauthenticated) if running.is_importing else suppress()
+    ignored = (NotFound, Unauthenticated) if running.is_importing else ()
+    return suppress(*ignored)
 
 
 def length(broker: Broker, queue: str) -> int:
