@@ -44,7 +44,7 @@ def _limits_with_cost(project):
     specs = (
         LimitSpec(f"{project}:tokens", rate=Rate(12, RATE_WINDOW_MS), cost="tokens"),
         LimitSpec(f"{project}:tokens-each", rate=Rate(max(COSTS), RATE_WINDOW_MS), key="customer", cost="tokens"),
-        LimitSpec(f"{project}:slow-tokens", rate=Rate(18, 2 * RATE_WINDOW_MS), cost="tokens"),
+        LimitSpec(f"{project}:few-tokens", rate=Rate(10, RATE_WINDOW_MS), cost="tokens"),
     )
     return {spec.name: spec for spec in specs}
 
@@ -75,7 +75,7 @@ _SCRIPTS = {
     "rated": {"limits": ("rate",)},
     "limited": {"limits": ("cap", "each", "rate-each")},
     "api": {"limits": ("tokens",), "calls_per_worker": 3},
-    "keyed-api": {"limits": ("tokens", "slow-tokens", "wide")},
+    "keyed-api": {"limits": ("tokens", "few-tokens", "wide")},
     "metered-api": {"limits": ("tokens", "tokens-each")},
     "fraction": {"resources": (("gpu", 400),)},
     "gpu": {"resources": (("cpu", 1_000), ("gpu", 1_000))},

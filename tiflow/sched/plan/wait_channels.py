@@ -138,7 +138,7 @@ class Waker:
 
     def catch_up(self, now_ms: Millis) -> set[WaitChannel]:
         """Wake a slice of the wait channels that are due. Return those whose time has come."""
-        timed = set()
+        timed: set[WaitChannel] = set()
         for _ in range(WAKES_MAX):
             if not self.alarms or self.alarms[0][0] > now_ms:
                 break
