@@ -141,8 +141,8 @@ class Stage:
         *_, newest = (one for one in self.assignments(job_id) if one.start <= index < one.stop)
         return pb.TaskEvent(fence=newest.fence, start=index, stop=index + 1, kind=kind, **fields)
 
-    def send(self, seq: int, *events: pb.TaskEvent) -> None:
-        self.sent.put_nowait(pb.ExecutorMessage(events=pb.Events(seq=seq, events=events)))
+    def send(self, seq: int, *events: pb.TaskEvent, may_wait: bool = False) -> None:
+        self.sent.put_nowait(pb.ExecutorMessage(events=pb.Events(seq=seq, events=events, may_wait=may_wait)))
 
     async def report(self, *events: pb.TaskEvent) -> None:
         """Send events, and wait until they are acknowledged."""

@@ -138,6 +138,7 @@ class Context:
         if reads_stale.get():
             return self.machine.state
         _ = self.leader
+        self.proposer.end_holds()  # the reader may be polling for the end of a job
         await self.raft.barrier(start)
         _ = self.leader  # the `Leader` may have ended during the barrier, and without one there is no archive
         return self.machine.state

@@ -49,8 +49,8 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 TICK_S: Final = 0.15  # longer than a heartbeat interval, so that idle members wake only for heartbeats
-FOLLOWER_TICK_S: Final = 0.02  # minimum interval between the ticks that messages trigger in a follower
-LOADED_FOLLOWER_TICK_S: Final = 0.1  # the same under load; an idle follower learns of a commit just as late
+#: Minimum interval between the ticks that messages trigger in a follower. It is shorter than a heartbeat interval.
+FOLLOWER_TICK_S: Final = 0.08
 ADDRESS_CHECK_S: Final = 5.0  # interval of `watch_address`
 ADDRESS_TIMEOUT_S: Final = 1.0  # short, because it delays the start if the address drops packets
 
@@ -443,8 +443,7 @@ class RaftDriver:
 
     def _tick_soon(self) -> None:
         if self._core.following:
-            interval_s = LOADED_FOLLOWER_TICK_S if self._wal.under_load else FOLLOWER_TICK_S
-            pause = self._ticked_at + interval_s - now_s()
+            pause = self._ticked_at + FOLLOWER_TICK_S - now_s()
             if pause > 0:
                 self._arm_timer(pause)
                 return
@@ -493,7 +492,7 @@ class RaftDriver:
         pause = max(pause, 0.0) + TIMER_STEP_S
         due = self._loop.time() + pause
         if self._timer is not None:
-            if due - TICK_S / 2 <= self._timer_due <= due + TIMER_STEP_S:
+            if due - pause / 2 <= self._timer_due <= due + TIMER_STEP_S:
                 return  # a new timer for each tick would cost more than an early tick
             self._timer.cancel()
         self._timer, self._timer_due = self._loop.call_later(pause, self._on_timer), due

@@ -255,12 +255,14 @@ class TaskEvent(_message.Message):
     def __init__(self, fence: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: bool = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., exception: _Optional[bytes] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
 
 class Events(_message.Message):
-    __slots__ = ("seq", "events")
+    __slots__ = ("seq", "events", "may_wait")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
+    MAY_WAIT_FIELD_NUMBER: _ClassVar[int]
     seq: int
     events: _containers.RepeatedCompositeFieldContainer[TaskEvent]
-    def __init__(self, seq: _Optional[int] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ...) -> None: ...
+    may_wait: bool
+    def __init__(self, seq: _Optional[int] = ..., events: _Optional[_Iterable[_Union[TaskEvent, _Mapping]]] = ..., may_wait: bool = ...) -> None: ...
 
 class Goodbye(_message.Message):
     __slots__ = ()

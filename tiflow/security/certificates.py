@@ -118,11 +118,16 @@ class Authority:
     def in_directory(cls, directory: Path, cluster: str = DEFAULT_CLUSTER) -> "Authority":
         return cls(*_files(directory, CA), cluster)
 
+    def has_changed(self) -> bool:
+        """Whether the CA's files have changed since they were loaded, or cannot be read."""
+        with suppress(OSError):
+            return self._read() != self._source
+        return True
+
     def reloaded(self) -> "Authority":
         """Reload the CA from its files; return self if they have not changed. Raises FailedPrecondition."""
-        with suppress(OSError):
-            if self._read() == self._source:
-                return self
+        if not self.has_changed():
+            return self
         return Authority(self.path, self._key_path, self._cluster)
 
     def _read(self) -> tuple[bytes, bytes]:

@@ -115,9 +115,11 @@ class Tls(Struct, tag=True, dict=True):
 
     async def retirements(self) -> AsyncIterator[None]:
         """Yield whenever a CA is no longer trusted. The server then ends the calls that used certificates."""
+        from tiflow.daemon.eventloop import next_round  # clients lack uvloop
+
         before = self.trusted()
         while True:
-            await asyncio.sleep(WATCH_S)
+            await next_round(WATCH_S)
             trusted = self.trusted()
             if set(before) - set(trusted):
                 yield

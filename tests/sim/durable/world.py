@@ -257,7 +257,7 @@ class World:
     def planner(self) -> Planner:
         return self._leader.planner
 
-    def enqueue(self, action: Action, *, is_urgent: bool = True) -> asyncio.Future[Any]:
+    def enqueue(self, action: Action, *, held_until: object = None) -> asyncio.Future[Any]:
         self.proposed.append((action, future := self.loop.create_future()))
         return future
 

@@ -36,6 +36,11 @@ def _leader(world: World) -> Member:
     return next(member for member in world.members.values() if member.leads)
 
 
+def _followers(world: World) -> list[Member]:
+    """Return the followers, beginning with one that receives each entry at once."""
+    return [world.members[peer.id] for peer in _leader(world).node._core._fastest]
+
+
 def _append(world: World, member: Member, count: int) -> None:
     for _ in range(count):
         world.clients.append(member, "a")
@@ -70,9 +75,8 @@ def power_cut_after_kill() -> None:
 
     def script(world: World) -> None:
         leader = _leader(world)
-        member = next(member for member in world.members.values() if member is not leader)
-        assert member.node is not None
         _wait(world, 1.5)  # until the commit hint, which is written once per second, is on disk
+        member = _followers(world)[0]
         _append(world, leader, 3)
         world.run_once(leader)
         member.slow_until = float("inf")  # so that its event loop does not wait for the write
@@ -116,9 +120,9 @@ def snapshot_of_own_entries() -> None:
 
     def script(world: World) -> None:
         leader = _leader(world)
-        member, third = (member for member in world.members.values() if member is not leader)
         _append(world, leader, 3)
         world.run_until(lambda: world.clients.acknowledged == 3, SETTLE_S, "commit")
+        member, third = _followers(world)
         world.cut(leader.name, member.name)
         world.cut(third.name, member.name)
         world.crash(member, power=True)  # before it writes the commit hint

@@ -33,6 +33,7 @@ from tiflow.master.work import admission, named_calls
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.python.encoding import plain_arguments
 from tiflow.sched.actions import cancel_and_pause, templates, workflows
+from tiflow.sched.actions.archive import delete_job
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.demands import Conditions
@@ -294,6 +295,28 @@ def test_a_starved_leader_archives_more_only_after_its_disk_has_caught_up(
     archive.require(behind)
 
     assert archive.has_room() == (not (is_starved and behind))
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+async def test_archiving_rests_between_slices_unless_a_request_waits(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_urgent: bool
+) -> None:
+    rest = Mock()
+    monkeypatch.setattr(copy, "sleep", rest)
+    monkeypatch.setattr(copy, "starvation", False)
+    monkeypatch.setattr(copy, "perf_counter", count(0, 2 * pacing.SLICE_S).__next__)
+    stage = await Stage().begin(1)
+    archive = copy.ArchiveCopy(ArchiveFile(tmp_path), stage.machine, Mock())
+    try:
+        await stage.report(stage.event(0))
+        await stage.proposer.propose(delete_job, "j")
+        reading = asyncio.create_task(archive.read(ArchiveFile.extent, is_urgent=is_urgent))
+        stage.tasks.append(asyncio.create_task(archive.run()))
+
+        assert (await reading).position == 1
+        assert rest.called != is_urgent
+    finally:
+        await stage.end()
 
 
 async def test_a_slow_leader_renews_leases_before_it_makes_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,6 +34,9 @@ IDLE_MAX = 64  #: streams that are kept for later starts
 #: time out, and one process must not take all the streams that the leader keeps open for its token.
 PERMITS = 32
 TEMPLATES_MAX = 256
+#: After this many starts without a wait for a result, the process stops asking for the ends of its jobs. The leader
+#: can then commit them together with later starts.
+UNREAD_MAX = 3
 ROUTE_S = 0.5  #: interval at which the files with the token and the certificates are checked for changes
 #: The result in a stream is used only if the program asks for it this soon after the start. Later, another process
 #: may have deleted the job, which only the leader knows.
@@ -46,6 +49,7 @@ class _Idle(Struct, gc=False):
     stream: Duplex
     route: object  #: the channel and the credentials; a stream is reused only while they are the same
     used_s: float
+    may_ignore_end: bool  #: see `StartNews`
 
 
 class _Permits:
@@ -121,6 +125,7 @@ class StartStreams:
         self.templates: dict[Hashable, tuple[str, Sequence[Any]]] = {}
         self._masters = masters
         self._permits = _Permits()
+        self._unread = 0  #: the starts since the last call of `result`
         #: by the uid of the job whose end a stream will report, or else by a negative number; oldest first
         self._idle: dict[int, _Idle] = {}
         self._route_s = 0.0 if is_on_executor else ROUTE_S
@@ -157,10 +162,14 @@ class StartStreams:
                 address = masters.preferred
                 route = self._find_route(address)
 
-            stream, failed = self._take_idle(route, now_s), None
-            if stream is not None:
+            self._unread += 1
+            idle, stream, failed = self._take_idle(route, now_s), None, None
+            if idle is not None:
+                stream, sent = idle.stream, message
+                if idle.may_ignore_end and self._unread > UNREAD_MAX:
+                    sent = StartJobs(message.starts, ignores_end=True)
                 try:
-                    reply = self._ask(stream, codec.encode_request(message))
+                    reply = self._ask(stream, codec.encode_request(sent))
                 except CallError as error:
                     stream, failed = None, (address, error)
                     waited_s += time.monotonic() - now_s
@@ -172,7 +181,7 @@ class StartStreams:
 
             permits.moved_s = masters.answered_s = now_s = time.monotonic()
             key = reply.answers[0].uid if reply.reports_end else -id(stream)
-            self._keep(key, _Idle(stream, route, now_s))
+            self._keep(key, _Idle(stream, route, now_s, reply.may_ignore_end))
         finally:
             if permits.waiters:
                 permits.pass_on()
@@ -201,6 +210,7 @@ class StartStreams:
     def result(self, uid: int, timeout_s: float) -> bytes | JobUpdate | None:
         """Wait for the encoded result of a job that was just started, or for the place of a large result. Return None
         if the caller must ask for it."""
+        self._unread = 0
         idle = self._idle.pop(uid, None)
         if idle is None:
             return None
@@ -234,12 +244,12 @@ class StartStreams:
             while True:
                 self._idle.popitem()[1].stream.close()
 
-    def _take_idle(self, route: object, now_s: float) -> Duplex | None:
+    def _take_idle(self, route: object, now_s: float) -> _Idle | None:
         while self._idle:
             try:
                 idle = self._idle.popitem()[1]
                 if idle.route == route and now_s < idle.used_s + IDLE_S_MAX and idle.stream.is_reusable():
-                    return idle.stream
+                    return idle
                 idle.stream.close()
             except KeyError:  # another thread was faster
                 break

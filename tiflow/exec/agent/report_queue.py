@@ -15,7 +15,8 @@ from tiflow.spec import model
 from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.model import Result
 
-BATCHES_IN_FLIGHT_MAX = 2
+#: The leader may hold the first batches in flight, but not the last two, so that an urgent report always finds room.
+BATCHES_IN_FLIGHT_MAX, BATCHES_HELD_MAX = 8, 6
 BATCH_REPORTS_MAX = 512
 BATCH_BYTES_MAX = 1 << 20
 
@@ -80,6 +81,7 @@ def report_of(fence: int, start: int, stop: int, end: TaskEnd) -> PendingReport:
 class ReportBatch(Struct, frozen=True):
     seq: int
     reports: tuple[PendingReport, ...]
+    may_wait: bool = False  #: see `Events` in tiflow.proto
 
 
 class ReportQueue:
@@ -163,7 +165,8 @@ class ReportQueue:
                 self._started.pop((report.fence, report.start), None)
             elif self._open.get((report.fence, report.stop)) == number:
                 del self._open[report.fence, report.stop]
-        batch = self.in_flight[self._seq] = ReportBatch(self._seq, tuple(taken))
+        may_wait = len(self.in_flight) < BATCHES_HELD_MAX
+        batch = self.in_flight[self._seq] = ReportBatch(self._seq, tuple(taken), may_wait)
         return batch
 
     def take_unspooled(self) -> list[PendingReport]:

@@ -118,7 +118,7 @@ def assignment(
 
 
 def events(batch: ReportBatch) -> pb.Events:
-    return pb.Events(seq=batch.seq, events=map(event, batch.reports))
+    return pb.Events(seq=batch.seq, events=map(event, batch.reports), may_wait=batch.may_wait)
 
 
 def event(report: PendingReport) -> pb.TaskEvent:

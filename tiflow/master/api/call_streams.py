@@ -119,9 +119,12 @@ class StartStream(CallStream):
             answers.append(StartAnswer(outcome.uid, names.shown(outcome.job_id), outcome.is_new, template))
 
         first, reports_end = message.starts[0], False
-        if len(answers) == 1 and code == "OK" and first.waiter is None:  # a waiting task must give up its slot
+        is_wanted = len(answers) == 1 and code == "OK" and not message.ignores_end
+        if is_wanted and first.waiter is None:  # a waiting task must give up its slot
             reports_end = self._await_end(answers[0].uid)
-        self._reply = StartNews(tuple(answers), reports_end)
+            if not answers[0].is_new:  # the report of its end may have arrived already
+                self._context.proposer.end_holds()
+        self._reply = StartNews(tuple(answers), reports_end, may_ignore_end=True)
         self.wakeup.set()
         return type(first).__name__, code
 

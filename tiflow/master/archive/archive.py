@@ -268,7 +268,7 @@ class Archive:
         whether the feed has all pages. Raises Unavailable."""
         position = self._position
         if position and (position != self._blobs_position or not feed.is_complete):
-            await self._copy.read(lambda file: file.read_blobs(feed))
+            await self._copy.read(lambda file: file.read_blobs(feed), is_urgent=False)
             self._blobs_position = position
         return feed.is_complete or not position
 
@@ -397,7 +397,7 @@ class Archive:
             limit=REMOVED_AT_ONCE,
         )
         with self._removing() as removal:
-            due = await self._copy.read(query)
+            due = await self._copy.read(query, is_urgent=False)
             if due and self.mirror is not None:
                 due = await self.mirror.confirm(due)
             async with self._expiring:

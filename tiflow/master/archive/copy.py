@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import TypeVar
 
 import structlog
 
-from tiflow.daemon.pacing import starvation
+from tiflow.daemon.pacing import SLICE_S, starvation
 from tiflow.daemon.threads import BoundedThreads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.peers import ArchiveReply, Peers
@@ -32,6 +32,9 @@ QUEUE_MAX = 100_000
 #: A transaction costs as much as writing dozens of jobs, so changes are batched for this long. The batch is written
 #: sooner if it reaches this size, contains a deletion, or a reader needs it. Until then, the changes are in the log.
 COLLECT_S, COLLECT_MAX = 1.0, 500
+#: Packing a batch in one piece keeps the interpreter's lock from the event loop, and delays each start in that time.
+#: So the thread rests between slices, unless a request waits for the batch, or the batch has taken PACED_S_MAX.
+PACK_REST_S, PACED_S_MAX = 0.008, 0.5
 #: How many changes may wait for the leader's disk. Every read of the archive also waits for these changes.
 BEHIND_MAX = 1_000
 #: While old jobs are added to the search index, the copy rests this many times as long as a slice has taken.
@@ -55,6 +58,7 @@ class ArchiveCopy(ExternalState):
         self.peers = peers
         self._queue: deque[ArchiveUpdate] = deque()
         self._required = 0
+        self._awaited = 0  #: the highest position for which a request has waited
         self._index_at_s = 0.0
         self._is_open = self._is_damaged = False
         self._generation = 0  #: number of files that were set aside
@@ -126,9 +130,15 @@ class ArchiveCopy(ExternalState):
         self._work.set()
         self._hurry.set()
 
-    async def read(self, work: Callable[[ArchiveFile], T], position: int | None = None) -> T:
-        """Run a query in a thread, once the copy has reached `position` or the current state. Raises Unavailable."""
+    async def read(
+        self, work: Callable[[ArchiveFile], T], position: int | None = None, *, is_urgent: bool = True
+    ) -> T:
+        """Run a query in a thread, once the copy has reached `position` or the current state. Raises Unavailable.
+
+        A query that is not urgent may wait PACED_S_MAX longer."""
         position = self._applied if position is None else position
+        if is_urgent:
+            self._awaited = max(self._awaited, position)
         try:
             async with asyncio.timeout(WAIT_S):
                 while self.position < position or not self._is_open:
@@ -245,10 +255,26 @@ class ArchiveCopy(ExternalState):
         if not updates:
             return None
         after, began_s = self.position, perf_counter()
-        extent = await asyncio.to_thread(lambda: self._file.write(page_of(after, _for_a_slice(updates))))
+        extent = await asyncio.to_thread(lambda: self._file.write(page_of(after, self._paced(updates))))
         if starvation:
             await asyncio.sleep(starvation.rest_s(perf_counter() - began_s))
         return extent
+
+    def _paced(self, updates: Iterable[ArchiveUpdate]) -> Iterator[ArchiveUpdate]:
+        """Yield updates to the thread that packs them. Stop early if this process is short of CPU time."""
+        began_s = rested_s = perf_counter()
+        for update in updates:
+            yield update
+            now_s = perf_counter()
+            if starvation and now_s > began_s + starvation.LATE_S:
+                return
+            if rested_s + SLICE_S < now_s < began_s + PACED_S_MAX and self._may_rest():
+                sleep(PACK_REST_S)
+                rested_s = perf_counter()
+
+    def _may_rest(self) -> bool:
+        is_awaited = max(self._awaited, self._required) > self.position
+        return not is_awaited and len(self._queue) < COLLECT_MAX and not starvation
 
     async def _fetch(self, end: int) -> ArchivePage:
         position, problems = self.position, []
@@ -269,15 +295,6 @@ class ArchiveCopy(ExternalState):
         self.noted_at_ms = self._machine.state.clock.wall_ms
         log.error("archive_lost", file=str(self._file.path), reason=self.note)
         return ArchivePage(position, end, horizon=self._extent.horizon, lost_at_ms=self._machine.state.clock.wall_ms)
-
-
-def _for_a_slice(updates: Iterable[ArchiveUpdate]) -> Iterator[ArchiveUpdate]:
-    """Yield archive updates, but stop early if this process is short of CPU time, so that other work can run."""
-    until_s = perf_counter() + starvation.LATE_S
-    for update in updates:
-        yield update
-        if starvation and perf_counter() > until_s:
-            return
 
 
 def page_of(after: int, updates: Iterable[ArchiveUpdate]) -> ArchivePage:

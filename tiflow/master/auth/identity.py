@@ -66,6 +66,12 @@ class MasterIdentity:
         certificates."""
         return self.authority.trusted_digest if self.authority else b""
 
+    def has_new_files(self) -> bool:
+        """Whether `follow_authority` has anything to do. This check is cheaper than waking a thread."""
+        if self.tls is None:
+            return False
+        return self.tls.stamp() != self._saved_stamp or bool(self.authority and self.authority.has_changed())
+
     def follow_authority(self) -> None:
         """Reload the CA's files if they changed. Raises FailedPrecondition or OSError without changing anything."""
         if self.tls is None:

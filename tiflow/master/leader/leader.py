@@ -73,7 +73,8 @@ class Leader:
         self.waits = Waits(term)
         self.reserve = Reserve()
         self.delivery_errors: dict[tuple[str, int], str] = {}  #: by `Destination.key`; see `master.alerts`
-        self.watchers = Watchers()
+        self.watchers = Watchers(on_wait=self._proposer.end_holds)
+        term.watched, term.awaited_ends = self.watchers.waiting, self.clients.awaited
         self.blobs = BlobReplicator(replica, term.sessions, archive, self.leases.table.postponed)
         term.listeners.append(self.blobs.needs.rows.follow)
         self.progress = ProgressTracker(replica.machine, self.watchers)

@@ -41,6 +41,7 @@ from tiflow.spec.names import bare, new_key
 from tiflow.spec.steps import AWAIT, CANCEL, EXIT, FORCE, StepReply, StepRequest, StepSpec
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most three
+TOLD_HOLD_S = 0.005
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
 RECALL_S_MAX = 5.0  #: a prefetched step counts as running if its executor has not given it back within this time
 
@@ -88,11 +89,13 @@ class StepRequests:
     def _take_told(self, session: Session, message: pb.StepCall, admitted: CheckedSteps) -> None:
         """Record steps that a workflow reports without waiting for an answer.
 
-        The action is not urgent, so it can share a log entry with the end of the workflow. If a step does not fit
+        The action is held, so it can share a log entry with the end of the workflow. If a step does not fit
         into a quota now, the next request brings it again."""
         if self._told.get(message.fence, 0) >= TOLD_MAX:
             raise ResourceExhausted("too many steps of this workflow are waiting for the log")
-        future = self._proposer.enqueue(partial(step_requests.take_steps, admitted=admitted), is_urgent=False)
+        until_s = asyncio.get_running_loop().time() + TOLD_HOLD_S
+        action = partial(step_requests.take_steps, admitted=admitted)
+        future = self._proposer.enqueue(action, held_until=lambda: until_s)
         add_to(self._told, message.fence, 1)
 
         def answer(_: object) -> None:

@@ -1,7 +1,7 @@
 """What all parts of the leader share during one term."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Container, Coroutine
 from typing import Any
 
 from tiflow.daemon.tasks import Scope
@@ -41,6 +41,8 @@ class Term:
         #: By fence, the functions that see the report of a short submitted call before it is committed. Each returns
         #: whether it has passed the result on.
         self.awaited_reports: dict[int, Callable[[Session, pb.TaskEvent], bool]] = {}
+        self.watched: Container[int] = ()  #: see `Watchers.waiting`
+        self.awaited_ends: Container[int] = ()  #: see `Clients.awaited`
 
     @property
     def state(self) -> State:

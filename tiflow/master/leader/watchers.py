@@ -11,9 +11,10 @@ _PARTS = ("maps", "pages", "workflows", "steps", "signals", "published", "inputs
 
 
 class Watchers:
-    """Wakes only the requests that a change concerns."""
+    """Wakes only the requests that a change concerns. `on_wait` is called whenever a request begins to wait."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_wait: Callable[[], None] = lambda: None) -> None:
+        self._on_wait = on_wait
         self.waiting: dict[int, dict[asyncio.Future[None], Callable[[int], object]]] = {}  #: by uid
 
     async def until(self, uid: int, condition: Callable[[], object], timeout_s: float) -> None:
@@ -30,6 +31,7 @@ class Watchers:
         timer = loop.call_later(max(timeout_s, 0.0), _wake, future)
         for uid in uids:
             self.waiting.setdefault(uid, {})[future] = condition
+        self._on_wait()
         try:
             await future
         finally:

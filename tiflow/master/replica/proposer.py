@@ -1,7 +1,8 @@
 """The leader's loop, and the only way into the log.
 
 One entry is in flight at a time, because each entry is made from the state after the previous one. The actions that
-arrive in the meantime share the next entry, and each caller receives the reply to its own action.
+arrive in the meantime share the next entry, and each caller receives the reply to its own action. An action that
+nobody waits for can be *held* until another action needs an entry. A held action keeps its place in the order.
 
 The renewal of an executor's lease takes about ten iterations of the event loop, and each of them may have to wait for
 an entry. So a leader that is short of CPU cuts its entries short, and makes none while it is renewing leases. If it
@@ -38,7 +39,7 @@ from tiflow.sched.transaction import Transaction
 from tiflow.spec.model import Millis
 
 QUEUE_MAX, QUEUE_BYTES_MAX = 20_000, 256 << 20  #: clients are refused while this much is queued
-COMPANY_S = 0.005  #: how long an action that is not urgent waits for others
+HELD_MAX = 32  #: this many held actions are worth an entry of their own
 #: The tasks through which a reply passes, one in each iteration of the event loop: the handler that has proposed the
 #: action, and the writer of its stream. Making an entry blocks the loop, so it waits until both have had their turn.
 REPLY_HOPS = 2
@@ -109,7 +110,7 @@ class Proposer:
         self._wakeup = Wakeup()
         self.is_leading = False
         self._is_idle = False
-        self._company: asyncio.TimerHandle | None = None  #: ends the wait of actions that are not urgent
+        self._holds: list[Callable[[], float]] = []  #: the `held_until` of the queued actions that have one
         self._time: LogTime | None = None
         self._conditions: Conditions | None = None  #: None until `start_scheduling`
         self._grants_from_ms: Millis = 0
@@ -186,14 +187,15 @@ class Proposer:
         action: Callable[[State], T],
         wrapped: Callable[..., Any] | None = None,
         *,
-        is_urgent: bool = True,
+        held_until: Callable[[], float] | None = None,
         size_bytes: int = 0,
     ) -> asyncio.Future[T]:
         """Queue an action at once, and return the future of its value. Actions run in the order of these calls.
 
         The future has the errors of `propose_internal`, and the caller may drop it. `wrapped` is the function that
-        decides whether the action ends work, if `action` merely calls that function. An action that is not
-        urgent waits a moment for others with which it can share an entry.
+        decides whether the action ends work, if `action` merely calls that function. `held_until` returns the time
+        of the event loop until which the action may wait to share an entry. It is called only while no entry is in
+        flight, so it sees the state on which the action will run.
         """
         future: asyncio.Future[T] = self._loop.create_future()
         if not self.is_leading:
@@ -202,12 +204,18 @@ class Proposer:
         self._actions.append(action)
         self._waiters.append((future, action, wrapped or action, size_bytes))
         self._queued_bytes += size_bytes
-        if self._is_idle and not is_urgent:
-            self._company = self._company or self._loop.call_later(COMPANY_S, self._wakeup.set)
-        elif self._is_idle:
+        if held_until is not None:
+            self._holds.append(held_until)
+        if self._is_idle:
             self._is_idle = False
             self._wakeup.set()
         return future
+
+    def end_holds(self) -> None:
+        """Commit the held actions now, because someone has begun to wait for a change of the state."""
+        if self._holds:
+            self._holds.clear()
+            self._wakeup.set()
 
     def _not_leader(self) -> NotLeader:
         known = self._raft.leader
@@ -222,7 +230,7 @@ class Proposer:
         """Make entries until the block ends. This master must have applied its whole log, whose newest entry is at
         least `gap_ms` old."""
         self._time = LogTime(self._machine.state.clock, gap_ms, self._clocks.now_ms(), self._loop.time())
-        self._conditions = self._expected = self._company = None
+        self._conditions = self._expected = None
         self.is_leading = True
         try:
             async with Scope("proposer") as tasks:
@@ -248,6 +256,7 @@ class Proposer:
     def wake_planner(self) -> None:
         """Try the blocked queues again, because the `Conditions` have changed."""
         self._scheduler.planner.wake_all()
+        self._holds.clear()
         self._wakeup.set()
 
     def is_entry_late(self) -> bool:
@@ -290,15 +299,14 @@ class Proposer:
         clock, began_s = self.clock(), self._loop.time()
         while True:
             idle_s = 0.0
-            if not self._actions:
+            if not self._actions or self._holds:
                 idle_s = self._idle_s(clock, began_s)
             if idle_s:
                 self._is_idle = True
                 await self._wakeup.wait(idle_s)
                 self._is_idle = False
-                if self._company is not None:
-                    self._company.cancel()
-                    self._company = None
+                if self._holds and self._idle_s(clock, began_s):
+                    continue
             else:
                 for _ in range(REPLY_HOPS):
                     await asyncio.sleep(0)
@@ -343,10 +351,15 @@ class Proposer:
 
     def _idle_s(self, clock: Clock, read_s: float) -> float:
         """Return how long the loop may wait for an action. `clock` was read at the event loop's time `read_s`."""
-        state, now_s = self._machine.state, self._loop.time()
-        if self._expected != (state, state.revision):
+        state, holds = self._machine.state, self._holds
+        if not len(self._actions) == len(holds) < HELD_MAX or self._expected != (state, state.revision):
             return 0.0
+        now_s = self._loop.time()
         idle_s = IDLE_S_MAX - now_s % IDLE_S_MAX  # see `eventloop.next_round`
+        for held_until in holds:
+            idle_s = min(idle_s, held_until() - now_s)
+            if idle_s <= 0:
+                return 0.0
         idle_ms = self._scheduler.idle_ms(clock)
         if idle_ms is None:
             return idle_s
@@ -365,6 +378,7 @@ class Proposer:
         self._set_queue(admitted)
 
     def _set_queue(self, waiters: list[_Waiter]) -> None:
+        self._holds.clear()
         self._waiters = deque(waiters)
         self._actions = deque(action for _, action, _, _ in waiters)
         self._queued_bytes = sum(size_bytes for _, _, _, size_bytes in waiters)
@@ -380,6 +394,7 @@ class Proposer:
             if is_disk_short:
                 log.warning("scheduling_paused", throttle="disk", reason=str(self._raft.no_space()))
 
+        self._holds = []  # the actions that do not fit into this entry need the next one at once
         began_s = perf_counter()
         self._late_at_s = began_s + ENTRY_S_MAX
         proposal = self._scheduler.next_entry(clock, self._actions)

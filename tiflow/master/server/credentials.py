@@ -43,7 +43,7 @@ async def keep_files(context: Context, requests: RequestRouter) -> None:
         try:
             if token.revoked_at_ms:
                 await asyncio.to_thread(identity.renew_admin_token)
-            if identity.tls:
+            if identity.has_new_files():
                 await asyncio.to_thread(identity.follow_authority)
         except OSError as error:
             log.error("access_file_not_written", throttle="access", reason=str(error))

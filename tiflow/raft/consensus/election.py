@@ -147,16 +147,18 @@ class Election(SyncObj):  # type: ignore[misc]
         now = now_s()
         ours = (self._wal[-1][2], self._wal.last_index)
         up_to_date = (message["last_log_term"], message["last_log_index"]) >= ours
-        granted = (
-            self.may_vote and up_to_date and message["term"] >= self.raftCurrentTerm and self._leader_timed_out(now)
-        )
+        is_time = self.may_vote and message["term"] >= self.raftCurrentTerm and self._leader_timed_out(now)
         reply = {
             "type": "pre_vote_reply",
             "term": self.raftCurrentTerm,
             "id": message["id"],
-            "granted": granted and not self._awaits_peers(now),
+            "granted": is_time and up_to_date and not self._awaits_peers(now),
         }
         self._raft_transport.send(peer, reply)
+        is_first_request = not self._failures and self._SyncObj__raftLeader is not None
+        if is_time and not up_to_date and is_first_request and self.state == FOLLOWER:
+            # A follower that receives batches usually lags and cannot win, so do not wait for a second timeout.
+            self._request_pre_votes(now)
 
     def _leader_timed_out(self, now: float) -> bool:
         limit = now - self._election_min_s

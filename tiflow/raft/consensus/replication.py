@@ -1,12 +1,14 @@
 """Log replication: how followers handle appends, and what the leader sends.
 
-A commit needs only a majority. While entries arrive in quick succession, the leader sends each entry immediately to
-the fastest followers that complete a majority, and sends batches to the other followers. A follower that is overtaken
-no longer counts among the fastest, so a follower that stops delays a commit by at most one interval of batches.
+A commit needs only a majority. So the leader sends each entry immediately to the fastest followers that complete a
+majority, and the other followers receive batches in place of their heartbeats. If the majority has not answered
+within HEDGE_S, the others receive their batch at once. A follower that is overtaken is no longer among the fastest.
 
-Source: the "thrifty" variant in Moraru et al., "There is more consensus in egalitarian parliaments" (2013).
+Sources: the "thrifty" variant in Moraru et al., "There is more consensus in egalitarian parliaments" (2013), and the
+hedged requests in Dean and Barroso, "The tail at scale" (2013).
 """
 
+from math import inf
 from typing import Final
 
 from tiflow.raft.consensus.election import Election
@@ -15,8 +17,8 @@ from tiflow.raft.storage.disk_space import is_shortage
 from tiflow.raft.storage.wal import Entry
 from tiflow.raft.wire.codec import BadMessage, Message
 
-BATCH_S: Final = 0.01  # interval of appends to the followers that are not needed for a majority
-LOADED_BATCH_S: Final = 0.05  # the same under load, when the CPU time of each append matters more
+BATCH_S: Final = 0.08  # after this time, a follower that is not needed for a majority receives a new entry at once
+HEDGE_S: Final = 0.008  # the longest delay that a stalled follower adds to a commit or a read
 APPEND_ENTRIES_MAX: Final = 2048
 BACKLOG_BYTES_MAX: Final = 4 << 20  # maximum size of the queue for one peer; more is sent when the peer replies
 SNAPSHOT_WINDOW_BYTES: Final = 2 << 20  # maximum amount of snapshot data that is sent but not acknowledged
@@ -35,6 +37,7 @@ class Replication(Election):
         self._fastest: list[Peer] = list(self.peers.values())
         self._sent_at: dict[str, float] = {}  # time of the last append, by name of the peer
         self._postponed: set[str] = set()  # peers that wait for their next batch
+        self._hedge_at = inf  # when they receive it, unless a majority answers first
         self.round = 0  #: number of the newest read round; part of each append
         self.rounds_answered: dict[str, int] = {}  #: newest read round that each peer has answered
         #: Index and term of the last committed entry that each peer has acknowledged. No leader ever removes such an
@@ -180,12 +183,23 @@ class Replication(Election):
                 self._fastest.sort(key=self._SyncObj__raftMatchIndex.__getitem__, reverse=True)
         answered = self.rounds_answered
         answered[node.id] = max(answered.get(node.id, 0), message["round"])
+        if self._hedge_at != inf and self._has_all_answers():
+            self._hedge_at = inf
+            self._plan_next_append()
         if message["success"] or message["reset"]:
             self._snapshots.cancel(node.id)
         else:
             self._snapshots.acknowledge(node.id, message["snapshot_offset"])
         if next_index[node] <= self._wal.last_index and (node.id not in self._postponed or not message["success"]):
             self._send_entries(node, heartbeat=False)
+
+    def _has_all_answers(self) -> bool:
+        """Whether a majority has the whole log, and has answered the newest read round."""
+        last, count = self._wal.last_index, 0
+        for name, peer in self.peers.items():
+            if self._SyncObj__raftMatchIndex[peer] == last and self.rounds_answered.get(name, 0) >= self.round:
+                count += 1
+        return count >= (len(self.peers) + 1) // 2
 
     # ---- sending
 
@@ -201,19 +215,14 @@ class Replication(Election):
     def _send_to_majority(self) -> None:
         """Send new entries and the number of the read round."""
         now, needed = now_s(), (len(self.peers) + 1) // 2
-        batch_s = self._batch_s()
         for peer in self._fastest:
-            if needed > 0 or now >= self._sent_at[peer.id] + batch_s:
+            if needed > 0 or now >= self._sent_at[peer.id] + BATCH_S:
                 self._send_now(peer, now)
                 needed -= self.isNodeConnected(peer)
             else:
                 self._postponed.add(peer.id)
+                self._hedge_at = min(self._hedge_at, now + HEDGE_S)
         self._plan_next_append()
-
-    def _batch_s(self) -> float:
-        if self._wal.under_load:
-            return min(LOADED_BATCH_S, self._timing.heartbeat_s)  # a batch also serves as a heartbeat
-        return BATCH_S
 
     def _send_now(self, peer: Peer, now: float) -> None:
         self._send_entries(peer, heartbeat=True)
@@ -221,9 +230,10 @@ class Replication(Election):
         self._postponed.discard(peer.id)
 
     def _plan_next_append(self) -> None:
-        heartbeat_s, batch_s, postponed = self._timing.heartbeat_s, self._batch_s(), self._postponed
-        times = [at + (batch_s if name in postponed else heartbeat_s) for name, at in self._sent_at.items()]
-        self._SyncObj__newAppendEntriesTime = min(times, default=float("inf"))
+        if not self._postponed:
+            self._hedge_at = inf
+        heartbeat_at = min(self._sent_at.values(), default=inf) + self._timing.heartbeat_s
+        self._SyncObj__newAppendEntriesTime = min(heartbeat_at, self._hedge_at)
 
     def _send_entries(self, peer: Peer, *, heartbeat: bool) -> None:
         """Send missing entries to `peer` until its queue is full. With `heartbeat`, send at least one message."""

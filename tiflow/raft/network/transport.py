@@ -18,6 +18,7 @@ import grpc
 import structlog
 
 from tiflow.base.values import address_host
+from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import TiflowError
 from tiflow.raft.api import Member, Security
@@ -413,7 +414,7 @@ class PeerTransport(HeldTransport):
     async def _monitor_sessions(self) -> None:
         """Send empty batches on idle streams, for example between followers, and end streams whose peer is silent."""
         while True:
-            await asyncio.sleep(PING_S)
+            await next_round(PING_S)
             now = time.monotonic()
             for link in self._links.values():
                 session = link.session

@@ -39,10 +39,6 @@ from tiflow.raft.storage.disk_space import DiskSpace, is_no_space, is_shortage
 MAGIC: Final = b"TIFLOGv1"
 ENTRY_BYTES_MAX: Final = 8 << 20
 PREALLOCATE_BYTES: Final = 1 << 20  #: the size of the newest segment is a multiple of this
-#: A log is under load once it has received this many entries within LOAD_WINDOW_S, until they pause for LOAD_PAUSE_S.
-LOAD_ENTRIES: Final = 30
-LOAD_WINDOW_S: Final = 1.0
-LOAD_PAUSE_S: Final = 0.05
 
 _HEADER = struct.Struct("<IIBQQ")
 _CRC = struct.Struct("<I")
@@ -403,7 +399,6 @@ class WriteAheadLog:
         self._submit = submit
         self._pending: list[Op] = []
         self._in_flight: deque[tuple[int, int, float]] = deque()  # position, last index, time of submission
-        self._added_at = deque([float("-inf")], maxlen=LOAD_ENTRIES)  # when the newest entries were added
 
     # ---- group commit
 
@@ -429,12 +424,6 @@ class WriteAheadLog:
     def waiting_s(self) -> float:
         """Return the time since the oldest pending batch was submitted, or 0 if no batch is pending."""
         return pysyncobj.syncobj.monotonicTime() - self._in_flight[0][2] if self._in_flight else 0.0
-
-    @property
-    def under_load(self) -> bool:
-        """Whether entries have been arriving in quick succession for a while, and are still arriving."""
-        now: float = pysyncobj.syncobj.monotonicTime()
-        return now - self._added_at[0] < LOAD_WINDOW_S and now - self._added_at[-1] < LOAD_PAUSE_S
 
     # ---- contents
 
@@ -499,7 +488,6 @@ class WriteAheadLog:
         self._append(entry_record((command, idx, term)))
         self._entries.append((command, idx, term))
         self.log_bytes += len(command)
-        self._added_at.append(pysyncobj.syncobj.monotonicTime())
 
     def deleteEntriesFrom(self, place: int) -> None:
         if place >= len(self._entries):

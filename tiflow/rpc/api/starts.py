@@ -67,6 +67,7 @@ class StartNews(Struct, frozen=True, array_like=True):
     #: the encoded result of a call that has succeeded; None if the client must read the outcome with `WatchJob`
     value: bytes | None = None
     update: JobUpdate | None = None  #: in place of a large value, the only reply that `WatchJob` would give
+    may_ignore_end: bool = False  #: in a reply, whether this master accepts `StartJobs.ignores_end`
 
 
 class StartJobs(Request[StartNews], frozen=True):
@@ -77,6 +78,8 @@ class StartJobs(Request[StartNews], frozen=True):
     streams = is_duplex = True
 
     starts: Annotated[tuple[Start, ...], Meta(min_length=1, max_length=STARTS_MAX)]
+    #: whether the client is unlikely to wait, and needs no news of the job's end. Masters of 0.3 refuse this field
+    ignores_end: bool = False
 
     def advice(self) -> str:
         if len(self.starts) == 1:

@@ -250,6 +250,18 @@ def end(state: State, call: Call, outcome: Outcome) -> Call:
     return ended
 
 
+def stands_alone(state: State, call: Call) -> bool:
+    """Whether a running call is a plain job whose beginning and success set nothing else in motion, apart from
+    freeing its slot. Keep this in line with `end`."""
+    request = call.request
+    if call.kind is not Kind.CALL or call.owner or call.holds or request.unique or request.schedule:
+        return False
+    if call.uid in state.index.dependent_counts or call.uid in state.places:
+        return False
+    options = options_of(state, call)
+    return options.on_success is None and not options.lease_ms
+
+
 def _leave_lines(state: State, ended: Call) -> None:
     """Let chores wake the calls that are next in line for the `unique` key or the ordered limits of an ended call."""
     place = state.places.get(ended.uid)

@@ -175,8 +175,8 @@ async def test_a_task_spec_is_encoded_once_and_again_when_it_differs(stage: Stag
 
 
 @pytest.mark.usefixtures("merging")
-async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):
-    stage.send(1, stage.event(0, "started"))
+async def test_an_executor_with_a_full_window_is_acknowledged_at_once(stage: Stage):
+    stage.send(1, stage.event(0, "started"), may_wait=True)
     await stage.until(lambda: stage.session.send_queue)
 
     stage.send(2, stage.event(1, "started"))
@@ -186,7 +186,7 @@ async def test_an_executor_never_waits_for_two_acknowledgements(stage: Stage):
 
 @pytest.mark.usefixtures("merging")
 async def test_the_last_acknowledgement_waits_for_another_message_unless_the_executor_leaves(stage: Stage):
-    stage.send(7, stage.event(0), stage.event(1))
+    stage.send(7, stage.event(0), stage.event(1), may_wait=True)
     await stage.until(lambda: any(one.HasField("events_ack") for one in stage.session.send_queue))
 
     stage.sent.put_nowait(pb.ExecutorMessage(draining=pb.Draining()))

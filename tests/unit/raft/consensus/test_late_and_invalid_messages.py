@@ -3,8 +3,7 @@
 import pytest
 
 from tests.unit.raft.groups import OurGroup, patch_clock
-from tiflow.raft.consensus.replication import BATCH_S, LOADED_BATCH_S
-from tiflow.raft.storage.wal import LOAD_ENTRIES, LOAD_PAUSE_S
+from tiflow.raft.consensus.replication import BATCH_S, HEDGE_S
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.codec import BadMessage
 
@@ -132,7 +131,7 @@ def test_the_follower_that_is_not_needed_gets_batches_and_replaces_one_that_stop
     group.clock.now += 2 * BATCH_S
     group.tick("A")
     group.deliver_all()
-    group.clock.now += 2 * BATCH_S
+    group.clock.now += 1.1 * BATCH_S
     send("first")
     assert appended(group, "A", "B") == appended(group, "A", "C") == [b"first"]
     for follower in "BC":
@@ -142,7 +141,7 @@ def test_the_follower_that_is_not_needed_gets_batches_and_replaces_one_that_stop
     proposals = [send("x"), send("y")]
     assert (appended(group, "A", "B"), appended(group, "A", "C")) == ([b"x", b"y"], [])
 
-    group.clock.now += 1.1 * BATCH_S  # B no longer answers
+    group.clock.now += 1.1 * HEDGE_S  # B no longer answers
     group.tick("A")
     group.deliver("A", "C")
     group.tick("C")
@@ -153,25 +152,56 @@ def test_the_follower_that_is_not_needed_gets_batches_and_replaces_one_that_stop
     assert appended(group, "A", "C") == [b"z"]
 
 
-def test_batches_are_rarer_only_while_the_log_is_under_load(make_group):
-    group = make_group()
+def lead_with_one_batched_follower(group):
+    """Let A lead, and return the follower that receives each entry and the follower that receives batches."""
     group.lead("A")
     group.settle()
-    for _ in range(LOAD_ENTRIES):
-        group.propose("A", "load")
-    group.tick("A")
-
-    def count_receivers(entry):
-        group.tick("A")
-        return sum(entry in appended(group, "A", follower) for follower in "BC")
-
-    group.clock.now += 1.1 * LOADED_BATCH_S
-    assert count_receivers(b"load") == 2
     group.clock.now += 2 * BATCH_S
+    group.tick("A")
+    group.deliver_all()
     group.propose("A", "x")
-    assert count_receivers(b"x") == 1
-    group.clock.now += LOADED_BATCH_S
-    assert count_receivers(b"x") == 2
+    group.tick("A")
+    fast, batched = sorted("BC", key=lambda name: not appended(group, "A", name))
+    group.deliver("A", fast)
+    group.tick(fast)
+    group.deliver(fast, "A")
+    return fast, batched
 
-    group.clock.now += LOAD_PAUSE_S
-    assert not group.cores["A"]._wal.under_load
+
+def test_the_batch_waits_for_the_heartbeat_once_a_majority_has_answered(make_group):
+    group = make_group()
+    _, batched = lead_with_one_batched_follower(group)
+
+    group.clock.now += 2 * HEDGE_S
+    group.tick("A")
+    assert appended(group, "A", batched) == []
+
+    group.clock.now += 2 * BATCH_S
+    group.tick("A")
+    assert appended(group, "A", batched) == [b"x"]
+
+
+def test_a_read_does_not_wait_long_for_a_stalled_follower(make_group):
+    group = make_group()
+    _, batched = lead_with_one_batched_follower(group)
+    number = group.cores["A"].send_round()
+
+    group.clock.now += 1.1 * HEDGE_S
+    group.tick("A")
+    group.deliver("A", batched)
+    group.tick(batched)
+    group.deliver(batched, "A")
+
+    assert group.cores["A"].rounds_answered[batched] == number
+
+
+def test_the_first_timeout_leads_to_an_election_even_if_that_follower_lags(make_group):
+    group = make_group()
+    fast, batched = lead_with_one_batched_follower(group)
+    group.crash("A")
+    group.cores[fast]._deadline = group.clock.now + 50
+
+    group.run(0.4)
+
+    assert list(group.leaders()) == [fast]
+    assert b"x" in [entry[0][-1:] for entry in group.cores[batched]._wal[:]]

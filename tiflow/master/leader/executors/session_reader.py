@@ -24,7 +24,7 @@ from tiflow.sched.state.cluster import Ending
 KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
 SWEEP_S = 24 * 3_600.0  #: how often the shared store is searched for the logs of jobs that no longer exist
 KEPT_PAUSE_S = 0.005
-BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
+BATCHES_PENDING_MAX = 8  #: uncommitted batches of reports per executor; a correct executor sends no more
 PENDING_PAUSE_S = 0.005
 
 log = structlog.get_logger()

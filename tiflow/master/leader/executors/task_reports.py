@@ -1,4 +1,8 @@
-"""Commits what an executor reports about its tasks, and acknowledges each batch of reports."""
+"""Commits what an executor reports about its tasks, and acknowledges each batch of reports.
+
+A log entry costs three syncs and wakes every master, so a report that nobody waits for is held until the next start
+needs an entry; see decisions/log.md.
+"""
 
 import asyncio
 from collections import deque
@@ -11,10 +15,12 @@ from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import bug_outcome, end_lease, record_event
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.calls import stands_alone
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.spec.model import PROCESS_STOPPING
 
 log = structlog.get_logger()
+HOLD_S = 0.05  #: at 50 starts per second, nine in ten reports meet a start within this time
 AVOID_PROCESS_S = 3.0  #: after this time, a refused call finds out whether the process still refuses calls
 
 
@@ -31,7 +37,7 @@ class TaskReports:
         self._term = term
         self._session = session
         self._is_waiting_for_space = False
-        self._send_queue_of_ack: object = None  #: the session replaces this list when it writes its messages
+        self._now_s = asyncio.get_running_loop().time
 
     def take(self, batch: pb.Events) -> None:
         self.pending.append(batch)
@@ -44,15 +50,35 @@ class TaskReports:
         record = partial(record_event, executor=session.executor_uid, incarnation=session.incarnation)
         events = batch.events or [pb.TaskEvent()]  # an empty batch is acknowledged in order too
         awaited, replies = self._term.awaited_reports, []
+        until_s = self._now_s() + HOLD_S
         for event in events:
             if event.exit_code == PROCESS_STOPPING:
                 self._avoid_process(event.fence)
-            is_urgent = True
-            if event.fence in awaited and awaited[event.fence](session, event):
-                # Its client has the result. Unless a call needs the slot, it can share an entry with the next call.
-                is_urgent = bool(self._term.machine.state.index.sched_classes)
-            replies.append(enqueue(partial(record, event=event), is_urgent=is_urgent))
+            is_delivered = event.fence in awaited and awaited[event.fence](session, event)
+            held_until = None
+            if batch.may_wait and event.kind in ("started", "succeeded"):
+                held_until = partial(self._held_until, event, until_s, is_delivered)
+            replies.append(enqueue(partial(record, event=event), held_until=held_until))
         replies[-1].add_done_callback(partial(self._acknowledge, batch, replies))
+
+    def _held_until(self, event: pb.TaskEvent, until_s: float, is_delivered: bool) -> float:
+        """Return `until_s` if nothing waits for a report, and otherwise 0.
+
+        Args:
+            is_delivered: Whether the client that has submitted the call already has its result.
+        """
+        term = self._term
+        state = term.machine.state
+        if state.index.sched_classes or state.index.prefetched:  # they may need its slot or its limits
+            return 0
+        if is_delivered:
+            return until_s
+        call = call_with_fence(state, event.fence)
+        if call is None or call.uid in term.watched or not stands_alone(state, call):
+            return 0
+        if event.kind == "succeeded" and call.uid in term.awaited_ends:
+            return 0
+        return until_s
 
     def _avoid_process(self, fence: int) -> None:
         """Send no calls to a shared process for a while. It takes calls again if its stopped thread ends."""
@@ -87,13 +113,10 @@ class TaskReports:
         if self.pending and self.pending[0] is batch:
             self.pending.popleft()
             acknowledgement = pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq))
-            # An executor can send one more batch without it, so a single one goes with the next assignment or lease.
-            has_unsent = session.send_queue is self._send_queue_of_ack
-            if self.pending or has_unsent or session.draining:
-                session.send(acknowledgement)
+            if batch.may_wait and not session.draining:
+                session.queue(acknowledgement)  # it goes with the next assignment or lease
             else:
-                session.queue(acknowledgement)
-                self._send_queue_of_ack = session.send_queue
+                session.send(acknowledgement)
 
     def _wait_for_space(self) -> None:
         """Propose all pending batches again later. Closing the session would make the executor lose its lease."""
