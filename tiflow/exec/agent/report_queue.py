@@ -15,8 +15,9 @@ from tiflow.spec import model
 from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.model import Result
 
-#: The leader may hold the first batches in flight, but not the last two, so that an urgent report always finds room.
-BATCHES_IN_FLIGHT_MAX, BATCHES_HELD_MAX = 8, 6
+BATCHES_IN_FLIGHT_MAX = 2  #: while the leader is slow, further reports are merged
+#: The leader may hold a few small batches. They do not count as in flight, so they never block an urgent report.
+HELD_BATCHES_MAX, HELD_REPORTS_MAX, HELD_BYTES_MAX = 6, 4, 64 << 10
 BATCH_REPORTS_MAX = 512
 BATCH_BYTES_MAX = 1 << 20
 
@@ -93,6 +94,7 @@ class ReportQueue:
         self._started: dict[tuple[int, int], int] = {}  #: (fence, index) → its pending `started` report
         self.unspooled: dict[int, PendingReport] = {}  #: ended tasks that are not in the report spool yet
         self._seq = 0
+        self._held = 0  #: how many batches of `in_flight` may wait
         self.totals = dict.fromkeys(("succeeded", "failed", "canceled", "released"), 0)  #: ended tasks, for metrics
 
     def __len__(self) -> int:
@@ -104,7 +106,7 @@ class ReportQueue:
 
     @property
     def sendable(self) -> bool:
-        return bool(self.pending) and len(self.in_flight) < BATCHES_IN_FLIGHT_MAX
+        return bool(self.pending) and len(self.in_flight) - self._held < BATCHES_IN_FLIGHT_MAX
 
     def fences(self) -> dict[int, None]:
         reports: list[PendingReport] = []
@@ -165,7 +167,8 @@ class ReportQueue:
                 self._started.pop((report.fence, report.start), None)
             elif self._open.get((report.fence, report.stop)) == number:
                 del self._open[report.fence, report.stop]
-        may_wait = len(self.in_flight) < BATCHES_HELD_MAX
+        may_wait = self._held < HELD_BATCHES_MAX and len(taken) <= HELD_REPORTS_MAX and size <= HELD_BYTES_MAX
+        self._held += may_wait
         batch = self.in_flight[self._seq] = ReportBatch(self._seq, tuple(taken), may_wait)
         return batch
 
@@ -183,7 +186,7 @@ class ReportQueue:
         """Drop all batches up to `seq`: they are committed."""
         for sent in list(self.in_flight):
             if sent <= seq:
-                del self.in_flight[sent]
+                self._held -= self.in_flight.pop(sent).may_wait
 
     def forget(self, fences: Sequence[int]) -> None:
         """Drop the pending reports of leases. Batches in flight stay; the leader ignores such reports in them."""
@@ -194,6 +197,7 @@ class ReportQueue:
 
     def clear(self) -> None:
         self.in_flight.clear()
+        self._held = 0
         self.pending.clear()
         self._open.clear()
         self._started.clear()

@@ -24,6 +24,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.leader.waiting_tasks import Waits
 from tiflow.master.leader.watchers import Watchers
+from tiflow.master.replica.proposer import BRIEF_HOLD_S
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import keep_log_ends
 from tiflow.master.work import payloads, repairs, step_requests
@@ -41,7 +42,6 @@ from tiflow.spec.names import bare, new_key
 from tiflow.spec.steps import AWAIT, CANCEL, EXIT, FORCE, StepReply, StepRequest, StepSpec
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most three
-TOLD_HOLD_S = 0.005
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
 RECALL_S_MAX = 5.0  #: a prefetched step counts as running if its executor has not given it back within this time
 
@@ -93,7 +93,7 @@ class StepRequests:
         into a quota now, the next request brings it again."""
         if self._told.get(message.fence, 0) >= TOLD_MAX:
             raise ResourceExhausted("too many steps of this workflow are waiting for the log")
-        until_s = asyncio.get_running_loop().time() + TOLD_HOLD_S
+        until_s = asyncio.get_running_loop().time() + BRIEF_HOLD_S
         action = partial(step_requests.take_steps, admitted=admitted)
         future = self._proposer.enqueue(action, held_until=lambda: until_s)
         add_to(self._told, message.fence, 1)

@@ -39,6 +39,7 @@ from tiflow.sched.transaction import Transaction
 from tiflow.spec.model import Millis
 
 QUEUE_MAX, QUEUE_BYTES_MAX = 20_000, 256 << 20  #: clients are refused while this much is queued
+BRIEF_HOLD_S = 0.005  #: for an action whose sender will probably need another entry in a moment
 HELD_MAX = 32  #: this many held actions are worth an entry of their own
 #: The tasks through which a reply passes, one in each iteration of the event loop: the handler that has proposed the
 #: action, and the writer of its stream. Making an entry blocks the loop, so it waits until both have had their turn.
@@ -357,7 +358,11 @@ class Proposer:
         now_s = self._loop.time()
         idle_s = IDLE_S_MAX - now_s % IDLE_S_MAX  # see `eventloop.next_round`
         for held_until in holds:
-            idle_s = min(idle_s, held_until() - now_s)
+            try:
+                idle_s = min(idle_s, held_until() - now_s)
+            except Exception:  # an executor would send the same report to each new leader, and stop them all
+                log.exception("action_failed", throttle="held_until")
+                return 0.0
             if idle_s <= 0:
                 return 0.0
         idle_ms = self._scheduler.idle_ms(clock)

@@ -223,6 +223,8 @@ class Core(Replication):
 
     def hand_over(self, peer: Peer) -> bool:
         """Ask `peer` to start an election now. Return False if it does not have the complete log yet."""
+        if peer.id in self._postponed:
+            self._send_now(peer, now_s())
         if self.match_index(peer) != self._wal.last_index:
             return False
         self._raft_transport.send(peer, {"type": "timeout_now", "term": self.raftCurrentTerm})

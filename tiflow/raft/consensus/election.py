@@ -155,10 +155,17 @@ class Election(SyncObj):  # type: ignore[misc]
             "granted": is_time and up_to_date and not self._awaits_peers(now),
         }
         self._raft_transport.send(peer, reply)
-        is_first_request = not self._failures and self._SyncObj__raftLeader is not None
-        if is_time and not up_to_date and is_first_request and self.state == FOLLOWER:
-            # A follower that receives batches usually lags and cannot win, so do not wait for a second timeout.
+        if is_time and not up_to_date and self._campaigns_for(peer):
             self._request_pre_votes(now)
+
+    def _campaigns_for(self, lagging: Peer) -> bool:
+        """Whether to campaign in place of a follower that has timed out first, but lags and so cannot win.
+
+        Only the first of the other followers does so, because several would split the vote."""
+        leader = self._SyncObj__raftLeader
+        if self._failures or leader is None or self.state != FOLLOWER:
+            return False
+        return all(self.selfNode.id < name for name in self.peers.keys() - {lagging.id, leader.id})
 
     def _leader_timed_out(self, now: float) -> bool:
         limit = now - self._election_min_s

@@ -5,12 +5,13 @@ from collections.abc import AsyncIterator, Callable
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from tests.support.leader import Stage
-from tiflow.exec.agent.report_queue import BATCHES_IN_FLIGHT_MAX, ReportQueue
+from tiflow.exec.agent.report_queue import ReportQueue
 from tiflow.exec.reports import convert
 from tiflow.master.context import Context
 from tiflow.master.leader.executors import task_reports
@@ -181,12 +182,24 @@ async def test_a_new_waiter_ends_the_hold(stage: Stage, wait: Callable[[Stage, C
     assert has_ended(stage, job)
 
 
-def test_an_executor_keeps_room_for_reports_that_must_not_wait():
-    queue, batches = ReportQueue(), []
-    for fence in range(20):
-        queue.started(fence, 0, 1)
-        if queue.sendable:
-            batches.append(convert.events(queue.take()))
+async def test_a_bug_in_the_check_of_a_report_does_not_stop_the_leader(stage: Stage, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(task_reports, "stands_alone", Mock(side_effect=KeyError))
+    job = await start(stage, "first")
 
-    assert len(batches) == BATCHES_IN_FLIGHT_MAX <= BATCHES_PENDING_MAX
-    assert [batch.may_wait for batch in batches[-3:]] == [True, False, False]
+    await report(stage, "first")
+
+    assert has_ended(stage, job)
+
+
+@pytest.mark.parametrize(("reports", "held"), [(1, BATCHES_PENDING_MAX - 2), (10, 0)])
+def test_an_executor_lets_only_small_batches_wait_and_keeps_room_for_two_others(reports: int, held: int):
+    queue = ReportQueue()
+    for _ in range(2):
+        batches = []
+        while not queue.pending or queue.sendable:
+            for _ in range(reports):
+                queue.started(next(_numbers), 0, 1)
+            if queue.sendable:
+                batches.append(convert.events(queue.take()))
+        assert [batch.may_wait for batch in batches] == [True] * held + [False] * 2
+        queue.acknowledge(batches[-1].seq)

@@ -195,6 +195,16 @@ def test_a_read_does_not_wait_long_for_a_stalled_follower(make_group):
     assert group.cores["A"].rounds_answered[batched] == number
 
 
+def test_a_transfer_does_not_wait_for_the_next_batch(make_group):
+    group = make_group()
+    _, batched = lead_with_one_batched_follower(group)
+    leader = group.cores["A"]
+
+    assert not leader.hand_over(leader.peers[batched])
+
+    assert appended(group, "A", batched) == [b"x"]
+
+
 def test_the_first_timeout_leads_to_an_election_even_if_that_follower_lags(make_group):
     group = make_group()
     fast, batched = lead_with_one_batched_follower(group)

@@ -12,6 +12,7 @@ import structlog
 
 from tiflow.errors import NoSpace, Rejected
 from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
+from tiflow.master.replica.proposer import BRIEF_HOLD_S
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.task_events import bug_outcome, end_lease, record_event
 from tiflow.rpc import tiflow_pb2 as pb
@@ -50,19 +51,19 @@ class TaskReports:
         record = partial(record_event, executor=session.executor_uid, incarnation=session.incarnation)
         events = batch.events or [pb.TaskEvent()]  # an empty batch is acknowledged in order too
         awaited, replies = self._term.awaited_reports, []
-        until_s = self._now_s() + HOLD_S
+        now_s = self._now_s()
         for event in events:
             if event.exit_code == PROCESS_STOPPING:
                 self._avoid_process(event.fence)
             is_delivered = event.fence in awaited and awaited[event.fence](session, event)
             held_until = None
             if batch.may_wait and event.kind in ("started", "succeeded"):
-                held_until = partial(self._held_until, event, until_s, is_delivered)
+                held_until = partial(self._held_until, event, now_s, is_delivered)
             replies.append(enqueue(partial(record, event=event), held_until=held_until))
         replies[-1].add_done_callback(partial(self._acknowledge, batch, replies))
 
-    def _held_until(self, event: pb.TaskEvent, until_s: float, is_delivered: bool) -> float:
-        """Return `until_s` if nothing waits for a report, and otherwise 0.
+    def _held_until(self, event: pb.TaskEvent, arrived_s: float, is_delivered: bool) -> float:
+        """Return the time until which a report may be held; 0 if anything waits for it.
 
         Args:
             is_delivered: Whether the client that has submitted the call already has its result.
@@ -72,13 +73,13 @@ class TaskReports:
         if state.index.sched_classes or state.index.prefetched:  # they may need its slot or its limits
             return 0
         if is_delivered:
-            return until_s
+            return arrived_s + BRIEF_HOLD_S
         call = call_with_fence(state, event.fence)
         if call is None or call.uid in term.watched or not stands_alone(state, call):
             return 0
         if event.kind == "succeeded" and call.uid in term.awaited_ends:
             return 0
-        return until_s
+        return arrived_s + HOLD_S
 
     def _avoid_process(self, fence: int) -> None:
         """Send no calls to a shared process for a while. It takes calls again if its stopped thread ends."""
