@@ -63,7 +63,9 @@ class Record(Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_f
 
 
 class Since(Struct, frozen=True):
-    """Annotation of a field: the format version that introduced the field or, with `values`, these values."""
+    """Annotation of a field: the format version that introduced the field or, with `values`, these values.
+
+    In a field that is a tuple, `values` applies to each element."""
 
     format: int
     values: tuple[Any, ...] = ()
@@ -118,12 +120,14 @@ def _introduced_after(record: Record, format: int) -> Iterator[tuple[int, str]]:
         if value == _default(field):
             continue
         since = _since(field)
-        if since is not None and since.format > format and (not since.values or value in since.values):
+        if since is not None and since.format > format:
             what = f"{kind.__name__}.{field.name}"
-            if since.values:
-                what += f" = {value!r}"
-            yield since.format, what
-        elif any(_kinds(field.type)):
+            if not since.values:
+                yield since.format, what
+            for one in value if type(value) is tuple else (value,):
+                if one in since.values:
+                    yield since.format, f"{what} = {one!r}"
+        if any(_kinds(field.type)):
             for part in _records_in(value):
                 yield from _introduced_after(part, format)
 

@@ -234,6 +234,8 @@ def _admit_by_name(spec: JobSpec, request: CallRequest, arguments: Arguments) ->
     """Admit a job that calls a deployed function. Only the count and the items of its task spec apply."""
     task, call = spec.task, spec.call or model.CallDetails()
     values = options.job_options(spec)
+    if not spec.warn_after_ms:
+        del values["warn_after_ms"]  # masters of 0.3 fail on this name
     templates: list[Template] = []
     values |= own_follow_up_options(spec, call.explicit, spec.id, templates)
     overrides = options.with_values(options.overrides_of(call, spec.project), values)

@@ -71,7 +71,8 @@ class CallOptions(Record, frozen=True):
 class Overrides(Record, frozen=True):
     """The options that a caller has set. They apply to every version of the function."""
 
-    names: tuple[str, ...] = ()  #: the fields of `values` that were set, sorted
+    #: The fields of `values` that were set, sorted. An older master fails on a new name, whatever its value.
+    names: Annotated[tuple[str, ...], Since(4, ("warn_after_ms",))] = ()
     values: CallOptions = CallOptions()
     #: The options that only executors act on, such as `env`. Calls share a process only if this field is equal.
     payload: bytes = b""

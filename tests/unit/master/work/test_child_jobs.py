@@ -10,7 +10,10 @@ from tests.unit.master.work.support import call, deploy, workflow
 from tests.unit.sched.support import Cluster
 from tiflow.master.work import payloads, step_requests
 from tiflow.python.specs import dependent_task_spec
+from tiflow.sched.actions.admin.cluster import raise_format
+from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import FORMAT
 from tiflow.spec.deployed.call_options import ONLY_DEPLOYED, recorded
 from tiflow.spec.model import CallDetails, JobSpec, TaskSpec
 from tiflow.spec.option_kinds import INHERITED_FIELDS
@@ -65,3 +68,25 @@ def test_a_deployed_workflow_gets_the_setup_that_another_workflow_has_passed(kin
     cluster = Cluster()
 
     assert begin(cluster, running_parent(cluster), kind, {"setup": "m:set_up"}).setup == "m:set_up"
+
+
+@pytest.mark.parametrize("kind", [JOB, START])
+def test_masters_of_0_3_know_the_names_of_a_childs_options(kind: str):
+    cluster = Cluster()
+    begin(cluster, running_parent(cluster), kind, {})
+
+    assert "warn_after_ms" not in cluster[cluster.state.index.jobs["child"]].request.overrides.names
+
+
+def test_a_workflow_can_turn_off_the_warn_after_of_its_child():
+    cluster = Cluster()
+    cluster.run(raise_format, FORMAT)
+    cluster.join()
+    ship = workflow("ship")
+    deploy(cluster, send=workflow("send"), ship=replace(ship, job=replace(ship.job, warn_after_ms=5)))
+    parent = call(cluster)
+    cluster.report(parent.uid, None)
+
+    begin(cluster, parent, JOB, {"warn_after": None})
+
+    assert options_of(cluster.state, cluster[cluster.state.index.jobs["child"]]).warn_after_ms == 0

@@ -1,6 +1,6 @@
 """Apps become templates, and calls by name follow the current version with the caller's options on top."""
 
-from typing import Any
+from typing import Any, get_args
 from unittest.mock import Mock
 
 import pytest
@@ -8,15 +8,17 @@ from msgspec.structs import replace
 
 from tests.unit.master.work.support import ADA, CODE, PER_CUSTOMER, admit, call, deploy, function, run
 from tests.unit.sched.support import Cluster
-from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.views.apps.versions import changes, deploy_info
 from tiflow.master.work import admission, apps, named_calls, payloads
 from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.sched.actions import cancel_and_pause
+from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.cluster import Deploy
+from tiflow.sched.state.options import CallOptions, Overrides
 from tiflow.security.principal import Principal
 from tiflow.spec import model
 from tiflow.spec.data.items import items_encode
@@ -36,6 +38,7 @@ from tiflow.spec.model import (
     Selector,
     TaskSpec,
 )
+from tiflow.spec.record import Since
 from tiflow.spec.rules import check_fields
 from tiflow.views.apps import Comparison
 
@@ -93,6 +96,22 @@ def test_none_resets_an_option_of_the_function():
     assert (found.timeout_ms, found.retries, found.resources, found.on_failure) == (0, 0, (), None)
     assert (job.priority, job.request.unique) == (50, "")
     assert call(cluster).request.unique == "key"
+
+
+def test_an_option_that_older_masters_lack_cannot_be_reset_before_the_upgrade_is_finalized():
+    cluster = Cluster()
+    cluster.run(raise_format, 3)
+    deploy(cluster)
+    with pytest.raises(FailedPrecondition, match=r"warn_after.*finalize-upgrade"):
+        call(cluster, warn_after=None)
+
+
+def test_each_new_option_is_marked_among_the_names_of_overrides():
+    def marks(kind: type, name: str) -> list[Since]:
+        return [part for part in get_args(kind.__annotations__[name]) if isinstance(part, Since)]
+
+    new = {name for name in CallOptions.__struct_fields__ if any(not one.values for one in marks(CallOptions, name))}
+    assert new == {name for mark in marks(Overrides, "names") for name in mark.values}
 
 
 def test_checked_options_are_not_checked_again(monkeypatch):
