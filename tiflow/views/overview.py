@@ -58,13 +58,8 @@ class Problem(Struct, frozen=True):
     show_values: bool = False  #: True if the job has failed, and its option `show_values` is known to be on
     function: str = ""  #: if `state` is "overdue" or "snoozing", the function or command of the job
 
-    __added_fields__ = (
-        "is_kept",
-        "is_minor",
-        "continued_as",
-        "show_values",
-        "function",
-    )  # see `digests._record_values`
+    # see `digests._record_values`
+    __added_fields__ = ("is_kept", "is_minor", "continued_as", "show_values", "function")
 
 
 class Throughput(Struct, frozen=True):
