@@ -120,7 +120,8 @@ def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[tuple[str, str]]:
         # A master that is down cannot tell its name, so only its address identifies it.
         owner = f"master {one.address}"
         if one.is_slow:
-            yield owner, f"master {one.name} follows the leader, but has not answered in time; check the load of both"
+            text = f"master {one.name} follows the leader, but has not answered in time; check the load of both"
+            yield f"the load of {owner}", text  # if the master then dies, that is a new problem
         elif not can_vote(one):
             yield owner, f"master {one.name} {_why_no_vote(one)}; {_describe_majority(masters)}"
         if one.silent:

@@ -7,7 +7,7 @@ import pytest
 
 from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.raft.api import Member
-from tiflow.views.health import diagnose
+from tiflow.views.health import diagnose, master_warnings
 from tiflow.views.records import MasterInfo, PeerInfo
 
 
@@ -30,3 +30,13 @@ async def test_raft_decides_whether_there_is_a_quorum(own: MasterInfo, trouble: 
 
     assert found.startswith(trouble)
     assert bool(found) == bool(trouble)
+
+
+def test_the_death_of_a_slow_master_is_a_new_problem():
+    others = [MasterInfo("m1", "m1:10240", role="leader"), MasterInfo("m2", "m2:10240", role="follower")]
+
+    def subjects(is_slow: bool) -> set[str]:
+        third = MasterInfo("m3", "m3:10240", role="unreachable", error="no answer", is_slow=is_slow)
+        return {subject for subject, _ in master_warnings([*others, third])}
+
+    assert len(subjects(is_slow=True) | subjects(is_slow=False)) == 2
