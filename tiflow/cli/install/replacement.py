@@ -119,6 +119,13 @@ def find_lost(view: Sequence[MasterInfo], others: Sequence[str], own: str, *, ru
         listed = ",".join(one.address for one in view)
         raise InvalidArgument(f"--replace-master: the masters are {listed}; change only the lost master's address")
     (lost,) = rest
+    # This comes first, because removing the running master that a wrong list omits would stop the cluster.
+    for one in view:
+        if one is not lost and not one.reachable:
+            raise FailedPrecondition(
+                f"--replace-master: the master {one.address} does not answer; if that is the lost master, list this "
+                "machine in its place. Otherwise, start it"
+            )
     if lost.reachable and not (runs_here and lost.address == own):
         raise FailedPrecondition(f"the master {lost.address} is still running; run `install.sh uninstall` there")
     if leader_of(view) is None or not all(can_vote(one) for one in view if one is not lost):

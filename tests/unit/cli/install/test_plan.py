@@ -129,6 +129,7 @@ def test_the_documented_reusable_token_is_not_in_the_token_file_of_an_executor()
     ("roles", "others", "error"),
     [
         ("leader follower follower", PEERS[:2], "still running"),
+        ("leader unreachable follower", PEERS[:2], f"{PEERS[1]} does not answer"),
         ("follower follower unreachable", PEERS[:2], "need a leader"),
         ("leader forming unreachable", PEERS[:2], "able to vote"),
         ("leader follower unreachable", (PEERS[0], "other:10240"), "change only"),
