@@ -5,6 +5,7 @@ and a master that joins or replaces another master receives a copy.
 """
 
 import os
+import re
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +18,7 @@ from tiflow.cli.install import settings
 from tiflow.cli.install.host import BACKUPS, MASTER, Host
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 
+_SHELL_SYNTAX = re.compile(r"""\s*(export\s|\w+=("[^"]*"|'[^']*'|[^"']*)\s+#)""")
 _PROBE = """
 import os, sys
 from tiflow.master.archive.scheduled_backups import Destination
@@ -46,6 +48,18 @@ def check_restore(host: Host, keys: Path) -> None:
         )
     if not keys.is_dir():
         raise FailedPrecondition(f"--restore: {keys} is missing; copy your saved keys there, or add --keys DIR")
+
+
+def check_variables(host: Host) -> None:
+    """Refuse the syntax of a shell, with which the probe would succeed although the master lacks the variables."""
+    if not host.master_variables.exists():
+        return
+    for number, line in enumerate(host.master_variables.read_text().splitlines(), 1):
+        if _SHELL_SYNTAX.match(line):
+            raise InvalidArgument(
+                f"{host.master_variables}, line {number}: systemd reads only NAME=VALUE; remove `export`, and put "
+                "comments on lines of their own"
+            )
 
 
 def _variables(host: Host) -> dict[str, str]:

@@ -334,6 +334,8 @@ class Plan:
         request, host = self._request, self._host
         if backups.has_open_variables(host):
             self._add(f"make {host.master_variables} private", backups.close_variables)
+        if request.backup_to or request.restore:
+            backups.check_variables(host)
         if request.backup_to:
             if MASTER not in self.services or self._is_converted:
                 raise FailedPrecondition("--backup-to: this machine runs no master now; omit the option")

@@ -344,9 +344,17 @@ def test_the_copied_keys_include_those_that_a_rotation_has_retired(tmp_path: Pat
 
 
 def test_a_destination_is_probed_before_the_master_restarts(server: FakeHost):
-    write(server.master_variables, "AWS_ACCESS_KEY_ID=key\n")
+    write(server.master_variables, '# mine\nAWS_ACCESS_KEY_ID=k#y\nAWS_SECRET_ACCESS_KEY="a #b"\n')
     planned = steps(server, "--upgrade", backup_to="s3://bucket/tiflow")
     assert [line.split()[0] for line in planned.splitlines()] == ["make", "check", "send", "start"]
+
+
+@pytest.mark.parametrize("line", ["export KEY=hunter2", "KEY=hunter2 # mine", 'KEY="hunter2" # mine'])
+def test_credentials_that_systemd_would_misread_are_refused(server: FakeHost, line: str):
+    write(server.master_variables, f"OTHER=1\n{line}\n")
+    with pytest.raises(TiflowError, match="line 2") as refusal:
+        steps(server, "--upgrade", backup_to="s3://bucket/tiflow")
+    assert "hunter2" not in str(refusal.value)
 
 
 @pytest.mark.parametrize(
