@@ -93,8 +93,8 @@ def probe(host: Host, to: str) -> None:
         remedy = f"give the directory to {MASTER}"
         if "://" in to:
             remedy = (
-                f"put the store's credentials in {host.master_variables}; S3 takes AWS_ACCESS_KEY_ID, "
-                "AWS_SECRET_ACCESS_KEY and, outside AWS, AWS_ENDPOINT_URL"
+                f"check the URL, and the store's credentials in {host.master_variables}; S3 takes "
+                "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and, outside AWS, AWS_ENDPOINT_URL"
             )
         raise FailedPrecondition(
             redact(f"cannot write backups to {to} ({error.__notes__[0]}); {remedy}", to)

@@ -84,6 +84,8 @@ class Destination:
     def check(self) -> None:
         """Try each operation that scheduled backups need."""
         probe = f"{self.path}/.tiflow-probe-{os.urandom(8).hex()}"
+        if "s3" in self.files.protocol:  # fails for a mistyped bucket, which `makedirs` would create
+            self.files.pipe_file(f"{probe}.tmp", b"probe")
         self.files.makedirs(self.path, exist_ok=True)
         self.files.pipe_file(f"{probe}.tmp", b"probe")
         self.files.mv(f"{probe}.tmp", probe)
