@@ -79,7 +79,7 @@ def install(request: Request, host: Host, *, dry_run: bool) -> None:
             bold=True,
         )
         if sys.stdin.isatty() and not dry_run:
-            click.confirm("Are the other machines ready?", abort=True)
+            click.confirm(f"Are the addresses {', '.join(plan.masters)} correct, and the machines ready?", abort=True)
     if not plan.steps:
         echo("This machine is up to date.", bold=True)
     else:

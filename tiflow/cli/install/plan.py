@@ -218,8 +218,9 @@ class Plan:
         must_match = request.role in (JOIN, REPLACE) or (request.role == MASTERS and self._has_peers())
         if must_match and set(existing) != set(self.masters):
             raise FailedPrecondition(
-                f"{path}: has the masters {', '.join(existing)}, and not {', '.join(self.masters)}; to change the "
-                'masters of a cluster, follow "Move the cluster" in the runbooks'
+                f"{path}: has the masters {', '.join(existing)}, and not {', '.join(self.masters)}; to change one "
+                f"address, run {REPLACE} on the new machine once the other masters run. For other changes, follow "
+                '"Move the cluster" in the runbooks'
             )
         has_keys = config.security.ca_path or self._has_authority()
         if request.role == MASTERS and self._has_peers() and not (has_keys or config.security.insecure):
