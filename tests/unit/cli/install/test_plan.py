@@ -6,6 +6,7 @@ import shutil
 import tarfile
 import tomllib
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -18,6 +19,7 @@ from tiflow.cli.install.services import save_context
 from tiflow.cli.install.units import Unit
 from tiflow.errors import TiflowError
 from tiflow.raft.storage.identity import Identity, save_identity
+from tiflow.sched.state.cluster import FORMAT
 from tiflow.security.files import write_file
 from tiflow.views.records import MasterInfo
 
@@ -346,7 +348,19 @@ def test_the_copied_keys_include_those_that_a_rotation_has_retired(tmp_path: Pat
 def test_a_destination_is_probed_before_the_master_restarts(server: FakeHost):
     write(server.master_variables, '# mine\nAWS_ACCESS_KEY_ID=k#y\nAWS_SECRET_ACCESS_KEY="a #b"\n')
     planned = steps(server, "--upgrade", backup_to="s3://bucket/tiflow")
-    assert [line.split()[0] for line in planned.splitlines()] == ["make", "check", "send", "start"]
+    assert [line.split()[0] for line in planned.splitlines()] == ["make", "check", "check", "send", "start"]
+
+
+def test_a_bucket_is_refused_while_a_rollback_is_possible(server: FakeHost, monkeypatch: pytest.MonkeyPatch):
+    connect = MagicMock()
+    monkeypatch.setattr(services, "connect", connect)
+    overview = connect().__enter__().admin.overview()
+    overview.format = FORMAT
+    services.check_upgrade_is_final(server)
+
+    overview.format = FORMAT - 1
+    with pytest.raises(TiflowError, match="finalize-upgrade"):
+        services.check_upgrade_is_final(server)
 
 
 @pytest.mark.parametrize("line", ["export KEY=hunter2", "KEY=hunter2 # mine", 'KEY="hunter2" # mine'])
