@@ -2,10 +2,11 @@
 
 import os
 import platform
+import shutil
 import sys
 from pathlib import Path
 
-from tests.support.packages import run
+from tests.support.packages import InstallError, run
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 TOOLS = REPOSITORY / ".tools" / "peers"
@@ -23,6 +24,22 @@ def python_environment(name: str) -> Path:
         run(sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "-r", requirements)
         stamp.write_text(wanted)
     return python
+
+
+def conda_package(name: str, version: str) -> dict[str, str]:
+    """Install a package from conda-forge. Return the variables to run its programs."""
+    directory = TOOLS / f"{name}-{version}"
+    stamp = directory / "installed"
+    if not stamp.exists():
+        conda = shutil.which("micromamba") or shutil.which("mamba") or shutil.which("conda")
+        if conda is None:
+            raise InstallError(f"{name} comes from conda-forge; install micromamba, mamba or conda")
+        print(f"installing {name}", file=sys.stderr)
+        shutil.rmtree(directory, ignore_errors=True)
+        channel = "--override-channels", "--channel=conda-forge"
+        run(conda, "create", "--yes", "--quiet", "--prefix", directory, *channel, f"{name}={version}")
+        stamp.touch()
+    return {"PATH": f"{directory}/bin:{os.environ['PATH']}"}
 
 
 def npm_package(template: str) -> dict[str, str]:

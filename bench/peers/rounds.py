@@ -66,6 +66,12 @@ def scratch_directory() -> Iterator[Path]:
         _clean_up(directory)
 
 
+def environment_in(directory: Path) -> dict[str, str]:
+    """Return the variables of a trial that runs in a scratch directory."""
+    own = {"PYTHONPATH": str(install.REPOSITORY), "TMPDIR": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
+    return os.environ | own
+
+
 def install_system(name: str) -> tuple[str, dict[str, str]]:
     """Install a system. Return its Python, and the variables to run its programs."""
     entry = CATALOG[name]
@@ -126,13 +132,12 @@ def _run_trial(command: list[str], variables: dict[str, str], log: Path) -> Figu
 
 def _run(command: list[str], variables: dict[str, str], directory: Path, log: Path) -> Figures:
     """Run a trial. Return an error if it crashed or hung."""
-    own = {"PYTHONPATH": str(install.REPOSITORY), "TMPDIR": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
     try:
         with log.open("ab") as output:
             code = subprocess.call(
                 command,
                 cwd=directory,
-                env=os.environ | own | variables,
+                env=environment_in(directory) | variables,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
