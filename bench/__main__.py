@@ -21,7 +21,7 @@ class Benchmark(NamedTuple):
 BENCHMARKS = {
     "production": Benchmark(
         "realistic tasks, disks and networks, compared with the previous release, Celery and Restate",
-        "--rounds 1 --scale 0.1 --only tiflow --only celery-tiflow --json .tools/peers/production-brief.json",
+        "--turns 1 --scale 0.1 --only tiflow --only celery-tiflow --json .tools/peers/production-brief.json",
     ),
     "peers": Benchmark(
         "latency, throughput, CPU time and recovery, compared with Celery, Ray, Restate and others",
@@ -31,7 +31,7 @@ BENCHMARKS = {
     "failover": Benchmark("how long a killed leader or executor delays tasks", "--trials 1"),
     "durable": Benchmark(
         "workflows: timed steps, busy slots and waits, compared with targets and the previous release",
-        "--rounds 1 --scale 0.1",
+        "--turns 1 --scale 0.1",
     ),
     "bulk": Benchmark("canceling 100,000 jobs, compared with starting them from ten processes", "--jobs 2000"),
     "backlog": Benchmark(
@@ -48,7 +48,7 @@ BENCHMARKS = {
         "--seconds 3 --short-runs 1",
     ),
     "api_limits": Benchmark("5,000 blocking calls to an API that counts tokens and answers 429", "--calls 60"),
-    "futures": Benchmark("`submit` and `map`, compared with the previous release", "--rounds 1 --scale 0.05"),
+    "futures": Benchmark("`submit` and `map`, compared with the previous release", "--turns 1 --scale 0.05"),
     "async_calls": Benchmark("10,000 async calls that share four worker processes", "--calls 100"),
     "threads": Benchmark("the memory of 500 blocking calls, compared with Celery's thread pool", "--calls 10"),
     "calls": Benchmark(

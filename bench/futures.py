@@ -11,10 +11,11 @@ from typing import Any
 import click
 
 import tiflow
-from bench.peers.rounds import own_descendants, run_round
+from bench.peers.rounds import own_descendants
 from bench.processes import cpu_s, tree
-from bench.production import catalog, report, trial
+from bench.production import catalog, report
 from bench.production.report import Target
+from bench.production.turns import Setup, Step, take_turns
 from bench.trials import Figures
 from tests.support.cluster import Cluster
 
@@ -91,9 +92,9 @@ class Bench:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--rounds", type=click.IntRange(1), default=5, help="Number of rounds.")
+@click.option("--turns", type=click.IntRange(1), default=5, help="Number of turns of each release.")
 @click.option("--scale", type=click.FloatRange(0.05, 10), default=1.0, help="Multiplies the number of calls.")
-def main(rounds: int, scale: float) -> None:
+def main(turns: int, scale: float) -> None:
     """Measure `submit` and `map` with an empty function on three masters, beside the previous release.
 
     The exit code is 1 if a trial fails, and 3 if a target is missed.
@@ -101,20 +102,12 @@ def main(rounds: int, scale: float) -> None:
     own_descendants()
     names = ["tiflow", "previous"]
     results: report.Results = {name: [] for name in names}
-    for number in range(1, rounds + 1):
-        for name in names:
-            python, variables = catalog.install_system(name)
-            command = [
-                *python,
-                "-m",
-                trial.__name__,
-                "bench.futures:System",
-                "bench.futures:Bench",
-                str(scale),
-                *LOADS,
-            ]
-            results[name].append(run_round(f"futures-{name}", number, [command], variables))
-        names.reverse()  # A machine that becomes slower must not favor the first release.
+    setups = {}
+    for name in names:
+        python, variables = catalog.install_system(name)
+        setups[name] = Setup(python, variables, "bench.futures:System", "bench.futures:Bench", scale)
+    for name, figures in take_turns("futures", setups, [Step(load, names, turns) for load in LOADS]):
+        results[name].append(figures)
     caption = f"{time.strftime('%Y-%m-%d')}, {len(os.sched_getaffinity(0))} cores."
     print(report.markdown(caption, results, ROWS, TARGETS))
     sys.exit(report.exit_code(results, TARGETS))

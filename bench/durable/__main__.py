@@ -7,16 +7,18 @@ import time
 import click
 
 from bench.durable.measurements import IN_FLIGHT, SAGAS, STEP_S, WAITS
-from bench.peers.rounds import own_descendants, run_round
-from bench.production import catalog, delays, report, trial
+from bench.peers.rounds import own_descendants
+from bench.production import catalog, delays, report
 from bench.production.report import Target
+from bench.production.turns import Setup, Step, take_turns
 
 CLASSES = ("bench.durable.measurements:System", "bench.durable.measurements:Bench")
+RELEASES = ("tiflow", "previous")
 #: The rates come first, because they load the app on both executors. Of the previous release, only figures that a
 #: verdict needs or that take no time are measured.
 MEASUREMENTS = {
-    "tiflow": ("rates", "entries", "busy", "urgent", "shown", "waits"),
-    "previous": ("rates", "entries"),
+    **dict.fromkeys(("rates", "entries"), RELEASES),
+    **dict.fromkeys(("busy", "urgent", "shown", "waits"), ("tiflow",)),
 }
 ROWS = {
     "entries": "Three timed steps, one run at a time: log entries per run",
@@ -34,7 +36,7 @@ ROWS = {
 TARGETS = (
     Target("must", "entries", "at most", 4.5),
     *(Target("must", f"timed_{n}_per_s", "at least", 0.8, "tiflow", f"untimed_{n}_per_s") for n in IN_FLIGHT),
-    *(Target("must", f"timed_{n}_per_s", "at least", 1 - report.NOISE, "previous") for n in IN_FLIGHT),
+    *(Target("must", f"timed_{n}_per_s", "at least", 0.9, "previous") for n in IN_FLIGHT),
     *(Target("must", row, "at most", 1_000) for row in ("timeout_ms", "signal_ms", "cancel_ms")),
     Target("must", "cleanups", "at least", 1),
     Target("must", "wait_imports", "at most", 0),
@@ -45,10 +47,10 @@ TARGETS = (
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--rounds", type=click.IntRange(1), default=3, help="Number of rounds.")
+@click.option("--turns", type=click.IntRange(1), default=3, help="Number of turns of each release.")
 @click.option("--scale", type=click.FloatRange(0.1, 5), default=1.0, help="Multiplies the time for measuring rates.")
 @click.option("--delays", "has_delays", is_flag=True, help="Delay the disk and the network, as `production` does.")
-def main(rounds: int, scale: float, has_delays: bool) -> None:
+def main(turns: int, scale: float, has_delays: bool) -> None:
     """Measure workflows on three masters and eight slots, beside the previous release.
 
     The exit code is 1 if a trial fails, and 3 if a target is missed.
@@ -57,14 +59,14 @@ def main(rounds: int, scale: float, has_delays: bool) -> None:
     caption, prefix = f"{time.strftime('%Y-%m-%d')}, {len(os.sched_getaffinity(0))} cores.", []
     if has_delays:
         caption, prefix = f"{caption} {delays.describe()}", delays.command_prefix()
-    names = list(MEASUREMENTS)
-    results: report.Results = {name: [] for name in names}
-    for number in range(1, rounds + 1):
-        for name in names:
-            python, variables = catalog.install_system(name)
-            command = [*prefix, *python, "-m", trial.__name__, *CLASSES, str(scale), *MEASUREMENTS[name]]
-            results[name].append(run_round(f"durable-{name}", number, [command], variables))
-        names.reverse()  # A machine that becomes slower must not favor the first release.
+    setups = {}
+    for name in RELEASES:
+        python, variables = catalog.install_system(name)
+        setups[name] = Setup([*prefix, *python], variables, *CLASSES, scale)
+    steps = [Step(measurement, names, turns) for measurement, names in MEASUREMENTS.items()]
+    results: report.Results = {name: [] for name in RELEASES}
+    for name, figures in take_turns("durable", setups, steps):
+        results[name].append(figures)
     print(report.markdown(caption, results, ROWS, TARGETS))
     sys.exit(report.exit_code(results, TARGETS))
 

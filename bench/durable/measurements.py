@@ -70,6 +70,7 @@ class Bench:
         """Wake three workflows while all slots stay busy for longer than `grace`."""
         cleanup, blockers, jobs = Load(), Load(), {}
         for name, timeout_s in {"signal": WAIT_S_MAX, "cancel": WAIT_S_MAX, "timeout": TIMEOUT_S}.items():
+            Path(name).unlink(missing_ok=True)  # The previous turn has written this file.
             jobs[name] = self._start("listen", str(Path.cwd() / name), timeout_s, cleanup.new_order(), grace=GRACE_S)
         wait_until(lambda: all(job.info().waiting and steps_of(job).total == 2 for job in jobs.values()), WAIT_S_MAX)
         due_s = {"timeout": max(step.due_at_ms or 0 for step in steps_of(jobs["timeout"]).steps) / 1_000}

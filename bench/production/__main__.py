@@ -3,6 +3,7 @@
 import json
 import os
 import platform
+import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -12,54 +13,80 @@ import click
 
 from bench.peers import install
 from bench.peers.report import between_markers
-from bench.peers.rounds import own_descendants, run_round
-from bench.production import catalog, delays, report, trial
+from bench.peers.rounds import own_descendants
+from bench.production import catalog, delays, report
 from bench.production.catalog import CATALOG
-from bench.production.measurements import MEASUREMENTS, SEPARATE, SHARING
-from bench.trials import Figures
+from bench.production.measurements import MEASUREMENTS, OPTIONAL, REPEATED, SEPARATE, SHARING
+from bench.production.turns import Setup, Step, Turn, take_turns
 from tests.support import packages
 
 PAGE = install.REPOSITORY / "docs/reference/benchmarks.md"
 README = install.REPOSITORY / "README.md"
+MEASURER = "bench.production.measurements:Bench"
 
 
-def plan(names: Sequence[str], selected: Sequence[str], rounds: int) -> Iterator[tuple[int, str, list[str]]]:
-    """Yield the round, the system and the measurements of each trial."""
-    for number in range(1, rounds + 1):
-        for name in names:
-            offered = CATALOG[name].repeated
-            if number == 1:
-                offered += CATALOG[name].once
-            wanted = set(offered) & set(selected)
-            sharing = [one for one in SHARING if one in wanted]
-            if sharing:
-                yield number, name, sharing
-            for one in SEPARATE:
-                if one in wanted:
-                    yield number, name, [one]
-        names = names[::-1]  # A machine that becomes slower must not favor the first system.
+def plan(names: Sequence[str], selected: Sequence[str], turns: int) -> list[list[Step]]:
+    """Return the groups of steps that share their clusters. If nothing is selected, plan a full run."""
+    sharing, separate = [], []
+    for measurement in MEASUREMENTS:
+        systems = [name for name in names if measurement in CATALOG[name].measurements]
+        count = _turns_of(measurement, selected, turns)
+        if not systems or not count:
+            continue
+        if measurement in SHARING:
+            sharing.append(Step(measurement, systems, count))
+        else:
+            separate += [[Step(measurement, systems, 1)]] * count
+    return [steps for steps in (sharing, *separate) if steps]
 
 
-def measure(
-    names: Sequence[str], selected: Sequence[str], rounds: int, scale: float
-) -> Iterator[tuple[str, Figures]]:
-    """Install the systems. Yield the system and the figures of each trial."""
+def _turns_of(measurement: str, selected: Sequence[str], turns: int) -> int:
+    if selected:
+        return turns if measurement in selected else 0
+    if measurement in OPTIONAL:
+        return 0
+    return turns if measurement in REPEATED else 1
+
+
+def setups_for(steps: Sequence[Step], scale: float, previous: str) -> dict[str, Setup]:
+    """Install the systems of steps that share their clusters."""
+    prefix, first, setups = delays.command_prefix(), steps[0].measurement, {}
+    for name in dict.fromkeys(name for step in steps for name in step.systems):
+        python, variables = catalog.install_system(name, previous)
+        if first == "large":
+            variables |= catalog.install_large_app()
+        setups[name] = Setup([*prefix, *python], variables, catalog.adapter_of(name, first), MEASURER, scale)
+    return setups
+
+
+def measure(groups: Sequence[Sequence[Step]], scale: float, previous: str) -> Iterator[tuple[str, Turn]]:
+    """Install the systems. Yield the system and the figures of each turn."""
     own_descendants()
     try:
-        prefix = delays.command_prefix()
-        installed = {name: catalog.install_system(name) for name in names}
-        large_app = catalog.install_large_app() if "large" in selected else {}
+        installed = [setups_for(steps, scale, previous) for steps in groups]
     except packages.InstallError as error:
         raise click.ClickException(f"installation failed: {error}") from None
-    for number, name, measurements in plan(names, selected, rounds):
-        python, variables = installed[name]
-        first = measurements[0]
-        label = f"{name}-{first}" if first in SEPARATE else name
-        if first == "large":
-            variables = variables | large_app
-        classes = catalog.adapter_of(name, first), "bench.production.measurements:Bench"
-        command = [*prefix, *python, "-m", trial.__name__, *classes, str(scale), *measurements]
-        yield name, run_round(f"production-{label}", number, [command], variables)
+    for steps, setups in zip(groups, installed, strict=True):
+        label = "production"
+        if steps[0].measurement in SEPARATE:
+            label += f"-{steps[0].measurement}"
+        yield from take_turns(label, setups, steps)
+
+
+def commit_of(revision: str) -> str:
+    command = ["git", "rev-parse", "--quiet", "--verify", f"{revision}^{{commit}}"]
+    try:
+        return subprocess.check_output(command, cwd=install.REPOSITORY, text=True).strip()
+    except subprocess.CalledProcessError:
+        raise click.UsageError(f"the Git history of this checkout does not contain {revision}") from None
+
+
+def caption_for(scale: float, previous: str | None) -> str:
+    machine = f"{len(os.sched_getaffinity(0))} cores, Python {platform.python_version()}"
+    caption = f"{time.strftime('%Y-%m-%d')}, {machine}, scale: {scale:g}. {delays.describe()}"
+    if previous:
+        caption += f" Commit {previous[:9]} replaces the previous release."
+    return caption
 
 
 @click.command(context_settings={"show_default": True})
@@ -76,24 +103,25 @@ def measure(
     "selected",
     type=click.Choice(list(MEASUREMENTS)),
     multiple=True,
-    default=list(MEASUREMENTS),
-    help="Only this measurement; may be repeated.",
+    help="Only this measurement, with all turns; may be repeated.",
 )
-@click.option("--rounds", type=click.IntRange(1), default=3, help="Number of rounds.")
-@click.option("--scale", type=click.FloatRange(0.1, 5), default=1.0, help="Multiplies the duration of measurements.")
+@click.option("--previous", metavar="COMMIT", help="Measure this commit in place of the previous release.")
+@click.option("--turns", type=click.IntRange(1), default=5, help="Number of turns of each system in a measurement.")
+@click.option("--scale", type=click.FloatRange(0.1, 5), default=1.0, help="Multiplies the duration of a turn.")
 @click.option(
     "--json",
     "target",
     type=click.Path(dir_okay=False, path_type=Path),
     default=install.TOOLS / "production.json",
-    help="Write the figures here after each trial, and the tables to a .md file beside it.",
+    help="Write the figures here after each turn, and the tables to a .md file beside it.",
 )
 @click.option("--load", type=click.Path(exists=True, path_type=Path), help="Report a --json file; do not measure.")
 @click.option("--docs", is_flag=True, help="Update docs/reference/benchmarks.md and README.md.")
 def main(
     names: tuple[str, ...],
     selected: tuple[str, ...],
-    rounds: int,
+    previous: str | None,
+    turns: int,
     scale: float,
     target: Path,
     load: Path | None,
@@ -106,14 +134,16 @@ def main(
     if load:
         run = json.loads(load.read_text())
     else:
-        if not list(plan(names, selected, 1)):
+        groups = plan(names, selected, turns)
+        if not groups:
             raise click.UsageError("none of these measurements applies to these systems")
-        machine = f"{len(os.sched_getaffinity(0))} cores, Python {platform.python_version()}"
-        caption = f"{time.strftime('%Y-%m-%d')}, {machine}, scale: {scale:g}. {delays.describe()}"
+        if previous:
+            previous = commit_of(previous)
+        caption = caption_for(scale, previous)
         print(f"{caption}\nThe figures are saved in {target}.", file=sys.stderr)
         run = {"caption": caption, "results": {name: [] for name in names}}
         target.parent.mkdir(parents=True, exist_ok=True)
-        for name, figures in measure(names, selected, rounds, scale):
+        for name, figures in measure(groups, scale, previous or catalog.PREVIOUS_COMMIT):
             run["results"][name].append(figures)
             target.write_text(json.dumps(run, indent=2) + "\n")
             target.with_suffix(".md").write_text(report.full_markdown(**run) + "\n")

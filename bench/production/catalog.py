@@ -8,30 +8,29 @@ from bench.peers.catalog import CATALOG as PEERS
 from bench.production import delays, work
 from tests.support import packages
 
+RABBITMQ_VERSION = "4.2.5"
 PREVIOUS_COMMIT = "15253edc06ee7c08517d60d9f56a57d2fb9c8760"  #: release 0.3.0
 
 
 class Entry(NamedTuple):
     title: str
     adapter: str  #: MODULE:CLASS in `systems`
-    repeated: tuple[str, ...]  #: the measurements of every round
-    once: tuple[str, ...] = ()  #: the measurements of the first round only, which keeps a full run short
+    measurements: tuple[str, ...]
 
 
-COMMON = ("steady", "burst")
-DOCUMENTS = ("results", "arguments")
-TIFLOW = (*COMMON, *DOCUMENTS, "workflows", "result_burst")
-STARTS = ("ids", "loop", "peak")
+COMMON = ("idle", "steady", "peak", "burst")
+RESULTS = ("call", "results", "arguments", "workflows")
+TIFLOW = (*COMMON, *RESULTS, "failover", "result_burst", "beside")
 WORKERS = ("flood", "large")
 ON_TIFLOW = "celery_on_tiflow:CeleryOnTiflow"
 CATALOG = {
-    "tiflow": Entry("tiflow", "tiflow:Tiflow", (*TIFLOW, "beside"), (*STARTS, *WORKERS, "many")),
-    "previous": Entry("previous release", "tiflow:Tiflow", TIFLOW, ("beside",)),
-    "celery-tiflow": Entry("Celery on tiflow", ON_TIFLOW, COMMON, ("early", "peak", *WORKERS)),
-    "celery-previous": Entry("Celery on the previous release", ON_TIFLOW, ("burst",)),
-    "celery": Entry("Celery", "celery:Celery", COMMON, ("early", *STARTS, *WORKERS)),
-    "celery-fsync": Entry("Celery, fsync", "celery:Durable", ("burst", *DOCUMENTS), ("steady", "peak")),
-    "restate": Entry("Restate", "restate:Restate", ("burst", "workflows"), ("steady", "peak", "ids", *DOCUMENTS)),
+    "tiflow": Entry("tiflow", "tiflow:Tiflow", (*TIFLOW, *WORKERS, "ids", "loop", "many")),
+    "previous": Entry("previous release", "tiflow:Tiflow", TIFLOW),
+    "celery-tiflow": Entry("Celery on tiflow", ON_TIFLOW, (*COMMON, *WORKERS, "early")),
+    "celery-previous": Entry("Celery on the previous release", ON_TIFLOW, ("idle", "burst")),
+    "celery": Entry("Celery on Redis", "celery:Celery", (*COMMON, *WORKERS, "early", "ids", "loop")),
+    "rabbitmq": Entry("Celery on RabbitMQ", "celery_on_rabbitmq:CeleryOnRabbitMq", (*COMMON, *WORKERS, "failover")),
+    "restate": Entry("Restate", "restate:Restate", (*COMMON, *RESULTS, "ids")),
 }
 
 
@@ -41,12 +40,14 @@ def adapter_of(name: str, measurement: str) -> str:
     return f"bench.production.systems.{adapter}"
 
 
-def install_system(name: str) -> tuple[list[str], dict[str, str]]:
+def install_system(name: str, previous: str = PREVIOUS_COMMIT) -> tuple[list[str], dict[str, str]]:
     """Install a system. Return the command that runs its Python, and the variables for that command."""
     if name in ("previous", "celery-previous"):
-        return [sys.executable], _install_release(PREVIOUS_COMMIT)
+        return [sys.executable], _install_release(previous)
     if name == "celery-tiflow":
         return [sys.executable], {}
+    if name == "rabbitmq":
+        return [str(install.python_environment("celery"))], install.conda_package("rabbitmq-server", RABBITMQ_VERSION)
     python, variables = rounds.install_system(name)
     if PEERS[name].is_isolated and not delays.can_delay_network():  # A delayed network is already isolated.
         return [*rounds.OWN_NETWORK, python], variables

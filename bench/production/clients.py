@@ -43,10 +43,13 @@ class Load:
     def marks(self, count: int) -> list[work.Mark]:
         """Wait until `count` tasks have run. Raises RuntimeError if fewer or more tasks run."""
         wait_until(lambda: self.file.stat().st_size >= count * work.MARK.size, WAIT_S_MAX, every_s=0.02)
-        marks = [work.Mark(*values) for values in work.MARK.iter_unpack(self.file.read_bytes())]
+        marks = self.marks_so_far()
         if len(marks) != count:
             raise RuntimeError(f"{len(marks)} tasks of {self.function} ran instead of {count}")
         return marks
+
+    def marks_so_far(self) -> list[work.Mark]:
+        return [work.Mark(*values) for values in work.MARK.iter_unpack(self.file.read_bytes())]
 
 
 class Clients:

@@ -17,10 +17,13 @@ class Meter:
         self._own_cpu_s = {pid: processes.cpu_s([pid]) for pid in (*self._masters, *self._agents)}
         self._written_bytes = self._written_by_executors()
 
+    def cpu_s(self) -> float:
+        """Return the CPU time of this system's clients, servers and workers."""
+        return processes.cpu_s(processes.descendants()) - self._cpu_s
+
     def per_job(self, name: str, jobs: int) -> Figures:
         """Return figures whose keys begin with `name`."""
-        cpu_s = processes.cpu_s(processes.descendants()) - self._cpu_s
-        figures: Figures = {f"{name}_cpu_ms": 1_000 * cpu_s / jobs}
+        figures: Figures = {f"{name}_cpu_ms": 1_000 * self.cpu_s() / jobs}
         if self._masters:
             written_bytes = self._written_by_executors() - self._written_bytes
             figures[f"{name}_written_kb"] = written_bytes / 1_000 / jobs

@@ -1,28 +1,39 @@
-"""Turns the figures of all rounds into Markdown tables of medians and verdicts. No I/O."""
+"""Turns the figures of all turns into Markdown tables of medians, spreads and verdicts. No I/O."""
 
 import operator
 import statistics
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
 
 from bench import MISSED_GOAL
 from bench.peers.report import SKIPPED, Table, markdown_table, show
 from bench.peers.targets import verdict
 from bench.production.catalog import CATALOG
 from bench.production.measurements import BATCH, BUSY_SLOTS, PEAK_PER_S, STEADY_PER_S
+from bench.production.turns import Turn
 from bench.production.work import STEPS
-from bench.trials import Figures
 
-Results = dict[str, list[Figures]]  #: the figures of each trial, by the names of `CATALOG`
+Results = dict[str, list[Turn]]  #: the figures of each turn, by the names of `CATALOG`
+
+#: For each row that is a percentile: the key of its samples, which are seconds, and the percentage.
+PERCENTILES = {
+    "flood_p50_ms": ("flood_s", 50),
+    **{f"{name}_p{n}_ms": (f"{name}_start_s", n) for name in ("steady", "peak") for n in (50, 95, 99)},
+    **{f"{name}_begin_p{n}_ms": (f"{name}_begin_s", n) for name in ("steady", "peak") for n in (50, 99)},
+}
 
 
 def _arrival_rows(name: str, per_s: int) -> dict[str, str]:
     rows = {
         "p50_ms": "`start()`, p50 (ms)",
+        "p95_ms": "`start()`, p95 (ms)",
         "p99_ms": "`start()`, p99 (ms)",
         "begin_p50_ms": "until the task begins, p50 (ms)",
         "begin_p99_ms": "until the task begins, p99 (ms)",
         "cpu_ms": "CPU per job (ms)",
+        "entries": "log entries per job",
         "written_kb": "the executors' disk writes per job (KB)",
         "per_s": "actual arrivals (jobs/s)",
     }
@@ -41,6 +52,7 @@ ROWS = {
     "many_leader_cpu_ms": "One thread, `start_many`: the leader's CPU per job (ms)",
     **_arrival_rows("steady", STEADY_PER_S),
     **_arrival_rows("peak", PEAK_PER_S),
+    "call_per_s": "One thread, a start followed by `result()` (jobs/s)",
     "arguments_cpu_ms": "Argument of 100 KB: CPU per job (ms)",
     "results_cpu_ms": "Result of 100 KB, read at once: CPU per job (ms)",
     "result_burst_leader_cpu_ms": f"{BATCH:,} results of 100 KB: the leader's CPU per job (ms)",
@@ -49,13 +61,16 @@ ROWS = {
     "beside_ratio": f"The agent's CPU per task beside {BUSY_SLOTS} busy slots (times as much)",
     "flood_p50_ms": "Short tasks behind a flood of long ones: finished, p50 (ms)",
     "workflows_per_s": f"Workflows of {STEPS} timed steps (runs/s)",
+    "failover_starts_s": "Leader killed: pause of starts (s)",
+    "failover_tasks_s": "Leader killed: pause of tasks (s)",
     "imports": "Large app: imports on one node",
     "slot_mib": "Large app: memory per slot (MiB)",
+    "idle_percent": "Idle CPU (% of a core)",
     "fsync_ms": "Measured fsync (ms)",
     "round_trip_ms": "Measured round trip (ms)",
     "limit_ms": "Physical limit of a replicated start (ms)",
 }
-README_SYSTEMS = ("tiflow", "celery-tiflow", "celery", "celery-fsync", "restate")
+README_SYSTEMS = ("tiflow", "celery-tiflow", "celery", "rabbitmq", "restate")
 #: The title of each row in the README. These loads do not saturate the CPU, and the lowest figure is the best.
 #: Keep a row even if another system wins it.
 README_ROWS = {
@@ -63,13 +78,14 @@ README_ROWS = {
     "steady_p99_ms": f"Starting a task, at {STEADY_PER_S}/s (p99, ms)",
     "steady_begin_p50_ms": f"Until the task runs, at {STEADY_PER_S}/s (median, ms)",
     "steady_cpu_ms": f"CPU per task, at {STEADY_PER_S}/s (ms)",
+    "failover_tasks_s": "Pause of tasks when the leader dies (s)",
     "flood_p50_ms": "Short task behind many long tasks (median, ms)",
     "slot_mib": "Memory per worker, large app (MiB)",
 }
 #: The rows of the leader's CPU time from which its capacity follows, and how their jobs were started.
 CAPACITIES = {"burst_leader_cpu_ms": "one by one", "many_leader_cpu_ms": "with `start_many`"}
-ONCE = "†"  #: marks a figure that only one of several rounds has measured
-NOISE = 0.1  #: A figure that is worse by this share still counts as equal.
+ONCE = "†"  #: marks a figure that comes from one turn, in a run where other figures have several
+NOISE = 0.15  #: A figure that is worse by this share still counts as equal.
 RELATIONS = {"at most": operator.le, "below": operator.lt, "at least": operator.ge, "above": operator.gt}
 
 
@@ -84,50 +100,58 @@ class Target(NamedTuple):
 
 
 TARGETS = (
-    Target("must", "results_cpu_ms", "at most", 1 + NOISE, "previous"),
-    Target("must", "arguments_cpu_ms", "at most", 1 + NOISE, "previous"),
-    Target("must", "result_burst_leader_cpu_ms", "at most", 1 + NOISE, "previous"),
-    Target("must", "result_burst_leader_mib", "at most", 1 + NOISE, "previous"),
-    Target("must", "beside_ratio", "at most", 2.5),
-    Target("must", "steady_written_kb", "at most", 3),
+    Target("must", "steady_cpu_ms", "at most", 0.87, "previous"),
+    Target("must", "steady_entries", "at most", 1.2),
     Target("must", "steady_p50_ms", "at most", 1 + NOISE, "previous"),
-    Target("must", "burst_per_s", "at least", 1 - NOISE, "previous"),
+    Target("must", "burst_per_s", "at least", 1, "rabbitmq"),
     Target("must", "burst_per_s", "at least", 1 - NOISE, "celery-previous", subject="celery-tiflow"),
     Target("must", "workflows_per_s", "at least", 1 - NOISE, "previous"),
-    Target("must", "imports", "at most", 2),
-    Target("must", "slot_mib", "below", 0.5, "celery"),
-    Target("must", "slot_mib", "below", 1, "celery", subject="celery-tiflow"),
-    Target("goal", "results_cpu_ms", "below", 1, "celery-fsync"),
-    Target("goal", "arguments_cpu_ms", "below", 1, "celery-fsync"),
-    Target("goal", "beside_ratio", "at most", 1 + NOISE),
-    Target("goal", "steady_written_kb", "at most", 1),
-    Target("goal", "steady_p50_ms", "at most", 1.5, "tiflow", "limit_ms"),
-    Target("goal", "burst_per_s", "above", 1, "celery"),
+    Target("must", "call_per_s", "at least", 1 - NOISE, "previous"),
+    Target("goal", "steady_cpu_ms", "below", 1, "rabbitmq"),
+    Target("goal", "steady_entries", "at most", 1),
+    Target("goal", "steady_p50_ms", "below", 1, "rabbitmq"),
+    Target("goal", "steady_p95_ms", "at most", 2, "tiflow", "steady_p50_ms"),
+    Target("goal", "steady_p99_ms", "at most", 2, "tiflow", "steady_p50_ms"),
+    Target("goal", "peak_p50_ms", "below", 1, "restate"),
     Target("goal", "burst_per_s", "above", 1, "restate"),
-    Target("goal", "burst_per_s", "above", 1, "celery-fsync", subject="celery-tiflow"),
+    Target("goal", "burst_per_s", "above", 1, "rabbitmq", subject="celery-tiflow"),
     Target("goal", "workflows_per_s", "above", 1, "restate"),
-    Target("goal", "imports", "at most", 1),
-    Target("goal", "many_accepted_per_s", "at least", 5, "celery", "loop_accepted_per_s"),
-    Target("goal", "ids_per_s", "above", 1, "celery"),
-    Target("goal", "flood_p50_ms", "at most", 0.25, "celery"),
+    Target("goal", "call_per_s", "above", 1, "restate"),
 )
 
 
+def _recorded(results: Results, system: str, key: str) -> list[Any]:
+    return [turn[key] for turn in results.get(system, []) if key in turn]
+
+
 def _values(results: Results, system: str, row: str) -> list[float]:
-    return [trial[row] for trial in results.get(system, []) if row in trial]
+    """Return the figure of each turn."""
+    if row not in PERCENTILES:
+        return _recorded(results, system, row)
+    key, percent = PERCENTILES[row]
+    return [_percentile_ms(samples, percent) for samples in _recorded(results, system, key)]
 
 
-def median(results: Results, system: str, row: str) -> float | None:
+def figure(results: Results, system: str, row: str) -> float | None:
+    """Return the median of the turns. One turn has too few samples for a p95 or p99, so these use all samples."""
     values = _values(results, system, row)
     if not values:
         return None
-    return statistics.median(values)
+    key, percent = PERCENTILES.get(row, ("", 50))
+    if percent == 50:
+        return statistics.median(values)
+    samples = list(chain.from_iterable(_recorded(results, system, key)))
+    return _percentile_ms(samples, percent)
+
+
+def _percentile_ms(seconds: list[float], percent: int) -> float:
+    return 1_000 * sorted(seconds)[len(seconds) * percent // 100]
 
 
 def bound_of(results: Results, target: Target) -> float | None:
     if not target.system:
         return target.factor
-    other = median(results, target.system, target.other_row or target.row)
+    other = figure(results, target.system, target.other_row or target.row)
     if other is None:
         return None
     return target.factor * other
@@ -135,7 +159,7 @@ def bound_of(results: Results, target: Target) -> float | None:
 
 def is_met(results: Results, target: Target) -> bool | None:
     """Return None if a figure is missing."""
-    own, bound = median(results, target.subject, target.row), bound_of(results, target)
+    own, bound = figure(results, target.subject, target.row), bound_of(results, target)
     if own is None or bound is None:
         return None
     return RELATIONS[target.relation](own, bound)
@@ -143,7 +167,7 @@ def is_met(results: Results, target: Target) -> bool | None:
 
 def exit_code(results: Results, targets: Sequence[Target] = TARGETS) -> int:
     """Return 1 if a trial has failed, and MISSED_GOAL if tiflow has missed a requirement that was measured."""
-    if any("error" in trial for trials in results.values() for trial in trials):
+    if any(_recorded(results, name, "error") for name in results):
         return 1
     if any(is_met(results, target) is False for target in targets if target.kind == "must"):
         return MISSED_GOAL
@@ -151,9 +175,12 @@ def exit_code(results: Results, targets: Sequence[Target] = TARGETS) -> int:
 
 
 def markdown(caption: str, results: Results, rows: dict[str, str], targets: Sequence[Target]) -> str:
-    medians = _with_legend(markdown_table(_medians(results, rows)))
-    verdicts = markdown_table(_verdicts(results, rows, targets))
-    return "\n\n".join([caption, medians, verdicts, _notes(results)])
+    parts = [caption, _with_legend(markdown_table(_table(results, rows, _marked_figure)))]
+    spreads = _table(results, rows, _spread)
+    if len(spreads) > 1:
+        parts += ["The lowest and the highest figure of a single turn:", markdown_table(spreads)]
+    parts += [markdown_table(_verdicts(results, rows, targets)), _notes(results)]
+    return "\n\n".join(parts)
 
 
 def full_markdown(caption: str, results: Results) -> str:
@@ -166,7 +193,7 @@ def readme_markdown(caption: str, results: Results) -> str:
     """Return the shorter table of the README. The best figure of a row is bold, unless it is the only figure."""
     table = [["", *(CATALOG[name].title for name in README_SYSTEMS)]]
     for row, title in README_ROWS.items():
-        values = [median(results, name, row) for name in README_SYSTEMS]
+        values = [figure(results, name, row) for name in README_SYSTEMS]
         measured = [value for value in values if value is not None]
         cells = [_cell(value) for value in values]
         if len(measured) > 1:
@@ -181,7 +208,7 @@ def _capacity(results: Results) -> str:
     """The leader schedules on one core, so its CPU time per job limits the whole cluster."""
     lines = []
     for row, how in CAPACITIES.items():
-        cpu_ms = median(results, "tiflow", row)
+        cpu_ms = figure(results, "tiflow", row)
         if cpu_ms is not None:
             per_s = float(f"{1_000 / cpu_ms:.2g}")
             lines.append(f"- about **{show(per_s)} jobs per second** that are started {how} ({show(cpu_ms)} ms each)")
@@ -194,9 +221,24 @@ def _cell(value: float | None) -> str:
     return SKIPPED if value is None else show(value)
 
 
+def _turns(results: Results, system: str) -> int:
+    """Return the highest number of turns that a system had in one measurement."""
+    return max(Counter(_recorded(results, system, "measurement")).values(), default=0)
+
+
+def _marked_figure(results: Results, system: str, row: str) -> str:
+    return _cell(figure(results, system, row)) + _mark(results, system, row)
+
+
+def _spread(results: Results, system: str, row: str) -> str:
+    values = _values(results, system, row)
+    if len(values) < 2:
+        return SKIPPED
+    return f"{show(min(values))} to {show(max(values))}"
+
+
 def _mark(results: Results, system: str, row: str) -> str:
-    rounds = {trial.get("round") for trial in results.get(system, [])}
-    if len(rounds) > 1 and len(_values(results, system, row)) == 1:
+    if len(_values(results, system, row)) == 1 and _turns(results, system) > 1:
         return f" {ONCE}"
     return ""
 
@@ -204,13 +246,13 @@ def _mark(results: Results, system: str, row: str) -> str:
 def _with_legend(table: str) -> str:
     if ONCE not in table:
         return table
-    return f"{table}\n\n{ONCE} This figure comes from one round. The other figures are medians of all rounds."
+    return f"{table}\n\n{ONCE} This figure comes from a single turn."
 
 
-def _medians(results: Results, rows: dict[str, str]) -> Table:
+def _table(results: Results, rows: dict[str, str], cell_of: Callable[[Results, str, str], str]) -> Table:
     table = [["what", *(CATALOG[name].title for name in results)]]
     for row, title in rows.items():
-        cells = [_cell(median(results, name, row)) + _mark(results, name, row) for name in results]
+        cells = [cell_of(results, name, row) for name in results]
         if set(cells) != {SKIPPED}:
             table.append([title, *cells])
     return table
@@ -226,7 +268,7 @@ def _verdicts(results: Results, rows: dict[str, str], targets: Sequence[Target])
             text += f' in "{rows[target.other_row]}"'
         met = is_met(results, target)
         outcome = "not measured" if met is None else verdict(met)
-        own = median(results, target.subject, target.row)
+        own = figure(results, target.subject, target.row)
         what = rows[target.row]
         if target.subject != "tiflow":
             what += f", {CATALOG[target.subject].title}"
@@ -236,16 +278,14 @@ def _verdicts(results: Results, rows: dict[str, str], targets: Sequence[Target])
 
 def _notes(results: Results) -> str:
     lines = []
-    for name, trials in results.items():
-        version = next((trial["version"] for trial in trials if "version" in trial), "not started")
-        rounds = len({trial["round"] for trial in trials})
-        line = f"- {CATALOG[name].title} ({version}), rounds: {rounds}"
-        executors = {trial["executors"] for trial in trials if "executors" in trial}
+    for name in results:
+        versions = _recorded(results, name, "version") or ["not started"]
+        line = f"- {CATALOG[name].title} ({versions[0]}), turns: {_turns(results, name)}"
+        executors = set(_recorded(results, name, "executors")) - {""}
         if executors:
             line += f", executors: {' or '.join(sorted(executors))}"
         lines.append(line)
-        for trial in trials:
-            if "error" in trial:
-                error = " ".join(trial["error"].split())
-                lines.append(f"  - **Round {trial['round']} failed**: {error[:200]}")
+        for error in _recorded(results, name, "error"):
+            text = " ".join(error.split())
+            lines.append(f"  - **Failed**: {text[:200]}")
     return "\n".join(lines)

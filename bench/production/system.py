@@ -8,6 +8,7 @@ from bench.production import work
 SLOTS = 32
 NODES = 2
 WAIT_S_MAX = 120
+RETENTION_S = 1  #: tiflow archives a job this long after its end
 #: Tasks write only here. The sandbox would not hide a data directory beside which they can write.
 RECORDS = Path("records")
 
@@ -45,8 +46,23 @@ class Scheduler(System, Protocol):
 
     def master_pids(self) -> list[int]: ...
 
+    def log_entries(self) -> int:
+        """Return how many entries of its log the leader has applied."""
+
     def wait_for_jobs(self) -> None:
         """Wait until all jobs have ended, which includes the storing of their results."""
+
+
+@runtime_checkable
+class Replicated(System, Protocol):
+    """A system of three servers, whose leader can be killed."""
+
+    def find_leader(self) -> str:
+        """Wait until all three servers take part. Return the name of the leader."""
+
+    def kill_server(self, name: str) -> None: ...
+
+    def restart_server(self, name: str) -> None: ...
 
 
 def new_record(name: str) -> Path:

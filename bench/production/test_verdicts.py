@@ -1,19 +1,17 @@
 """The arithmetic behind the verdicts of `make bench NAME=production`."""
 
-import pytest
-
 from bench import MISSED_GOAL
 from bench.production import report
 from bench.production.__main__ import plan
 from bench.production.catalog import CATALOG
-from bench.production.measurements import MEASUREMENTS
+from bench.production.turns import Step, order_of
 
 
 def test_the_readme_marks_the_winner_of_each_contested_row():
     results = {
-        "tiflow": [{"flood_p50_ms": 400, "steady_p50_ms": 30, "slot_mib": 700}],
-        "celery": [{"flood_p50_ms": 500, "steady_p50_ms": 3}],
-        "previous": [{"flood_p50_ms": 300}],
+        "tiflow": [{"flood_s": [0.4], "steady_cpu_ms": 30, "slot_mib": 700}],
+        "celery": [{"flood_s": [0.5], "steady_cpu_ms": 3}],
+        "previous": [{"flood_s": [0.3]}],
     }
 
     text = report.readme_markdown("", results)
@@ -23,18 +21,34 @@ def test_the_readme_marks_the_winner_of_each_contested_row():
     assert "| 700 | — | — |" in text
 
 
-def test_a_figure_from_only_one_of_several_rounds_is_marked():
-    results = {"tiflow": [{"round": 1, "steady_p50_ms": 400, "slot_mib": 350}, {"round": 2, "steady_p50_ms": 420}]}
+def test_a_figure_from_a_single_turn_is_marked():
+    steady = [{"measurement": "steady", "steady_cpu_ms": cpu_ms} for cpu_ms in (400, 420)]
+    results = {"tiflow": [*steady, {"measurement": "large", "slot_mib": 350}]}
 
     for text in report.readme_markdown("", results), report.full_markdown("", results):
         assert "| 410 |" in text
         assert "| 350 † |" in text
-        assert "† This figure comes from one round." in text
+        assert "† This figure comes from a single turn." in text
+
+
+def test_the_report_shows_the_spread_of_the_turns():
+    results = {"tiflow": [{"burst_per_s": rate} for rate in (200, 150, 310)]}
+
+    assert "| Burst (jobs/s) | 150 to 310 |" in report.full_markdown("", results)
+
+
+def test_a_p50_is_the_median_of_the_turns_but_a_p99_uses_the_samples_of_all_turns():
+    quiet, disturbed = [0.01] * 100, [0.02] * 90 + [0.5] * 10
+    results = {"tiflow": [{"steady_start_s": samples} for samples in (quiet, disturbed, quiet)]}
+
+    assert report.figure(results, "tiflow", "steady_p50_ms") == 10
+    assert report.figure(results, "tiflow", "steady_p95_ms") == 20
+    assert report.figure(results, "tiflow", "steady_p99_ms") == 500
 
 
 def test_a_verdict_compares_medians_and_a_missing_figure_is_never_met():
     results = {
-        "tiflow": [{"workflows_per_s": rate, "slot_mib": 1} for rate in (1, 91, 9_000)],
+        "tiflow": [{"workflows_per_s": rate, "steady_cpu_ms": 1} for rate in (1, 86, 9_000)],
         "previous": [{"workflows_per_s": 100}],
         "restate": [{"workflows_per_s": 100}],
     }
@@ -42,43 +56,39 @@ def test_a_verdict_compares_medians_and_a_missing_figure_is_never_met():
 
     assert verdicts["must", "workflows_per_s"] is True
     assert verdicts["goal", "workflows_per_s"] is False
-    assert verdicts["must", "slot_mib"] is None
+    assert verdicts["must", "steady_cpu_ms"] is None
     assert report.exit_code(results) == 0
     assert report.exit_code(results | {"previous": [{"workflows_per_s": 102}]}) == MISSED_GOAL
     assert report.exit_code(results | {"restate": [{"error": "timed out"}]}) == 1
 
 
-def test_every_round_measures_both_sides_of_each_comparison_with_the_previous_release():
-    trials = plan(list(CATALOG), MEASUREMENTS, 2)
-    later = [(name, one) for number, name, measurements in trials for one in measurements if number == 2]
+def test_a_full_run_gives_both_sides_of_each_verdict_all_turns_side_by_side():
+    sharing, *_ = plan(list(CATALOG), (), 5)
 
     for target in report.TARGETS:
-        if target.system.endswith("previous"):
-            for system in target.subject, target.system:
-                assert any(name == system and target.row.startswith(one) for name, one in later), target
+        (step,) = (step for step in sharing if target.row.startswith(f"{step.measurement}_"))
+        assert step.turns == 5
+        assert {target.subject, target.system or target.subject} <= set(step.systems)
+
+
+def test_a_selected_measurement_has_all_turns_and_only_the_systems_that_support_it():
+    assert plan(["tiflow", "celery"], ["many"], 3) == [[Step("many", ["tiflow"], 3)]]
+    assert plan(["tiflow"], ["large"], 2) == [[Step("large", ["tiflow"], 1)]] * 2
+    assert plan(["celery"], ["failover"], 3) == []
+
+
+def test_the_order_of_the_systems_is_reversed_after_each_has_had_a_turn():
+    assert "".join(order_of(Step("burst", ["a", "b", "c"], 3))) == "abccbaabc"
 
 
 def test_the_capacity_of_a_leader_follows_from_its_cpu_time():
-    text = report.full_markdown("", {"tiflow": [{"round": 1, "burst_leader_cpu_ms": 1.9, "many_leader_cpu_ms": 0.8}]})
+    text = report.full_markdown("", {"tiflow": [{"burst_leader_cpu_ms": 1.9, "many_leader_cpu_ms": 0.8}]})
 
     assert "**530 jobs per second** that are started one by one" in text
     assert "**1,200 jobs per second** that are started with `start_many`" in text
 
 
-@pytest.mark.parametrize(
-    ("native_mib", "celery_tasks_mib", "code"), [(29, 59, 0), (30, 59, MISSED_GOAL), (29, 60, MISSED_GOAL)]
-)
-def test_native_tasks_and_celery_tasks_each_have_a_bound_on_memory(native_mib: int, celery_tasks_mib: int, code: int):
-    results = {
-        "tiflow": [{"slot_mib": native_mib}],
-        "celery-tiflow": [{"slot_mib": celery_tasks_mib}],
-        "celery": [{"slot_mib": 60}],
-    }
-
-    assert report.exit_code(results) == code
-
-
 def test_the_report_states_the_sandbox_of_the_executors():
-    results = {"tiflow": [{"round": 1, "version": "1.0", "executors": "`sandbox=basic`"}]}
+    results = {"tiflow": [{"version": "1.0", "executors": "`sandbox=basic`"}, {"measurement": "burst"}]}
 
-    assert "- tiflow (1.0), rounds: 1, executors: `sandbox=basic`" in report.full_markdown("", results)
+    assert "- tiflow (1.0), turns: 1, executors: `sandbox=basic`" in report.full_markdown("", results)

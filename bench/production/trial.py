@@ -1,7 +1,7 @@
-"""Measures one cluster of one system, in the Python environment of that system.
+"""Keeps one cluster of one system running, in the Python environment of that system, and measures it on request.
 
-Arguments: the adapter and the class that measures it, both as MODULE:CLASS, the scale, and the names of the
-measurements, which are methods of that class.
+Arguments: the adapter and the class that measures it, both as MODULE:CLASS, and the scale. Standard input is a
+connection to `turns`. Each request names a method of that class, and the answer contains its figures.
 """
 
 import os
@@ -9,24 +9,44 @@ import pkgutil
 import socket
 import statistics
 import sys
+import time
 import timeit
+import traceback
+from multiprocessing.connection import Connection
 
-from bench import trials
+from bench import processes
 from bench.production import work
 from bench.production.system import RECORDS
 
 
-def main(adapter: str, measurer: str, scale: str, *names: str) -> None:
-    def set_up() -> trials.Measure:
-        trials.record(probe())
-        system = pkgutil.resolve_name(adapter)()
-        trials.record({"version": system.version})
-        bench = pkgutil.resolve_name(measurer)(system, float(scale))
-        return lambda name: getattr(bench, name)()
-
+def main(adapter: str, measurer: str, scale: str) -> None:
+    connection = _take_standard_input()
+    processes.adopt_orphans()
     os.environ[work.IMPORTS] = ""
     RECORDS.mkdir()
-    trials.run(set_up, names)
+    step = "setup"
+    try:
+        system = pkgutil.resolve_name(adapter)()
+        bench = pkgutil.resolve_name(measurer)(system, float(scale))
+        connection.send({"version": system.version, "executors": getattr(system, "executors", "")})
+        while True:
+            step = connection.recv()
+            print(f"{time.strftime('%X')} measuring: {step}", flush=True)
+            connection.send(getattr(bench, step)() | probe())
+    except Exception as error:  # noqa: BLE001  reported in the table
+        traceback.print_exc()
+        processes.kill_descendants()  # They would disturb the remaining systems.
+        connection.send({"error": f"{step}: {type(error).__name__}: {error}"})
+    finally:
+        os._exit(0)  # A normal exit would wait for the threads of the system's client.
+
+
+def _take_standard_input() -> Connection:
+    """Return the connection on standard input, which the processes of the system must not inherit."""
+    connection = Connection(os.dup(0))
+    with open(os.devnull) as nothing:
+        os.dup2(nothing.fileno(), 0)
+    return connection
 
 
 def probe() -> dict[str, float]:

@@ -5,37 +5,32 @@ import sys
 
 import celery
 
+from bench.peers.system import WorkerProcesses
 from bench.peers.systems.redis import URL, OnRedis
 from bench.production import work
 from bench.production.celery_app import shop
-from bench.production.system import NODES, SLOTS, WAIT_S_MAX, on_node
+from bench.production.system import NODES, SLOTS, on_node
 
-#: Celery reads these variables, which workers and clients inherit.
-BROKER, BACKEND = "CELERY_BROKER_URL", "CELERY_RESULT_BACKEND"
+BROKER = "CELERY_BROKER_URL"  #: Celery reads this variable, which workers and clients inherit.
 
 
 class CeleryCaller:
     def __init__(self, address: str) -> None:
-        # With one app, forked clients would share the connection on which results arrive.
+        # With one app, forked clients would share its connections.
         self._app = shop.create_app()
 
     def start(self, function: str, order: work.Order, id: str | None) -> None:
         self._app.tasks[function].apply_async([order], task_id=id)
 
-    def call(self, function: str, order: work.Order) -> object:
-        return self._app.tasks[function].delay(order).get(timeout=WAIT_S_MAX)
 
+class Workers(WorkerProcesses):
+    """The worker nodes, which are the same for each broker."""
 
-class Celery(OnRedis):
     library_version = celery.__version__
     caller = CeleryCaller
     prefetch = shop.app.conf.worker_prefetch_multiplier
-    #: A node waits for Redis once for each task, so more nodes are faster. Fewer nodes share more memory.
+    #: A node waits for its broker once for each task, so more nodes are faster. Fewer nodes share more memory.
     nodes = NODES if work.LARGE_APP in os.environ else 2 * NODES
-
-    def __init__(self) -> None:
-        os.environ[BROKER] = URL
-        super().__init__()
 
     def worker_command(self) -> list[str]:
         name = f"w{len(self.workers)}"
@@ -47,9 +42,7 @@ class Celery(OnRedis):
         return [worker.pid for worker in self.workers]
 
 
-class Durable(Celery):
-    appendfsync = "always"
-
+class Celery(Workers, OnRedis):
     def __init__(self) -> None:
-        os.environ[BACKEND] = URL
+        os.environ[BROKER] = URL
         super().__init__()

@@ -7,9 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import tiflow
-from bench import trials
-from bench.peers.system import wait_until
-from bench.production.system import NODES, SLOTS, WAIT_S_MAX, on_node
+from bench.peers.system import wait_for_start, wait_until
+from bench.production.system import NODES, RETENTION_S, SLOTS, WAIT_S_MAX, on_node
 from bench.production.work import Order
 from tests.support.cluster import Cluster
 from tiflow.errors import Unavailable
@@ -17,7 +16,7 @@ from tiflow.errors import Unavailable
 CHECKOUT = Path(__file__).resolve().parents[3]
 TASK_USER = "nobody"
 #: By default, archiving would begin only after five minutes, when the measurements have ended.
-ARCHIVING = {"metadata": {"retention": "1s"}}
+ARCHIVING = {"metadata": {"retention": f"{RETENTION_S}s"}}
 #: Runs its arguments with the four capabilities of our systemd unit and containers. The helper comes from the
 #: checkout even for the previous release, because it then lets TASK_USER reach the whole checkout.
 WITH_FOUR_CAPABILITIES = f"""
@@ -79,7 +78,7 @@ class Tiflow:
         self.address = self.cluster.master_addrs
         self._admin = self.cluster.client()
         self._admin.apps.deploy(self.caller.app)
-        trials.record({"executors": self._describe(self._admin.admin.executors()[0].labels)})
+        self.executors = self._describe(self._admin.admin.executors()[0].labels)
         if self.has_production_settings:  # Like a web server, a client has a token, but no certificate of its own.
             token = self._admin.tokens.create("web", "submitter")
             os.environ.update(TIFLOW_CA_PATH=self.cluster.tls.ca_path, TIFLOW_TOKEN=token)
@@ -90,11 +89,29 @@ class Tiflow:
     def master_pids(self) -> list[int]:
         return [self.cluster.pid(name) for name in self.cluster.masters]
 
+    def log_entries(self) -> int:
+        return max(status.applied_index for status in self.cluster.status().values())
+
+    def find_leader(self) -> str:
+        wait_for_start("the three masters", self._has_all_masters)
+        self.cluster.wait_executors(self.nodes)
+        return self.cluster.wait_leader()
+
+    def kill_server(self, name: str) -> None:
+        self.cluster.kill(name)
+
+    def restart_server(self, name: str) -> None:
+        self.cluster.restart(name)
+
     def wait_for_jobs(self) -> None:
         if not wait_until(self._is_idle, WAIT_S_MAX, every_s=0.5):
             raise TimeoutError(f"the jobs did not end within {WAIT_S_MAX} s")
         if self._has_jobs("failed"):
             raise RuntimeError("a job has failed")
+
+    def _has_all_masters(self) -> bool:
+        following = [status for status in self.cluster.status().values() if status.leader]
+        return len(following) == len(self.cluster.masters)
 
     def _is_idle(self) -> bool:
         try:
