@@ -104,6 +104,8 @@ class RestateClient(Client):
         body = response.read()
         if response.status >= 300:
             raise OSError(f"HTTP status {response.status}: {body.decode()}")
+        if not body:  # The handler has returned None.
+            return None
         return json.loads(body)
 
 
