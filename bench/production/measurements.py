@@ -19,7 +19,7 @@ from bench.production.work import STEPS
 TURN_S = 1.5
 STEADY_TURN_S = 4  #: Five such turns contain the 1,000 starts that a p99 needs.
 FLOOD_S = 10  #: the time that all slots need for the long tasks of `flood`
-WARM_UP_S = 0.5
+WARM_UP_S = 0.25  #: Clients may have closed their connections while the other systems had their turns.
 ARCHIVING_S = RETENTION_S + 1  #: The leader looks for due jobs every second, so it archives a job within this time.
 LEAD_IN_S = RETENTION_S + 0.5  #: the average time until a job is archived
 CLIENTS = 16
@@ -93,7 +93,6 @@ class Bench:
         return self._wave("many", Load(method="start_many", batch=round(BATCH * min(1, self._scale))), clients=1)
 
     def workflows(self) -> Turn:
-        self._clients.loop(Load("fulfill", "call"), LOOPING_CLIENTS, WARM_UP_S)
         return self._wave("workflows", Load("fulfill", "call"), tasks_per_job=STEPS)
 
     def flood(self) -> Turn:
@@ -111,7 +110,7 @@ class Bench:
         """Kill the leader, and start one job in each client at once."""
         assert isinstance(self._system, Replicated)
         leader, load = self._system.find_leader(), Load()
-        self._send_at_random(Load(), STEADY_PER_S, WARM_UP_S)
+        self._warm_up(Load(), CLIENTS)
         self._system.kill_server(leader)
         killed_s = time.monotonic()
         took_s = self._clients.send(load, [0] * CLIENTS)
@@ -147,6 +146,7 @@ class Bench:
 
     def _wave(self, name: str, load: Load, clients: int = LOOPING_CLIENTS, tasks_per_job: int = 1) -> Turn:
         """Make requests without pauses, and wait for their tasks."""
+        self._warm_up(Load(load.function, load.method, has_document=load.has_document), clients, tasks_per_job)
         meter, began_s = Meter(self._system), time.monotonic()
         took_s = self._clients.loop(load, clients, TURN_S * self._scale)
         answered_s = time.monotonic()  # A result arrives after its task has ended, but a start returns before.
@@ -156,6 +156,10 @@ class Bench:
         self._wait_for_archiving()  # This work counts as CPU time, and must not disturb the next system.
         rates = {f"{name}_per_s": jobs / busy_s, f"{name}_accepted_per_s": jobs * clients / sum(took_s)}
         return meter.per_job(name, jobs) | rates
+
+    def _warm_up(self, load: Load, clients: int, tasks_per_job: int = 1) -> None:
+        jobs = len(self._clients.loop(load, clients, WARM_UP_S))
+        load.marks(jobs * tasks_per_job)
 
     def _arrivals(self, name: str, per_s: int, seconds: float) -> Turn:
         """Start tasks at random times."""
