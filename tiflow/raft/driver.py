@@ -438,6 +438,8 @@ class RaftDriver:
         position = self._wal.position
         if idle and not self._wal.on_disk and self._writer.quick and self._writer.wait(position):
             self._mark_durable(position)
+        if self._core.following and not self._wal.on_disk:
+            return  # applying earlier entries now would delay the reply, so `_on_durable` requests the tick
         if not self._core.has_applied_all or self._awaits_replies():
             self._tick_soon()
 

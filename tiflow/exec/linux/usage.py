@@ -5,6 +5,7 @@ cache. The children of the supervisor are subreapers, so even daemons remain the
 """
 
 import os
+import time
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -13,6 +14,9 @@ from tiflow.exec.linux import procs, task_user
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _CPU_FIELDS, _RESIDENT_FIELD = slice(11, 15), 21  #: positions in /proc/PID/stat after the name; see proc_pid_stat(5)
+#: Measuring the memory of all workers in one piece would take a core from a master on the same machine for tens of
+#: milliseconds. So the thread rests after each process, for at most RESTS_S_MAX in total.
+REST_S, RESTS_S_MAX = 0.01, 0.3
 
 
 class Reading(NamedTuple):
@@ -35,6 +39,10 @@ def read_trees(root: int) -> dict[int, Reading]:
             children = [child for child in procs.children(pid) if child not in parents]
             parents |= dict.fromkeys(children, pid)
             waiting += children
+    rest_s = min(REST_S, RESTS_S_MAX / max(1, len(readings)))
+    for pid, reading in readings.items():
+        time.sleep(rest_s)
+        readings[pid] = reading._replace(memory_bytes=_proportional_bytes(pid))
     for pid in reversed(list(readings)[1:]):
         child, parent = readings[pid], readings[parents[pid]]
         cpu_s, memory_bytes = parent.cpu_s + child.cpu_s, parent.memory_bytes + child.memory_bytes
@@ -43,11 +51,15 @@ def read_trees(root: int) -> dict[int, Reading]:
 
 
 def _read(pid: int) -> Reading:
-    """Measure one process. Raises OSError."""
+    """Measure one process, counting its shared pages in full. Raises OSError."""
     fields = procs.read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
-    at_s = procs.now()
-    with task_user.file_access(os.stat(f"/proc/{pid}").st_uid):
-        memory_bytes = procs.counter(f"/proc/{pid}/smaps_rollup", "Pss:") << 10
-    if not memory_bytes:  # the process does not let others read that file
-        memory_bytes = int(fields[_RESIDENT_FIELD]) * _PAGE_BYTES
-    return Reading(sum(map(int, fields[_CPU_FIELDS])) / _TICKS_PER_S, memory_bytes, at_s)
+    cpu_s = sum(map(int, fields[_CPU_FIELDS])) / _TICKS_PER_S
+    return Reading(cpu_s, int(fields[_RESIDENT_FIELD]) * _PAGE_BYTES, procs.now())
+
+
+def _proportional_bytes(pid: int) -> int:
+    """Return a process's share of its pages, or all of them if the process does not let others read that."""
+    with suppress(OSError, IndexError), task_user.file_access(os.stat(f"/proc/{pid}").st_uid):
+        share_bytes = procs.counter(f"/proc/{pid}/smaps_rollup", "Pss:") << 10
+        return share_bytes or _read(pid).memory_bytes
+    return 0  # it has exited

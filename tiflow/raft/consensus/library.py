@@ -46,7 +46,8 @@ class RaftTiming(Struct, frozen=True, kw_only=True):
 class RaftLimits(Struct, frozen=True, kw_only=True):
     snapshot_entries: int = 50_000
     snapshot_bytes: int = 16 << 20
-    kept_entries: int = 1000  #: entries kept before a snapshot, for followers that lag a little
+    #: Entries kept before a snapshot, for followers that lag by a few seconds. Commits wait while they are copied.
+    kept_entries: int = 200
     kept_bytes: int = 4 << 20
     append_bytes: int = APPEND_BYTES_MAX
 
