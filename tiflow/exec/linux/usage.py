@@ -17,6 +17,7 @@ _CPU_FIELDS, _RESIDENT_FIELD = slice(11, 15), 21  #: positions in /proc/PID/stat
 #: Measuring the memory of all workers in one piece would take a core from a master on the same machine for tens of
 #: milliseconds. So the thread rests after each process, for at most RESTS_S_MAX in total.
 REST_S, RESTS_S_MAX = 0.01, 0.3
+SHARE_AGE_S_MAX = 20.0  #: a process's share also changes when another process copies one of their shared pages
 
 
 class Reading(NamedTuple):
@@ -25,10 +26,19 @@ class Reading(NamedTuple):
     at_s: float  #: when it was taken, see `procs.now`
 
 
-def read_trees(root: int) -> dict[int, Reading]:
+class Share(NamedTuple):
+    """The memory of a single process."""
+
+    resident_bytes: int
+    proportional_bytes: int
+    at_s: float
+
+
+def read_trees(root: int, shares: dict[int, Share]) -> dict[int, Reading]:
     """Return the usage of `root` and each of its descendants, by pid. Each reading covers a whole subtree.
 
-    The kernel visits every page of these processes, so call this in a thread, and not too often."""
+    The kernel visits every page of these processes, so call this in a thread, and not too often. `shares` keeps the
+    results from one call to the next, for as long as the processes and their sizes stay the same."""
     readings: dict[int, Reading] = {}
     parents, waiting = {root: 0}, [root]
     while waiting:
@@ -39,15 +49,24 @@ def read_trees(root: int) -> dict[int, Reading]:
             children = [child for child in procs.children(pid) if child not in parents]
             parents |= dict.fromkeys(children, pid)
             waiting += children
-    rest_s = min(REST_S, RESTS_S_MAX / max(1, len(readings)))
-    for pid, reading in readings.items():
-        time.sleep(rest_s)
-        readings[pid] = reading._replace(memory_bytes=_proportional_bytes(pid))
+    _update_shares(shares, readings)
+    for pid, share in shares.items():
+        readings[pid] = readings[pid]._replace(memory_bytes=share.proportional_bytes)
     for pid in reversed(list(readings)[1:]):
         child, parent = readings[pid], readings[parents[pid]]
         cpu_s, memory_bytes = parent.cpu_s + child.cpu_s, parent.memory_bytes + child.memory_bytes
         readings[parents[pid]] = Reading(cpu_s, memory_bytes, parent.at_s)
     return readings
+
+
+def _update_shares(shares: dict[int, Share], readings: dict[int, Reading]) -> None:
+    if shares.keys() != readings.keys():  # a new or an ended process changes the shares of its relatives
+        shares.clear()
+    for pid, (_, resident_bytes, at_s) in readings.items():
+        known = shares.get(pid)
+        if known is None or known.resident_bytes != resident_bytes or at_s > known.at_s + SHARE_AGE_S_MAX:
+            time.sleep(min(REST_S, RESTS_S_MAX / len(readings)))
+            shares[pid] = Share(resident_bytes, _proportional_bytes(pid), at_s)
 
 
 def _read(pid: int) -> Reading:

@@ -12,7 +12,7 @@ from tiflow.daemon.eventloop import next_round
 from tiflow.exec.agent.gpu_choice import load_of
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.gpus import Card, Measured, measure
-from tiflow.exec.linux.usage import Reading, read_trees
+from tiflow.exec.linux.usage import Reading, Share, read_trees
 from tiflow.exec.run.driver import RunningTasks
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.rpc import tiflow_pb2 as pb
@@ -39,6 +39,7 @@ class Sampler:
         self._runner = runner
         self._usage = context.usage
         self._readings: dict[int, Reading] = {}  #: readings of the previous sample, by pid
+        self._shares: dict[int, Share] = {}  #: see `read_trees`
         self._running: dict[str, list[RunningTasks]] = {}  #: tasks running at the previous sample, by token
 
     async def run(self) -> None:
@@ -71,7 +72,7 @@ class Sampler:
             running.setdefault(batch.process.token, []).append(batch)
         pids = await self._supervisor.pids()
         root = self._supervisor.pid
-        readings, of_cards, cost_s = await asyncio.to_thread(_timed_read, root, self._gpus.cards)
+        readings, of_cards, cost_s = await asyncio.to_thread(_timed_read, root, self._shares, self._gpus.cards)
         if root in readings and root in self._readings:
             attempts = islice(self._attempts(running, pids, readings), ATTEMPTS_MAX)
             cpu_cores = _cores(self._readings[root], readings[root])
@@ -114,10 +115,12 @@ class Sampler:
                     )
 
 
-def _timed_read(root: int, cards: tuple[Card, ...]) -> tuple[dict[int, Reading], dict[Card, Measured], float]:
+def _timed_read(
+    root: int, shares: dict[int, Share], cards: tuple[Card, ...]
+) -> tuple[dict[int, Reading], dict[Card, Measured], float]:
     began_s = time.thread_time()
     of_cards = measure(cards) if cards else {}
-    return read_trees(root), of_cards, time.thread_time() - began_s
+    return read_trees(root, shares), of_cards, time.thread_time() - began_s
 
 
 def _cores(before: Reading, after: Reading) -> float:

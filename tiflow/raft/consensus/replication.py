@@ -18,7 +18,7 @@ from tiflow.raft.storage.wal import Entry
 from tiflow.raft.wire.codec import BadMessage, Message
 
 BATCH_S: Final = 0.08  # after this time, a follower that is not needed for a majority receives a new entry at once
-HEDGE_S: Final = 0.008  # the longest delay that a stalled follower adds to a commit or a read
+HEDGE_S: Final = 0.01  # the longest delay that a stalled follower adds to a commit or a read
 APPEND_ENTRIES_MAX: Final = 2048
 BACKLOG_BYTES_MAX: Final = 4 << 20  # maximum size of the queue for one peer; more is sent when the peer replies
 SNAPSHOT_WINDOW_BYTES: Final = 2 << 20  # maximum amount of snapshot data that is sent but not acknowledged

@@ -78,7 +78,7 @@ async def test_reports_share_the_entry_of_the_next_start_and_are_acknowledged_af
 
     assert len(stage.raft.entries) == entries + 1
     assert stage.state.calls[job.uid].phase is Phase.SUCCEEDED
-    await stage.until(lambda: stage.acks()[-2:] == batches)
+    await stage.until(lambda: stage.acks()[-1] == batches[-1])
 
 
 async def test_a_hold_ends_without_another_start(stage: Stage, monkeypatch: pytest.MonkeyPatch):

@@ -114,10 +114,10 @@ class TaskReports:
         if self.pending and self.pending[0] is batch:
             self.pending.popleft()
             acknowledgement = pb.LeaderMessage(events_ack=pb.EventsAck(seq=batch.seq))
-            if batch.may_wait and not session.draining:
-                session.queue(acknowledgement)  # it goes with the next assignment or lease
-            else:
+            if session.draining or not batch.may_wait:
                 session.send(acknowledgement)
+            elif not self.pending:  # otherwise a later acknowledgement covers this batch
+                session.queue(acknowledgement)  # it goes with the next assignment or lease
 
     def _wait_for_space(self) -> None:
         """Propose all pending batches again later. Closing the session would make the executor lose its lease."""
