@@ -16,17 +16,26 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import eventually
-from tests.support.pythons import conda_environment
 from tests.system.deploy import mixed_pythons
 from tests.system.deploy.bundles import build_bundle, call, copy_checkout, download_wheels, lock_of
 from tests.system.deploy.django_app import DATA_DIR, Deployment, check_django_app
+from tests.system.deploy.life_cycle import Site
 from tests.system.deploy.machines import WITHIN_S, Machine, Network
 from tests.system.deploy.shop import Shop, gather_software
+from tests.system.deploy.steps import (
+    copy_join_file,
+    copy_software,
+    finish_work,
+    install,
+    refusal,
+    run_task,
+    start_work,
+    wait_for_cluster,
+)
 from tests.system.deploy.tools import REPOSITORY
 from tests.system.docs.reader import blocks
 from tests.system.upgrade.releases import PREVIOUS, RELEASES
 from tiflow import __version__
-from tiflow.security.certificates import Authority, create_authority
 
 pytestmark = pytest.mark.tier(3)
 
@@ -37,33 +46,6 @@ UP_TO_DATE = "This machine is up to date."
 FINGERPRINT = """
     systemctl show --property MainPID tiflow-master tiflow-executor
     find /etc/tiflow /usr/local/lib/systemd /opt/tiflow/current /root/.config/tiflow -printf '%p %T@\\n' 2>&1 || true
-"""
-APP = """
-import os
-
-import tiflow
-
-
-@tiflow.task
-def produce():
-    return os.urandom(1_000_000)
-
-
-@tiflow.task(secrets={"WORD": "default/word"})
-def measure(data):
-    return f"{len(data)} {os.environ['WORD']}"
-
-
-@tiflow.task(cron="0 0 1 1 *")
-def yearly():
-    pass
-
-
-@tiflow.workflow
-def order():
-    data = produce()
-    tiflow.signal("go").result()
-    return measure(data)
 """
 #: takes the place of the database
 PSYCOPG = """
@@ -177,43 +159,10 @@ def network(tmp_path: Path, shared: Path) -> Iterator[Network]:
                 (machine.marks / "journal").write_text(machine.shell("journalctl"))
 
 
-def copy_software(machine: Machine, bundle: str) -> None:
-    """Give a machine the software of a bundle. pip is slow, so it runs only on the first machine that needs it."""
-    archive = f"{bundle}-installed.tar"
-    if (machine.shared / archive).exists():
-        machine.shell(
-            f"mkdir -p /opt/tiflow/versions; tar -C /opt/tiflow/versions --skip-old-files -xf /shared/{archive}"
-        )
-        return
-    machine.shell(f"/shared/{bundle}/install.sh")
-    machine.shell(f"tar -C /opt/tiflow/versions -cf {archive} $(basename $(readlink /opt/tiflow/current))")
-    shutil.move(machine.marks / archive, machine.shared)
-
-
-def install(machine: Machine, options: str, source: str = "this", stdin: str = "") -> str:
-    output = machine.shell(f"/shared/{source}/install.sh {options}", stdin)
-    print(f"$ install.sh {options}\n{output}")
-    assert not re.search(r"\bt[fj]_\w{12}_", output), "the installer prints no token"
-    return output
-
-
 def repeat(machine: Machine, options: str, source: str = "this") -> None:
     before = machine.shell(FINGERPRINT)
     assert UP_TO_DATE in install(machine, options, source)
     assert machine.shell(FINGERPRINT) == before
-
-
-def refusal(machine: Machine, options: str, source: str = "this") -> str:
-    code, output = machine.attempt(f"/shared/{source}/install.sh {options}")
-    print(f"$ install.sh {options}\n{output}")
-    assert code == 1
-    assert "Traceback" not in output
-    return output
-
-
-def copy_join_file(first: Machine, other: Machine) -> None:
-    first.shell("cp -p /root/tiflow-join.tar .")
-    shutil.copy(first.marks / "tiflow-join.tar", other.marks)
 
 
 def copy_keys(first: Machine, other: Machine) -> None:
@@ -222,22 +171,6 @@ def copy_keys(first: Machine, other: Machine) -> None:
 
 def wipe(machine: Machine) -> None:
     machine.shell("systemctl disable --now tiflow-executor tiflow-master; rm -r /etc/tiflow /var/lib/tiflow")
-
-
-def wait_for_cluster(machine: Machine, *, masters: int, executors: int, release: str = __version__) -> None:
-    def is_complete() -> bool:
-        code, output = machine.attempt("tiflow raft status --json 2>/dev/null")
-        if code != 0:
-            return False
-        voters = [one for one in json.loads(output)["masters"] if one["role"] in ("leader", "follower")]
-        if [one["version"] for one in voters if not one["learner"]] != [release] * masters:
-            return False
-        listed = json.loads(machine.shell("tiflow executor list --json 2>/dev/null"))
-        return [one["version"] for one in listed if one["state"] == "alive" and one["connected"]] == [
-            release
-        ] * executors
-
-    eventually(is_complete, WITHIN_S)
 
 
 def check_order(machine: Machine, first: str, second: str) -> None:
@@ -258,21 +191,6 @@ def wait_for_copies(network: Network, *, without: Machine) -> None:
     eventually(lambda: blobs_on(without) <= blobs_on(*others), WITHIN_S)
 
 
-def start_work(machine: Machine) -> None:
-    """Leave a workflow that waits, and that needs a large result and a secret when it continues."""
-    machine.write("/marks/work/work.py", APP)
-    machine.write("/marks/work/pyproject.toml", '[tool.tiflow]\napp = "work"\nmodules = ["work"]\n')
-    machine.shell("echo kept | tiflow secret put default/word; cd work; tiflow deploy")
-    machine.shell("tiflow job run work/order --detach --id waiting")
-    eventually(lambda: "signal go" in machine.shell("tiflow job get waiting"), WITHIN_S)
-
-
-def finish_work(machine: Machine) -> None:
-    machine.shell("tiflow job signal waiting go; tiflow job wait waiting")
-    assert "1000000 kept" in machine.shell("tiflow job results waiting")
-    assert "work.yearly" in machine.shell("tiflow schedule list")
-
-
 def check_secrets_are_private(machine: Machine) -> None:
     places = "/etc/tiflow /etc/shop.token /var/lib/tiflow /var/backups/tiflow /root/tiflow-* /root/.config/tiflow"
     machine.shell("chmod 755 /root")
@@ -281,12 +199,6 @@ def check_secrets_are_private(machine: Machine) -> None:
     for user in ("nobody", "tiflow-task"):
         assert machine.attempt(f"runuser -u {user} -- {search}")[1] == ""
     assert not re.search(r"\bt[fj]_\w{12}_\w{43}", machine.shell("journalctl"))
-
-
-def run_task(machine: Machine, project: str, script: str) -> str:
-    """Return the stdout and stderr of a task, even if its script fails."""
-    script = shlex.quote(f"({script}) 2>&1; true")
-    return machine.shell(f"TIFLOW_PROJECT={project} tiflow job run -- sh -c {script} 2>/dev/null").strip()
 
 
 def new_server(network: Network, source: str = "this") -> Machine:
@@ -664,49 +576,14 @@ def test_three_masters_of_the_previous_release_are_upgraded_one_by_one(network: 
     finish_work(first)
 
 
-def test_a_lost_cluster_returns_from_its_bucket_with_keys_of_a_later_ca(network: Network):
-    minio = conda_environment("3.12", "minio-server", client=False)
-    store, old = network.add(), new_server(network)
-    store.shell(
-        f"mkdir -p /srv/s3/safe; systemd-run -E HOME=/root -E MINIO_UPDATE=off {minio}/bin/minio server /srv/s3"
-    )
-    eventually(lambda: store.attempt("curl -f http://10.0.0.10:9000/minio/health/cluster")[0] == 0, WITHIN_S)
-    variables = (
-        "AWS_ENDPOINT_URL=http://10.0.0.10:9000\nAWS_ACCESS_KEY_ID=minioadmin\nAWS_SECRET_ACCESS_KEY=minioadmin"
-    )
-    start_work(old)
-    old.shell("tiflow token create web --role caller --project default --ttl never >web.token")
-    old.write("/etc/tiflow/master.env", f"{variables}-wrong")
-    assert "cannot write backups" in refusal(old, "--backup-to s3://safe/old")
-    old.write("/etc/tiflow/master.env", variables)
-    install(old, "--backup-to s3://safe/old")
-    assert "start tiflow" not in install(old, "--backup-to s3://safe/old")
-    assert "minioadmin" not in run_task(old, "default", "cat /etc/tiflow/master.env /proc/*/environ")
-    eventually(lambda: "s3://safe/old/tiflow-" in old.shell("tiflow status -o wide"), WITHIN_S)
-    old.shell("cp -r /root/tiflow-keys .")
-    old.cut_power()
-
-    first, second = network.add(), network.add()
-    keys = shutil.copytree(old.marks / "tiflow-keys", first.marks / "tiflow-keys")
-    shutil.rmtree(keys / "tls")
-    create_authority(keys / "tls", days=3_650)
-    Authority.in_directory(keys / "tls").succeed(Authority.in_directory(old.marks / "tiflow-keys/tls"))
-    Authority.in_directory(keys / "tls").drop_predecessor()
-    for machine in (first, second):
-        copy_software(machine, "this")
-    first.shell("mv tiflow-keys /root")
-    first.write("/etc/tiflow/master.env", variables)
-    assert "tiflow token create web" in install(first, "--single --restore s3://safe/old --backup-to s3://safe/new")
-    install(first, "--masters 10.0.0.12,10.0.0.13,10.0.0.14")
-    copy_join_file(first, second)
-    assert "warning" not in install(second, "--join tiflow-join.tar")
-    finish_work(second)
-    eventually(lambda: "s3://safe/new/tiflow-" in second.shell("tiflow status -o wide"), WITHIN_S)
-    third = network.add()
-    copy_software(third, "this")
-    copy_keys(first, third)
-    assert "warning" not in install(third, "--replace-master 10.0.0.12,10.0.0.13,10.0.0.14")
-    assert "minioadmin" in third.shell("cat /etc/tiflow/master.env")
+def test_a_cluster_under_load_reports_each_problem_and_returns_from_its_bucket(network: Network):
+    site = Site(network)
+    site.install()
+    site.fill_two_disks()
+    site.replace_the_leader()
+    site.rotate_the_ca()
+    site.lose_all_machines()
+    site.restore()
 
 
 def test_a_task_cannot_make_another_service_run_its_code(network: Network):

@@ -35,6 +35,7 @@ class Network:
     def add(self) -> "Machine":
         """Boot the next machine. The first one has the address 10.0.0.10."""
         number = 10 + len(self.machines)
+        address = f"10.0.0.{number}"
         directory = self._directory / str(number)
         (directory / "layers").mkdir(parents=True)
         (directory / "marks").mkdir()
@@ -43,12 +44,12 @@ class Network:
             mount -t tmpfs tmpfs {directory}/layers
             ip link add eth0 type veth peer name port{number} netns {self._switch}
             nsenter --target={self._switch} --net ip link set port{number} master switch up
-            ip address add 10.0.0.{number}/24 dev eth0
+            ip address add {address}/24 dev eth0
             ip link set lo up
             ip link set eth0 up
             ip route add default via 10.0.0.1
         """
-        machine = Machine(directory, self._shared, self._stack.enter_context(_namespaces(hardware)))
+        machine = Machine(address, directory, self._shared, self._stack.enter_context(_namespaces(hardware)))
         self._stack.callback(machine.cut_power)
         machine.boot()
         self.machines.append(machine)
@@ -56,7 +57,8 @@ class Network:
 
 
 class Machine:
-    def __init__(self, directory: Path, shared: Path, hardware_pid: int) -> None:
+    def __init__(self, address: str, directory: Path, shared: Path, hardware_pid: int) -> None:
+        self.address = address
         self._directory, self._hardware_pid = directory, hardware_pid
         self.shared = shared
         self._power = ExitStack()
