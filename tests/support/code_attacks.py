@@ -22,7 +22,7 @@ from tiflow.spec.option_kinds import KINDS
 
 #: All fields that the role can reach, in the requests that a viewer may not send, and in the records within them.
 FIELDS = {
-    "StartJobs": "starts",
+    "StartJobs": "starts ignores_end",
     "StartCall": "function arguments new_id token token_at_ms options is_id_generated target waiter waited_ms"
     " data_only inherits",
     "JsonArguments": "text",
