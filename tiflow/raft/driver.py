@@ -455,7 +455,7 @@ class RaftDriver:
         if self._running:
             self._mark_durable(position)
             # committed entries can be applied now; without peers, no reply would cause the tick that commits them
-            if self._core.busy or not self._core.peers:
+            if self._core.busy or self._core.following or not self._core.peers:
                 self._tick_soon()
 
     def _mark_durable(self, position: int) -> None:

@@ -342,7 +342,7 @@ class Plan:
                 raise FailedPrecondition("--backup-to: this machine runs no master now; omit the option")
             backups.check_destination(host, request.backup_to)
             if host.is_active(MASTER) and self._config and self._config.backup.to != request.backup_to != BACKUPS:
-                self._add("check that no upgrade is pending", services.check_upgrade_is_final)
+                services.check_upgrade_is_final(host)
             self._add(f"check that the master can write to {request.backup_to}", backups.probe, request.backup_to)
         if request.restore:
             keys, own = request.keys or host.saved_keys, self._own_address()

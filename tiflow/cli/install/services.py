@@ -82,7 +82,7 @@ def check_upgrade_is_final(host: Host) -> None:
     """Raise FailedPrecondition if the masters may still go back to 0.3, which cannot start with a bucket."""
     with connect(host) as client:
         overview = client.admin.overview()
-    if overview.format and overview.format < FORMAT:
+    if not overview.stale and overview.format and overview.format < FORMAT:
         raise FailedPrecondition(
             "--backup-to: release 0.3 cannot start with this setting; first upgrade all masters without the option, "
             "and run `tiflow cluster finalize-upgrade`"

@@ -13,7 +13,8 @@ from tiflow.exec.linux import procs, task_user
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_CPU_FIELDS, _RESIDENT_FIELD = slice(11, 15), 21  #: positions in /proc/PID/stat after the name; see proc_pid_stat(5)
+#: positions in /proc/PID/stat after the name; see proc_pid_stat(5)
+_FAULTS_FIELD, _CPU_FIELDS, _RESIDENT_FIELD = 7, slice(11, 15), 21
 #: Measuring the memory of all workers in one piece would take a core from a master on the same machine for tens of
 #: milliseconds. So the thread rests after each process, for at most RESTS_S_MAX in total.
 REST_S, RESTS_S_MAX = 0.01, 0.3
@@ -24,14 +25,14 @@ class Reading(NamedTuple):
     cpu_s: float  #: CPU time since the start, including descendants that have exited
     memory_bytes: int  #: resident memory; a page that n processes share counts 1/n in each
     at_s: float  #: when it was taken, see `procs.now`
+    faults: int = 0  #: the page faults of a single process, which include the shared pages that it has copied
 
 
 class Share(NamedTuple):
     """The memory of a single process."""
 
-    resident_bytes: int
+    reading: Reading  #: taken just before, with shared pages counted in full
     proportional_bytes: int
-    at_s: float
 
 
 def read_trees(root: int, shares: dict[int, Share]) -> dict[int, Reading]:
@@ -60,20 +61,26 @@ def read_trees(root: int, shares: dict[int, Share]) -> dict[int, Reading]:
 
 
 def _update_shares(shares: dict[int, Share], readings: dict[int, Reading]) -> None:
+    new = readings.keys() - shares.keys()
     if shares.keys() != readings.keys():  # a new or an ended process changes the shares of its relatives
         shares.clear()
-    for pid, (_, resident_bytes, at_s) in readings.items():
-        known = shares.get(pid)
-        if known is None or known.resident_bytes != resident_bytes or at_s > known.at_s + SHARE_AGE_S_MAX:
+    for pid in new:  # without a rest, because they may be short-lived
+        shares[pid] = Share(readings[pid], _proportional_bytes(pid))
+    for pid, reading in readings.items():
+        if pid not in shares or _may_have_changed(shares[pid].reading, reading):
             time.sleep(min(REST_S, RESTS_S_MAX / len(readings)))
-            shares[pid] = Share(resident_bytes, _proportional_bytes(pid), at_s)
+            shares[pid] = Share(reading, _proportional_bytes(pid))
+
+
+def _may_have_changed(old: Reading, new: Reading) -> bool:
+    return old.memory_bytes != new.memory_bytes or old.faults != new.faults or new.at_s > old.at_s + SHARE_AGE_S_MAX
 
 
 def _read(pid: int) -> Reading:
     """Measure one process, counting its shared pages in full. Raises OSError."""
     fields = procs.read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
     cpu_s = sum(map(int, fields[_CPU_FIELDS])) / _TICKS_PER_S
-    return Reading(cpu_s, int(fields[_RESIDENT_FIELD]) * _PAGE_BYTES, procs.now())
+    return Reading(cpu_s, int(fields[_RESIDENT_FIELD]) * _PAGE_BYTES, procs.now(), int(fields[_FAULTS_FIELD]))
 
 
 def _proportional_bytes(pid: int) -> int:

@@ -345,22 +345,27 @@ def test_the_copied_keys_include_those_that_a_rotation_has_retired(tmp_path: Pat
     assert {tmp_path / path for path in services.shared_keys(tmp_path)} == shared
 
 
+@pytest.fixture
+def overview(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
+    """What the running master tells the installer."""
+    connect = MagicMock()
+    monkeypatch.setattr(services, "connect", connect)
+    overview: MagicMock = connect().__enter__().admin.overview()
+    overview.format, overview.stale = FORMAT, False
+    return overview
+
+
+@pytest.mark.usefixtures("overview")
 def test_a_destination_is_probed_before_the_master_restarts(server: FakeHost):
     write(server.master_variables, '# mine\nAWS_ACCESS_KEY_ID=k#y\nAWS_SECRET_ACCESS_KEY="a #b"\n')
     planned = steps(server, "--upgrade", backup_to="s3://bucket/tiflow")
-    assert [line.split()[0] for line in planned.splitlines()] == ["make", "check", "check", "send", "start"]
+    assert [line.split()[0] for line in planned.splitlines()] == ["make", "check", "send", "start"]
 
 
-def test_a_bucket_is_refused_while_a_rollback_is_possible(server: FakeHost, monkeypatch: pytest.MonkeyPatch):
-    connect = MagicMock()
-    monkeypatch.setattr(services, "connect", connect)
-    overview = connect().__enter__().admin.overview()
-    overview.format = FORMAT
-    services.check_upgrade_is_final(server)
-
+def test_a_bucket_is_refused_while_a_rollback_is_possible(server: FakeHost, overview: MagicMock):
     overview.format = FORMAT - 1
     with pytest.raises(TiflowError, match="finalize-upgrade"):
-        services.check_upgrade_is_final(server)
+        steps(server, "--upgrade", backup_to="s3://bucket/tiflow")
 
 
 @pytest.mark.parametrize("line", ["export KEY=hunter2", "KEY=hunter2 # mine", 'KEY="hunter2" # mine'])

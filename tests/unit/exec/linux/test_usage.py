@@ -16,7 +16,9 @@ import os
 kept = []
 while command := input("ready\\n"):
     if command == "grow":
-        kept.append(os.urandom(20 << 20))
+        kept.append(bytearray(os.urandom(20 << 20)))
+    elif command == "write":
+        kept[0][::4096] = bytes(5 << 10)
     elif command == "fork" and not os.fork():
         os.read(os.pipe()[0], 1)
 """
@@ -44,5 +46,6 @@ def test_only_changes_are_measured_and_shared_pages_count_once(monkeypatch: pyte
 
             assert mib_after("fork") - large < 8
             assert len(shares) == 2
+            assert mib_after("write") - large > 7  # the share of the idle child follows later
         finally:
             os.killpg(process.pid, signal.SIGKILL)
