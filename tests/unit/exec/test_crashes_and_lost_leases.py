@@ -14,6 +14,7 @@ from msgspec import msgpack
 from tests.support.cluster import SLOWDOWN
 from tests.unit.exec.conftest import alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python, reported_tasks
+from tiflow.exec.agent.report_queue import BATCHES_IN_FLIGHT_MAX, HELD_BATCHES_MAX
 from tiflow.exec.reports import spool
 from tiflow.exec.worker.protocol.memory import SharedMemory
 from tiflow.rpc import tiflow_pb2 as pb
@@ -182,11 +183,12 @@ async def start_with_unacknowledged_tasks(start, leader, tasks):
     executor = await start(leader)
     leader.acking = False
     ended = {(2, index) for index in range(100)}
-    for fence in (11, 12):
-        if len(leader.event_seqs) < 2:  # at most two batches are sent before the first is acknowledged
+    window = HELD_BATCHES_MAX + BATCHES_IN_FLIGHT_MAX  # the batches that are sent before the first is acknowledged
+    for fence in range(11, 11 + window):
+        if len(leader.event_seqs) < window:
             ended.add((fence, 0))
             leader.assign(python(fence, "tasks:same", path=[tasks]))
-            await leader.until(lambda fence=fence: len(leader.event_seqs) == 2 or leader.ends(fence))
+            await leader.until(lambda fence=fence: len(leader.event_seqs) == window or leader.ends(fence))
     leader.assign(python(2, "tasks:same", 100, path=[tasks]))
     await eventually(lambda: reported_tasks(spool.read(str(executor.data_dir / "journal"))[1]) == ended)
     assert not leader.ends(2)
