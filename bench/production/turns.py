@@ -19,6 +19,7 @@ from bench.peers.rounds import TRIAL_S_MAX, environment_in, scratch_directory
 from bench.production import trial
 
 Turn = dict[str, Any]  #: the figures of one turn, which are numbers, lists of samples or texts
+SERVER_LOG_BYTES = 1 << 20  #: how much of each server's log is kept after a failure
 
 
 class Setup(NamedTuple):
@@ -70,6 +71,7 @@ class Trial:
 
     def __init__(self, label: str, setup: Setup, directory: Path) -> None:
         self.has_failed = False
+        self._directory = directory
         self._log = install.TOOLS / "logs" / f"{label}.log"
         self._log.parent.mkdir(parents=True, exist_ok=True)
         self._connection, far_end = multiprocessing.Pipe()
@@ -105,6 +107,10 @@ class Trial:
     def _fail(self, error: str) -> Turn:
         self.has_failed = True
         processes.kill(processes.tree(self._process.pid))
+        with self._log.open("ab") as output:  # the directory is about to be deleted
+            for path in sorted(self._directory.glob("*.log")):
+                output.write(f"\n---- the end of {path.name}\n".encode())
+                output.write(path.read_bytes()[-SERVER_LOG_BYTES:])
         print(f"failed, see {self._log}", file=sys.stderr)
         return {"error": error}
 
