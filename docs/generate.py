@@ -105,8 +105,6 @@ def options_page() -> Iterator[str]:
 
 
 def places(option: str) -> str:
-    if KINDS[option].applies is On.DEPLOY:
-        return "deployed functions"
     candidates = {
         "`submit`": options.SUBMIT,
         "`start`": options.START,
@@ -115,6 +113,8 @@ def places(option: str) -> str:
         "steps": options.STEP,
     }
     names = [name for name, place in candidates.items() if option in place.options]
+    if KINDS[option].applies & On.DEPLOY:
+        names.insert(0, "deployed functions")
     if len(names) == len(candidates):
         return "all calls"
     return ", ".join(names)
@@ -142,7 +142,7 @@ SUBJECTS = {
     "workflows": Subject(
         "Workflows",
         "Define workflows, and wait in them for signals, requests and time.",
-        "workflow Workflow Signal signal request sleep timer now uuid continue_as_new",
+        "workflow Workflow Signal signal request sleep timer now uuid continue_as_new unchecked in_workflow",
     ),
     "jobs": Subject(
         "Jobs",
@@ -173,6 +173,9 @@ SUBJECTS = {
     "sqlalchemy": Subject(
         "SQLAlchemy", "Start tasks in a transaction. These names are in `tiflow.sqlalchemy`.", "tiflow.sqlalchemy"
     ),
+    "pydantic-ai": Subject(
+        "pydantic-ai", "Run an agent as a workflow. This name is in `tiflow.pydantic_ai`.", "tiflow.pydantic_ai"
+    ),
     "testing": Subject(
         "Testing",
         "Test your code without a cluster. These names are in `tiflow.testing`.",
@@ -187,6 +190,7 @@ MODULES = (
     "tiflow.django",
     "tiflow.sqlalchemy",
     "tiflow.opentelemetry",
+    "tiflow.pydantic_ai",
     "tiflow.types",
 )
 #: classes that users reach through attributes of the client instead of importing them

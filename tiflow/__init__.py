@@ -1,8 +1,8 @@
 """tiflow: a highly available distributed task scheduler.
 
 The public API consists of the names in `__all__`, the errors in `tiflow.errors`, the records in `tiflow.types`,
-`tiflow.testing`, `tiflow.django`, `tiflow.sqlalchemy`, `tiflow.opentelemetry` and `tiflow.joblib`. Everything else
-may change in any release.
+`tiflow.testing`, `tiflow.django`, `tiflow.sqlalchemy`, `tiflow.opentelemetry`, `tiflow.pydantic_ai` and
+`tiflow.joblib`. Everything else may change in any release.
 
 In records, the suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms`
 is a point in time, in milliseconds since 1970.
@@ -44,7 +44,19 @@ if TYPE_CHECKING:
     from tiflow.sdk.publishing import publish
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
-    from tiflow.sdk.workflow import Workflow, continue_as_new, now, request, signal, sleep, timer, uuid, workflow
+    from tiflow.sdk.workflow import (
+        Workflow,
+        continue_as_new,
+        in_workflow,
+        now,
+        request,
+        signal,
+        sleep,
+        timer,
+        unchecked,
+        uuid,
+        workflow,
+    )
     from tiflow.spec.failures import Retry
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
@@ -74,6 +86,7 @@ __all__ = [
     "continue_as_new",
     "current",
     "gather",
+    "in_workflow",
     "job",
     "load_job",
     "now",
@@ -84,6 +97,7 @@ __all__ = [
     "sleep",
     "task",
     "timer",
+    "unchecked",
     "use",
     "uuid",
     "wait",
@@ -114,6 +128,7 @@ _MODULES = {
     "connect": "tiflow.client.connect",
     "current": "tiflow.sdk.current",
     "gather": "tiflow.sdk.waiting",
+    "in_workflow": "tiflow.sdk.workflow",
     "job": "tiflow.client.connect",
     "load_job": "tiflow.spec.job_file",
     "now": "tiflow.sdk.workflow",
@@ -125,6 +140,7 @@ _MODULES = {
     "timer": "tiflow.sdk.workflow",
     "continue_as_new": "tiflow.sdk.workflow",
     "task": "tiflow.sdk.task",
+    "unchecked": "tiflow.sdk.workflow",
     "use": "tiflow.python.middleware",
     "uuid": "tiflow.sdk.workflow",
     "wait": "tiflow.sdk.waiting",

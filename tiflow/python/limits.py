@@ -45,7 +45,8 @@ def _limit_name(function: Any) -> str:
     if app := os.environ.get(APP_VARIABLE):
         deployed = qualified_name(module, name_of(function))
         if deployed not in os.environ.get(QUALIFIED_VARIABLE, "").split():
-            deployed = options_of(function).get("name", name_of(function))
+            original = getattr(function, "_origin", function)  # a copy may have the name of a step
+            deployed = options_of(original).get("name", name_of(function))
         return f"{names.bare(app)}/{deployed}"
     code = getattr(list(layers(function))[-1], "__code__", None)
     if module == "__main__" and code is not None:

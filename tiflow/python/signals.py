@@ -5,8 +5,9 @@ converts it. So a workflow never receives a value of another type, whichever way
 """
 
 import inspect
+from copy import copy
 from types import UnionType
-from typing import Any, Generic, TypeVar, Union, get_args, get_origin, overload
+from typing import Any, Generic, Self, TypeVar, Union, get_args, get_origin, overload
 from weakref import WeakSet
 
 from msgspec import json
@@ -15,7 +16,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import running
 from tiflow.python.encoding import NoJson
 from tiflow.spec.model import INLINE_BYTES_MAX, RULES_0_4, Python
-from tiflow.spec.steps import check_name
+from tiflow.spec.steps import SUBJECT_SEPARATOR, check_name
 
 T = TypeVar("T")
 
@@ -54,6 +55,26 @@ class Signal(Generic[T]):
         self.name = name
         self._type = type
         declared.add(self)
+
+    def about(self, subject: object) -> Self:
+        """Return a signal of the same type for one subject, such as one action that needs an approval.
+
+        Its name is ``NAME:SUBJECT``. A repeated or late value for one subject never reaches a wait for another.
+
+        Example::
+
+            action = tiflow.uuid()
+            tiflow.publish("question", str(action))
+            if tiflow.signal(approved.about(action)).result():
+                pay(amount)
+
+        Raises:
+            InvalidArgument: The name would be invalid.
+        """
+        signal = copy(self)
+        signal.name = f"{self.name}{SUBJECT_SEPARATOR}{subject}"
+        check_name(signal.name)
+        return signal
 
     def __repr__(self) -> str:
         return f"tiflow.Signal({self.name!r}, {inspect.formatannotation(self._type)})"

@@ -77,6 +77,29 @@ class StepInput:
         return _input, (number,)
 
 
+class Unchecked:
+    """What `tiflow.unchecked` returns in a workflow. `unwrapped` removes it before the arguments are pickled."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: object) -> None:
+        self.value = value
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if _held.get() is None:
+            raise TypeError(
+                "tiflow.unchecked must wrap a whole argument of a step, as in ask(tiflow.unchecked(history)); remove "
+                "it from containers, results and other values"
+            )
+        return Unchecked, (self.value,)
+
+
+def unwrapped(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of a step as its task receives them."""
+    args = tuple(value.value if type(value) is Unchecked else value for value in args)
+    return args, {name: value.value if type(value) is Unchecked else value for name, value in kwargs.items()}
+
+
 def _input(number: int) -> Any:
     return _inputs.get()(number)
 

@@ -5,7 +5,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Never
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from tiflow.base.decoders import decoder
 from tiflow.errors import Canceled
 from tiflow.python.runner import NO_EVENT_LOOP, ONLY_OWN_THREAD, running_loop
 from tiflow.python.running import WorkflowHost
+from tiflow.replay.arguments import Difference
 from tiflow.replay.callers import Callers
 from tiflow.spec.model import Millis
 from tiflow.spec.record import share_defaults
@@ -42,15 +43,20 @@ from tiflow.spec.steps import (
     StepSpec,
 )
 
-_RULE = (
-    "a workflow must take the same steps each time; use tiflow.now() and tiflow.uuid(), remove the timestamps and "
-    "random ids that a library puts into arguments, sort sets, move random numbers, files and the network into "
-    "tasks, and keep the values of steps in local variables, not in caches or globals"
+_FOR_STEPS = (
+    "a workflow must take the same steps each time, so move the clock, random numbers, files and the network into "
+    "tasks, sort a set before you loop over it, and keep the values of steps in local variables, not in globals"
+)
+_FOR_ARGUMENTS = (
+    "an argument must be the same each time, so compute it in a task or with tiflow.now() and tiflow.uuid(); if its "
+    "changes do not matter, such as a library's timestamps, wrap it in tiflow.unchecked(...)"
 )
 _NEW_RULES = (
     "tiflow 0.1 has recorded that step, so the cause may be that async workflows now cancel as asyncio does, or that "
     "loop.time() now includes the time of all steps; continue the run with `tiflow job retry --from STEP`"
 )
+
+Compare = Callable[[StepSpec, str], Difference]  #: see `StepArguments.compare`
 
 _has_replayed = False
 _encode = msgpack.Encoder().encode
@@ -104,6 +110,7 @@ class WorkflowHistory:
         self.has_raised = False  #: whether the function has received `Canceled`
         self.round = 0  #: see `StepSpec`
         self.clock_origin_ms: Millis | None = None  #: see `StepSpec`
+        self.by_name_only = 0  #: see `Verdict`
         self.local_root = ""  #: in a replay outside the cluster: the directory of the project
         #: waits for the next attempt of the suspended workflow, and returns `StepRequest.resumes`
         self.park: Callable[[StepRequest], int] = lambda _: process.leave()
@@ -200,8 +207,16 @@ class WorkflowHistory:
         """Like `order_of`, but a signal that was queued behind a refused value has the place of that value."""
         return self.ranks.get(number) or self.steps[number].order
 
-    def next(self, kind: str, name: str = "", digest: int = 0, wait_ms: Millis | None = None) -> StepSpec:
-        """Return the function's next step. If a different step was recorded, the job fails."""
+    def next(
+        self,
+        kind: str,
+        name: str = "",
+        digest: int = 0,
+        wait_ms: Millis | None = None,
+        compare: Compare | None = None,
+    ) -> StepSpec:
+        """Return the function's next step. If a different step was recorded, the job fails. If only the digest
+        differs, `compare` decides that."""
         self.check_caller()
         if self.cancel_order and kind not in (END, CONTINUE) and not _is_refusal(kind, name):
             self.check_canceled()
@@ -223,13 +238,23 @@ class WorkflowHistory:
             self._replay_s = time.process_time() - self._began_s
         known = self.steps.get(self.count)
         if known is not None and (known.spec.kind, known.spec.name, known.spec.digest) != (kind, spec.name, digest):
-            instead = spec.describe()
-            if (known.spec.kind, known.spec.name) == (kind, spec.name):
-                instead += " with other arguments"
-            self.diverge(known, instead)
+            self._check_difference(known, spec, compare)
+            spec = replace(spec, digest=known.spec.digest)
         if known is None and self.must_raise and kind in (CALL, JOB) and not self.is_async:
             self.record(spec, JOB_CANCELED)  # it was not sent before the cancel
         return spec
+
+    def _check_difference(self, recorded: RecordedStep, spec: StepSpec, compare: Compare | None) -> None:
+        """Fail the job, unless the step differs from the recorded one only in ways that do not count."""
+        if (recorded.spec.kind, recorded.spec.name) != (spec.kind, spec.name):
+            self.diverge(recorded, spec.describe())
+        if compare is None:
+            self.diverge(recorded, f"{spec.describe()} with other arguments")
+        found = compare(recorded.spec, self.local_root)
+        if found.text:
+            self.diverge(recorded, f"{spec.describe()} {found.text}", in_arguments=True)
+        if found.is_by_name_only:
+            self.by_name_only = self.by_name_only or spec.number
 
     def refuses(self, name: str, number: int, *, fits: bool) -> bool:
         """Whether the function's next step, called `name`, refuses the value that the signal step `number` holds.
@@ -251,8 +276,8 @@ class WorkflowHistory:
         if later:
             self.diverge(min(later, key=lambda step: step.spec.number), instead())
 
-    def diverge(self, recorded: RecordedStep, instead: str) -> None:
-        advice = _RULE
+    def diverge(self, recorded: RecordedStep, instead: str, *, in_arguments: bool = False) -> Never:
+        advice = _FOR_ARGUMENTS if in_arguments else _FOR_STEPS
         if self.is_async and not recorded.spec.is_async:
             advice = f"{_NEW_RULES}. Otherwise, {advice}"
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {advice}")

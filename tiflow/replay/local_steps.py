@@ -26,7 +26,7 @@ class StepTraits:
         self.given = task._explicit_options.copy()
         self.has_files = bool(self.given.get("inputs") or self.given.get("outputs"))
         self.function = task.function
-        self.name = name_of(task)
+        self.name: str = task._caller_options.get("name") or name_of(task)  # never the name in the decorator
         self.binds_nothing = binds_nothing(self.function)
         self.parameters = previews.parameter_names(self.function)
         self.options: Mapping[str, Any] | None = None

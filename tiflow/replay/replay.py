@@ -7,12 +7,13 @@ import time
 from _thread import _count as _count_threads  # of the threads other than the main thread
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import product
+from functools import cached_property
 from typing import Any, Never
 
 from msgspec import Raw
 from msgspec.structs import replace
 
+from tiflow.base.task_variables import CLUSTER_FORMAT, task_variables
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, InvalidArgument, TaskStopped
 from tiflow.python import commands, middleware, previews, progress, running, workflows
 from tiflow.python.calls import encode
@@ -20,7 +21,7 @@ from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits
 from tiflow.python.pickling.closures import SCALARS, bound_values
-from tiflow.python.pickling.digests import Digest, DigestOfPython, scalars_digest
+from tiflow.python.pickling.digests import Digest, scalars_digest
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, user_traceback
 from tiflow.python.runner import (
     Arguments,
@@ -33,8 +34,9 @@ from tiflow.python.runner import (
     workflow_threads,
 )
 from tiflow.python.running import Continuing, WorkflowAttempt, WorkflowHost
-from tiflow.python.workflows import WorkflowItem
+from tiflow.python.workflows import Unchecked, WorkflowItem
 from tiflow.replay import specs
+from tiflow.replay.arguments import StepArguments, short_digests
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.history import WorkflowHistory
@@ -157,7 +159,7 @@ class Replay:
         master, traits = self._attempt.spec, traits_of(function)
         if traits.options is None or master.recycle_after == 1 or master.ulimits != _UNLIMITED:
             return self.submit_call(function, args, kwargs, is_plain=True).blocking_result()
-        spec = self._next(CALL, traits, args, kwargs)
+        spec, args, kwargs = self._next(CALL, traits, args, kwargs)
         if traits.has_files:
             self._check_files(spec, traits)
         if spec.number not in self.history.steps:
@@ -306,13 +308,17 @@ class Replay:
         return [self.submit_call(function, *call) for call in calls]
 
     def submit_call(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
+        received = args, kwargs
+        if Unchecked in map(type, (*args, *kwargs.values())):
+            received = workflows.unwrapped(args, kwargs)
         if task.is_command:
-            commands.check_call(task, args, kwargs)
+            commands.check_call(task, *received)
         options = with_own_limit(check_options(options_for(task, STEP), STEP), task)
+        options.pop("name", None)  # steps with different names share a task spec
         reader = KeyReader(task, options)
-        keys = dict(zip(reader.names, reader.keys(args, kwargs), strict=True))
+        keys = dict(zip(reader.names, reader.keys(*received), strict=True))
         traits = traits_of(task)
-        spec = self._next(CALL, traits, args, kwargs)
+        spec, args, kwargs = self._next(CALL, traits, args, kwargs)
         if traits.has_files:
             self._check_files(spec, traits)
         given = args, kwargs, self.history.callers.shared_variables() if is_plain else None
@@ -334,25 +340,33 @@ class Replay:
         except InvalidArgument as error:
             self._fail(spec, error)
 
-    def _next(self, kind: str, traits: StepTraits, args: Any, kwargs: Any) -> StepSpec:
+    def _next(self, kind: str, traits: StepTraits, args: Any, kwargs: Any) -> tuple[StepSpec, Any, Any]:
+        """Return the next step, and the args and kwargs that its task receives."""
         history = self.history
-        values = [len(args), *args, kwargs or None]
+        known = history.steps.get(history.count + 1)
+        values, digest = [len(args), *args, kwargs or None], 0
         if not traits.binds_nothing:
             values += bound_values(traits.function)
         if SCALARS.issuperset(map(type, values)) and not history.local_root:
-            spec = history.next(kind, traits.name, scalars_digest(values))
+            digest = scalars_digest(values)
+        if digest and (known is None or known.spec.digest == digest):
+            spec = history.next(kind, traits.name, digest)
+            if len(values) > 3 and known is None and self._records_each_argument:
+                spec = replace(spec, argument_digests=short_digests(values))
         else:
-            spec = self._next_with_objects(kind, traits.name, values, (args, kwargs))
+            compared = StepArguments(traits.parameters, values)
+            if compared.has_unchecked:
+                args, kwargs = workflows.unwrapped(args, kwargs)
+            spec = self._next_with_objects(kind, traits.name, compared, (args, kwargs))
         show_values = traits.show_values
         if show_values is None:
             show_values = self._attempt.spec.show_values
-        if spec.number in history.steps or not show_values:
-            return spec
-        return replace(
-            spec, arguments=previews.join_arguments(traits.parameters, previews.describe_arguments(args, kwargs))
-        )
+        if spec.number not in history.steps and show_values:
+            text = previews.join_arguments(traits.parameters, previews.describe_arguments(args, kwargs))
+            spec = replace(spec, arguments=text)
+        return spec, args, kwargs
 
-    def _next_with_objects(self, kind: str, name: str, values: list[Any], given: Arguments) -> StepSpec:
+    def _next_with_objects(self, kind: str, name: str, compared: StepArguments, given: Arguments) -> StepSpec:
         history, waiter = self.history, self._waiter
         history.check_caller()
         inputs: tuple[int, ...] = ()
@@ -360,17 +374,19 @@ class Replay:
             with suppress(Exception):  # `_dump` records the error
                 _, inputs = workflows.dump(given)
         known = history.steps.get(history.count + 1)
-        digest = Digest.reliable(values) if known is None else Digest(values, known.spec.uncompared)
-        if known is not None and digest.number != known.spec.digest:
-            for minor, root in product(DigestOfPython.MINORS, {history.local_root, ""}):
-                digest = DigestOfPython(minor, values, known.spec.uncompared, root)
-                if digest.number == known.spec.digest:
-                    break
-        spec = history.next(kind, name, digest.number)
+        digest = Digest.reliable(compared.values) if known is None else Digest(compared.values, known.spec.uncompared)
+        spec = history.next(kind, name, compared.number_of(digest), compare=compared.compare)
         waiter.add_receiver(spec.number, inputs)
+        if known is None and self._records_each_argument:
+            spec = replace(spec, argument_digests=compared.short_digests(digest))
         if digest.uncompared:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
         return spec
+
+    @cached_property
+    def _records_each_argument(self) -> bool:
+        """Whether all masters accept `StepSpec.argument_digests`."""
+        return int(task_variables().get(CLUSTER_FORMAT, "0")) >= 4
 
     def _dump(self, spec: StepSpec, function: Any, given: tuple[Any, ...]) -> tuple[bytes, tuple[int, ...]] | None:
         """Pickle a tuple that begins with the args and the kwargs of a step. Return None if the step has failed."""
@@ -498,7 +514,7 @@ class Replay:
 
     def _start_child(self, function: Function, args: Any, kwargs: Any, kind: str = JOB) -> StepFuture:
         """Start another job, once the futures among its arguments have ended."""
-        spec = self._next(kind, traits_of(function), args, kwargs)
+        spec, args, kwargs = self._next(kind, traits_of(function), args, kwargs)
         if spec.number not in self.history.steps:
             dumped = self._dump(spec, function, (args, kwargs))
             if dumped is not None and self._wait_for_inputs(spec, dumped[1]):
@@ -526,7 +542,7 @@ class Replay:
     def start(self, function: Function, args: Any, kwargs: Any) -> StartedJob:
         """Start a job that does not end with the workflow."""
         if function.is_command:
-            commands.check_call(function, args, kwargs)
+            commands.check_call(function, *workflows.unwrapped(args, kwargs))
         future = self._start_child(function, args, kwargs, START)
         future.blocking_result()
         step = self.history.steps[future.number]

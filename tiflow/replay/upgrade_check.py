@@ -3,6 +3,8 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Never
 
+from msgspec.structs import replace
+
 from tiflow.python.running import WorkflowHost
 from tiflow.replay.history import WorkflowHistory, difference
 from tiflow.spec.steps import END, FinishedStep, RecordedStep, StepReply, StepSpec, Verdict
@@ -34,10 +36,12 @@ class CheckedHistory(WorkflowHistory):
         self.check_complete(lambda: f"a wait for an earlier step at {self.callers.note()}")
         self.conclude(Verdict())
 
-    def diverge(self, recorded: RecordedStep, instead: str) -> None:
+    def diverge(self, recorded: RecordedStep, instead: str, *, in_arguments: bool = False) -> Never:
+        if in_arguments:
+            instead += " (to allow that, wrap the argument in tiflow.unchecked)"
         self.conclude(Verdict(difference(recorded.spec, instead)))
 
     def conclude(self, verdict: Verdict) -> Never:
         if not self._process.is_leaving:
-            self._report(verdict)
+            self._report(replace(verdict, by_name_only=self.by_name_only))
         self._process.leave()

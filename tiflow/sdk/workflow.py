@@ -30,6 +30,7 @@ from tiflow.python.runner import (
 )
 from tiflow.python.running import Continuing, callee
 from tiflow.python.signals import Signal, checked_name
+from tiflow.python.workflows import Unchecked
 from tiflow.sdk.current import current
 from tiflow.sdk.runners import current_starter
 from tiflow.spec.option_kinds import SCHEDULE_KINDS
@@ -353,6 +354,31 @@ def uuid() -> UUID:
 
 def _uuid() -> str:
     return str(UUID(current().key, version=4))
+
+
+def in_workflow() -> bool:
+    """Return whether the caller is the code of a running workflow, whose calls of tasks are recorded as steps.
+
+    This is False inside a step, and in a workflow that was called as a plain function. A library can use it to decide
+    whether to move its I/O into a task.
+    """
+    return workflow_runner.get() is not None
+
+
+def unchecked(value: T) -> T:
+    """Mark a whole argument of a step that replays do not compare. The task receives the value itself.
+
+    Use it for a value that may differ without making the recorded result wrong, such as a history with timestamps, or
+    a prompt that a new version has edited. Replays tell concurrent calls of one task apart by their arguments, so
+    leave a checked argument that differs between such calls. Outside a workflow, the value is returned unchanged.
+
+    Example::
+
+        reply = ask_model(tiflow.unchecked(history), turn=3)
+    """
+    if workflow_runner.get() is None or type(value) is Unchecked:
+        return value
+    return Unchecked(value)  # type: ignore[return-value]
 
 
 @overload

@@ -337,7 +337,7 @@ SCHEDULE_KINDS = {
     "missed": Option(ValueKind(Literal["skip", "run-once"]), "", On.DEPLOY, Caller.NO, Table.NONE, Steps.OWN),
 }
 DEPLOY_KINDS = {
-    "name": Option(ValueKind(str, _function_name), "", On.DEPLOY, Caller.NO, Table.NONE, Steps.OWN),
+    "name": Option(ValueKind(str, _function_name), "", On.DEPLOY | On.STEP, Caller.NO, Table.NONE, Steps.LOCAL),
 }
 KINDS = CALL_KINDS | JOB_KINDS | SCHEDULE_KINDS | DEPLOY_KINDS
 #: The only options that the role `caller` may set. None of them names code, a file, a secret, a URL or a machine, or

@@ -268,7 +268,8 @@ class Options(TypedDict, total=False):
 
     #: The name under which the function is deployed, so that it is called as ``APP/NAME``. The default is the name
     #: of the function. If several functions of an app have the same name, the function that was deployed under that
-    #: name keeps it, and the others are named after their modules, as in ``orders.tasks.cleanup``.
+    #: name keeps it, and the others are named after their modules, as in ``orders.tasks.cleanup``. In a
+    #: workflow, ``task.options(name="load-orders")(...)`` names that one step instead.
     name: str | None
 
 
@@ -405,7 +406,7 @@ _REMEDIES = {
     "gang": "the tasks of a gang are one job, so use start_map or a job file",
     "heartbeat": "only a Python task can send heartbeats, so set it on such a task, or remove it",
     "max_failures": "it counts the failed tasks of one job, so use start_map or a job file",
-    "name": "it names a deployed function, so set it in the decorator; `id` names a job",
+    "name": "it names a deployed function in its decorator, or a task's step in a workflow; `id` names a job",
     "signal": "only a workflow receives signals, so pass it to the `start` of a workflow",
     "output": "the output is in the logs of the job",
     "outputs": (

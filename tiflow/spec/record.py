@@ -32,6 +32,7 @@ DEPTH_MAX = 32
 
 #: short keys for the fields that are written most often; other fields are written with their names
 _KEYS = {
+    "argument_digests": "g",
     "attempt": "t",
     "attempts": "w",
     "count": "q",

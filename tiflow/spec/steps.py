@@ -4,10 +4,11 @@ A step is something that a workflow function does once: it calls a task, runs an
 signal. Steps are numbered from 1, in the order in which the function begins them.
 """
 
-from collections.abc import Iterable, Sequence
-from typing import Annotated, Final, Literal, TypeAlias
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.arguments import ARGUMENT_CLASSES_MAX
@@ -24,7 +25,9 @@ from tiflow.spec.model import (
     ScheduledTime,
     TaskSpec,
 )
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
+
+T = TypeVar("T")
 
 CALL: Final = "call"
 JOB: Final = "job"
@@ -52,13 +55,16 @@ FORCE: Final = "force"  #: the name of a CANCEL that also stops a running call
 REFUSAL: Final = "refusal of "
 #: Begins the data of that REPLY, and the reason follows in UTF-8. No encoded value begins with this byte.
 REFUSED: Final = b"\xc1"
-# The next six limits are part of the format: they also apply when a log or a snapshot is read.
+SUBJECT_SEPARATOR: Final = ":"  #: in the name of a typed signal for one subject
+# The next seven limits are part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
 UNCOMPARED_MAX = 16
+COMPARED_ARGUMENTS_MAX = 32  #: a call with more arguments has no `argument_digests`
 DATA_BYTES_MAX = 64 << 10
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
 JOB_ID_CHARS_MAX = 260  #: with its project
+UNCHECKED_DIGEST_BITS = 40  #: see `StepSpec.has_unchecked`
 ROUND_ARGUMENTS_MAX = 1_000  #: more than a deployed function has parameters, so only these many are described
 BEGIN_MAX = 200  #: calls in one request, which the leader begins in one iteration of its event loop
 REQUEST_BYTES_MAX = 2 << 20
@@ -82,6 +88,13 @@ def check_name(name: object) -> None:
     """Check the name of a signal or of a published value."""
     if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
         raise InvalidArgument(f"name = {name!r:.80}: must be a string of 1 to {NAME_CHARS_MAX} printable characters")
+
+
+def declared_signal(name: str, declared: Mapping[str, T]) -> T | None:
+    """Return the declaration that gives a signal its type, from declarations by name; see `Signal.about`."""
+    while name not in declared and SUBJECT_SEPARATOR in name:
+        name = name.rpartition(SUBJECT_SEPARATOR)[0]
+    return declared.get(name)
 
 
 def signal_token(name: str, key: object) -> str:
@@ -151,6 +164,14 @@ class StepSpec(Record, frozen=True):
     #: Whether an async function has begun the step. The cancellation of the job leaves it to that function to stop
     #: the step. Release 0.1 has never set this field.
     is_async: bool = False
+    #: two bytes for each argument of a call or a job that has several; see `tiflow.replay.arguments`
+    argument_digests: Annotated[bytes, Meta(max_length=2 * COMPARED_ARGUMENTS_MAX), Since(4)] = b""
+
+    @property
+    def has_unchecked(self) -> bool:
+        """Whether a call or a job has an unchecked argument. The digest of such a step is short, which needs no field
+        that release 0.3 would refuse. One in eight million other digests is as short."""
+        return self.kind in (CALL, JOB, START) and 0 < self.digest < 1 << UNCHECKED_DIGEST_BITS and self.name != INPUT
 
     @property
     def series(self) -> str:
@@ -276,6 +297,11 @@ def outcome_if_skipped(inputs: Iterable[RecordedStep]) -> StepOutcome | None:
     return None
 
 
+def for_release_0_3(steps: Iterable[RecordedStep]) -> tuple[RecordedStep, ...]:
+    """Return steps without the field that executors and clients of release 0.3 refuse."""
+    return tuple(replace(step, spec=replace(step.spec, argument_digests=b"")) for step in steps)
+
+
 class Renewal(Record, frozen=True):
     """Steps with the ordinals [start, stop) that a retry repeats on purpose, so they get new keys."""
 
@@ -295,11 +321,13 @@ ALL_CALLS = Renewal("", 0, 0)
 
 
 class Verdict(Record, frozen=True):
-    """The result of a replay that takes no new step. If all fields are empty, the code can continue the run."""
+    """The result of a replay that takes no new step. If all texts are empty, the code can continue the run."""
 
     difference: str = ""  #: the first recorded step that the code does not take, with both lines
     error: str = ""  #: the exception with which the function ends before any new step
     failure: str = ""  #: why the replay could not run
+    #: the first step whose arguments could not be compared, which does not stop a repair; 0 if there is none
+    by_name_only: Annotated[int, Meta(ge=0, le=1 << 32)] = 0
 
 
 class Crash(Record, frozen=True):

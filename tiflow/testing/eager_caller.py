@@ -15,6 +15,7 @@ from tiflow.python.runner import Arguments, Function
 from tiflow.python.signatures import describe_signal, from_json
 from tiflow.spec.deployed.call_options import check_data_options
 from tiflow.spec.deployed.signatures import Parameter
+from tiflow.spec.steps import declared_signal
 
 
 def check_function(function: Function) -> None:
@@ -48,5 +49,5 @@ def as_received(function: Function, calls: Iterable[Arguments]) -> Iterator[Argu
 
 def check_signal(name: str, value: bytes) -> None:
     """Raise InvalidArgument unless an encoded value fits a type that this process has declared for the signal."""
-    declared = [describe_signal(name, signal._type) for signal in signals.declared if signal.name == name]
-    signal_types.check(declared[0] if declared else Parameter(name), value)
+    declared = declared_signal(name, {signal.name: signal for signal in signals.declared})
+    signal_types.check(describe_signal(name, declared._type) if declared else Parameter(name), value)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
-from tiflow.master.views import history, results, tasks
+from tiflow.master.views import history, results, step_pages, tasks
 from tiflow.master.views.job_matcher import JobMatcher
 from tiflow.master.views.jobs import end_of_snooze, full_error, is_snoozed, job_info
 from tiflow.master.views.published import has_value, page_of, with_previews
@@ -26,7 +26,7 @@ from tiflow.rpc.api.attempts import ListTasks
 from tiflow.rpc.api.jobs import CancelJob, GetJob, GetJobStory, JobEvents, ListJobs, RunNowJob, WaitJobs, WatchJob
 from tiflow.rpc.api.published import GetCheckpoint, Publish, WatchValues
 from tiflow.rpc.api.request import Request
-from tiflow.rpc.api.workflows import SendSignal, WatchReply
+from tiflow.rpc.api.workflows import ListSteps, SendSignal, WatchReply
 from tiflow.rpc.pending import Waiting
 from tiflow.sched.actions import archive, cancel_and_pause, workflows
 from tiflow.sched.actions.duplicates import repeated_starts
@@ -212,6 +212,10 @@ class EagerMasters:
                 return history.event_page(state, self._find(request.id, request.uid), after, request.limit)
             case ListJobs():
                 return self._list(request)
+            case ListSteps(with_input=False):
+                captured = step_pages.capture(state, self._look_at(request.id, request.uid))
+                page = step_pages.step_page(captured, request.filter, request.start, request.limit, sees_input=True)
+                return replace(page, now_ms=captured.job.ended_at_ms or state.clock.wall_ms)
         raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
 
     def stream(self, make: Callable[[], Request[Any]], **_: Any) -> Iterator[Any]:

@@ -262,6 +262,7 @@ def _note_repair(job: JobInfo, verb: str, *, with_plan: bool) -> None:
     lines = [_repair_text(job, verb)]
     if with_plan:
         lines += job.repair.plan
+    lines += [f"warning: {warning}" for warning in job.warnings]
     note("\n".join(lines))
 
 
@@ -304,11 +305,17 @@ def upgrade(**options: Any) -> int:
             return f"job {job.id} already has the current version, {job.repair.version}"
         return f"{verb} job {job.id} to version {job.repair.version}"
 
+    def upgrade_one(job: Job[Any]) -> JobInfo:
+        info = job.upgrade(dry_run=dry_run, progress=selection.shows_progress)
+        for warning in info.warnings:
+            note(f"warning: {warning}")
+        return info
+
     action = Action(
         "upgrade", ("waiting", "running", "retrying", "pausing", "paused"), applies=is_run_of_app, has_dry_run=True
     )
     selection = select(action, **options)
-    return selection.apply(partial(Job.upgrade, dry_run=dry_run, progress=selection.shows_progress), outcome, verb)
+    return selection.apply(upgrade_one, outcome, verb)
 
 
 @command()

@@ -14,6 +14,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.rpc.api.workflows import GetSignalTypes
 from tiflow.rpc.pending import finish
+from tiflow.spec.steps import declared_signal
 from tiflow.views.apps import ParameterInfo
 
 _PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
@@ -42,7 +43,7 @@ def signal(job_id: str, name: str, text: str | None, key: str | None, ask: bool)
     value = None
     if text is not None:
         types = client.services.masters.call(GetSignalTypes(job.id, job.uid))
-        value = parse_value(text, next((one.value for one in types.signals if one.name == name), None))
+        value = parse_value(text, declared_signal(name, {one.name: one.value for one in types.signals}))
     if not ask:
         job.signal(name, value, key=key)
         print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")

@@ -37,7 +37,7 @@ from tiflow.security.principal import CALLER, Caller
 from tiflow.spec import names
 from tiflow.spec.model import TOKEN_CHARS_MAX, Python
 from tiflow.spec.rules import Length
-from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict
+from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict, for_release_0_3
 from tiflow.views.records import JobInfo, Repair
 
 WAIT_S_MAX = 30.0  #: for callers that do not wait for the checks themselves
@@ -87,6 +87,8 @@ class RepairService:
         show_values = payloads.task_spec_of(state, job).show_values
         read = partial(step_page, capture(state, job), request.filter, request.start, request.limit)
         page = await offload(partial(read, sees_input=sees_input))
+        if not (request.with_digests and sees_input):
+            page = replace(page, steps=for_release_0_3(page.steps))
         return replace(
             page,
             steps=shown_steps(page.steps, caller.principal),
@@ -138,6 +140,7 @@ class RepairService:
             _require_confirmation(job, repair, request)
         how = replace(how, checked=plan[0].move.digest)
         sources = await self._jobs.find_failed_sources(state, job)
+        warnings: tuple[str, ...] = ()
 
         def retry(state: State, *, is_trial: bool) -> None:
             since = len(state.undo_log)
@@ -156,9 +159,10 @@ class RepairService:
                 return verdicts
             await self._unarchive_with_children(job)  # the checks may have taken a long time
             repairs.judge_retry(self._context.state, plan, verdicts)
+            warnings = repairs.warnings_of(plan, verdicts)
         if not request.dry_run:
             await self._jobs.change(job.request.id, job.uid, retry, is_trial=False)
-        return await self._info(job, repair)
+        return await self._info(job, repair, warnings)
 
     async def find_run(self, child: Call) -> tuple[State, Call] | None:
         """Return the outermost workflow above a child, and where it was found; None if it no longer exists."""
@@ -234,27 +238,30 @@ class RepairService:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         plan = repairs.plan_upgrade(state, job)
         previous = repairs.version_of(state, job)
+        warnings: tuple[str, ...] = ()
         if repairs.needs_check(state, plan):
             verdicts = await self._check(job, plan, request, caller)
             if isinstance(verdicts, JobInfo):
                 return verdicts
             repairs.judge_upgrade(plan, verdicts)
+            warnings = repairs.warnings_of(plan, verdicts)
         if not request.dry_run:
             for change in plan:
                 moved, digest = change.move.job, change.move.digest
                 await self._context.proposer.propose(
                     upgrading.upgrade, moved.request.id, moved.uid, digest, caller.name
                 )
-        return await self._info(job, Repair(plan[0].move.version if plan else previous, previous))
+        return await self._info(job, Repair(plan[0].move.version if plan else previous, previous), warnings)
 
     def upgrade_needs_check(self, job: Call) -> bool:
         """Whether an executor must replay a workflow before it can be upgraded. Raises like `upgrade_job`."""
         state = self._context.state
         return repairs.needs_check(state, repairs.plan_upgrade(state, job))
 
-    async def _info(self, job: Call, repair: Repair) -> JobInfo:
+    async def _info(self, job: Call, repair: Repair, warnings: tuple[str, ...]) -> JobInfo:
         state, job = await self._context.find(self._context.state, job.request.id, job.uid)
-        return replace(job_info(state, job), repair=repair)
+        info = job_info(state, job)
+        return replace(info, repair=repair, warnings=(*info.warnings, *warnings))
 
     # ---- checks
 

@@ -286,6 +286,16 @@ def require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
             raise FailedPrecondition(f"job {job_id} is not compatible with {code}: {verdict.difference}; {remedy}")
 
 
+def warnings_of(plan: Plan, verdicts: list[Verdict]) -> tuple[str, ...]:
+    """Return what the test replays of a plan could not check."""
+    return tuple(
+        f"job {change.move.job.request.id}: step {verdict.by_name_only} has no record of each argument, as in "
+        "tiflow 0.3, so the check has compared only the kind and the name of steps with unchecked arguments"
+        for change, verdict in zip(plan, verdicts, strict=True)
+        if verdict.by_name_only
+    )
+
+
 def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
     """Raise FailedPrecondition unless the verdicts of the test replays allow a workflow's retry."""
     remedy = "nothing has changed; repeat the step that differs, or an earlier step, with --from STEP"

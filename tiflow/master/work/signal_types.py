@@ -17,6 +17,7 @@ from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
 from tiflow.spec.deployed.json_arguments import Data, TooCostly, convert_arguments, parse_json
 from tiflow.spec.deployed.signatures import Parameter
+from tiflow.spec.steps import declared_signal
 
 STEPS_MAX = 20_000  #: the budget of a check in a thread
 ACTION_STEPS_MAX = 200  #: an action blocks the event loop, and one request can carry hundreds of signals
@@ -37,7 +38,7 @@ def declared_for(state: State, job: Call) -> tuple[Parameter, ...]:
 
 def type_of(state: State, job: Call, name: str, data: bytes) -> Parameter | None:
     """Return the type against which an encoded value is checked, or None if the value needs no check."""
-    declared = next((one for one in declared_for(state, job) if one.name == name), None)
+    declared = declared_signal(name, {one.name: one for one in declared_for(state, job)})
     if declared is None and _has_objects(data):  # the check refuses them, because no hint names their classes
         return Parameter(name)
     return declared

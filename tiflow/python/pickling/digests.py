@@ -109,9 +109,16 @@ class Digest:
         skipped = digest.uncompared.union(unstable)  # a replay skips all of these classes, wherever they appear
         return cls(value, skipped) if skipped else digest
 
+    def parts(self, position: int | None = None) -> list[Any]:
+        """Return the items of the value, or of its item at a position, as scalars and hashes. A dict has its keys,
+        followed by its values. This works for containers of fewer than 100 such items."""
+        if position is None:
+            return self._top.parts
+        return dict(self._top.inner)[position].parts
+
     def _hash(self, value: object) -> bytes:
         """Visit each object once, and without recursion, so that neither depth nor sharing is a problem."""
-        root = self._node(value)
+        root = self._top = self._node(value)
         nodes, path, cyclic = {id(value): root}, [root], []
         while path:
             node = path[-1]
@@ -221,12 +228,12 @@ class DigestOfPython(Digest):
 
 
 def scalars_digest(values: list[Any]) -> int:
-    """Return `Digest(values).number` for a list of SCALARS, which is what most steps get, at a tenth of the cost."""
-    parts = values.copy()
+    """Return `Digest(values).number` for a list of SCALARS, which is what most steps get, at a tenth of the cost.
+    This turns the list into its `Digest.parts`."""
     for at, value in enumerate(values):
         if type(value) is str:
-            parts[at] = _portable(value, "")
-    return int.from_bytes(sha256(marshal.dumps(("list", parts), MARSHAL_VERSION)).digest()[:8]) >> 1
+            values[at] = _portable(value, "")
+    return int.from_bytes(sha256(marshal.dumps(("list", values), MARSHAL_VERSION)).digest()[:8]) >> 1
 
 
 class _BuiltinPickler(pickle.Pickler):

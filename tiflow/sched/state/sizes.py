@@ -32,7 +32,7 @@ def outcome_bytes(outcome: Outcome | None) -> int:
 
 def step_bytes(step: Step) -> int:
     spec = step.spec
-    size = ROW_BYTES + len(spec.name) + len(spec.line) + len(spec.arguments or "")
+    size = ROW_BYTES + len(spec.name) + len(spec.line) + len(spec.arguments or "") + len(spec.argument_digests)
     size += VALUE_BYTES * (len(spec.needs) + len(spec.unclaimed))
     if spec.round_arguments is not None:
         names = [*spec.round_arguments.keywords, *(name for name, _ in spec.round_arguments.classes)]

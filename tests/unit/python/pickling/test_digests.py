@@ -275,4 +275,4 @@ def test_an_exact_digest_ignores_only_the_order_of_sets_and_dicts():
 @given(st.lists(st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary(), max_size=120))
 @example(["<object at 0x7f0123456789>"])
 def test_the_digest_of_scalars_is_the_same_on_both_paths(values):
-    assert scalars_digest(values) == Digest(values).number
+    assert Digest(values).number == scalars_digest(values)

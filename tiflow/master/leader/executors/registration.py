@@ -82,6 +82,7 @@ class Registration:
             old.close()
         session = Session(executor.uid, executor.incarnation, executor.name, self._throttle)
         session.draining, session.relay = hello.draining, caller.forwarded
+        session.is_of_0_3 = executor.version.startswith("0.3.")
         session.caller, session.key, session.machine = caller, hello.key[:KEY_BYTES], hello.machine[:64]
         self._leases.expect_heartbeat(session)
         self._sessions[executor.uid] = session

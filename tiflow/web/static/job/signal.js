@@ -41,9 +41,16 @@ function Form({ signals, signal, values }) {
   </div>`;
 }
 
+/** Return the typed signal for a name, which may end in a subject, as in "approval:42". */
+function declaredSignal(name, signals) {
+  const found = signals.find((one) => one.name === name);
+  if (found || !name.includes(":")) return found;
+  return declaredSignal(name.slice(0, name.lastIndexOf(":")), signals);
+}
+
 function ask(job, signals) {
   const awaited = job.explanations?.find((one) => one.signal)?.signal ?? "";
-  const signalOf = ({ name = awaited }) => signals.find((one) => one.name === name);
+  const signalOf = ({ name = awaited }) => declaredSignal(name, signals);
   confirm({
     title: `Send a signal to ${job.id}?`,
     text: "The job receives the value when it waits for a signal with this name, now or later.",
