@@ -1,0 +1,222 @@
+"""`tiflow.pydantic_ai`, with a model that is reached through HTTP, and with the conformance suite of pydantic-ai.
+tests/system/dashboard/test_agent_chat.py adds faults, and tests/system/integrations/with_agents.py adds MCP."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+from pydantic_ai import Agent, RunContext
+from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
+from pydantic_ai.exceptions import ModelHTTPError, UserError
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.models.test import TestModel
+from pydantic_ai.providers.openai import OpenAIProvider
+
+import tiflow
+from tests.support.calls import steps_of
+from tests.support.model_server import ModelServer, Refusal, Script, ToolCall, model_server, words
+from tiflow.pydantic_ai import TiflowDurability
+from tiflow.testing import EagerClient
+
+pytestmark = pytest.mark.tier(2)
+
+AGENTS: dict[str, Any] = {}
+ANSWER = "Never mix these drugs."
+
+
+@tiflow.workflow
+async def assistant(*prompts: str, **arguments: Any) -> list[str]:
+    results = await asyncio.gather(*(AGENTS["current"].run(prompt, **arguments) for prompt in prompts))
+    return [result.output for result in results]
+
+
+@pytest.fixture
+def new_agent(tiflow_eager: EagerClient, monkeypatch) -> Iterator[Callable[..., tuple[Agent, ModelServer]]]:
+    monkeypatch.delenv("SSL_CERT_FILE")  # httpx refuses the empty file of conftest.py
+    with ExitStack() as stack:
+
+        def create(script: Script, **arguments: Any) -> tuple[Agent, ModelServer]:
+            server = stack.enter_context(model_server(script))
+            model = OpenAIChatModel("script", provider=OpenAIProvider(base_url=server.url, api_key="none"))
+            AGENTS["current"] = Agent(model, name="doctor", capabilities=[TiflowDurability(**arguments)])
+            return AGENTS["current"], server
+
+        yield create
+
+
+def names(job: tiflow.Job[Any]) -> list[str]:
+    return [step.name for step in steps_of(job).steps if step.name.startswith("doctor.")]
+
+
+def test_all_text_is_published_also_beside_a_handler_of_events(new_agent):
+    handled = []
+
+    async def stop_early(context: RunContext, events: AsyncIterator[Any]) -> None:
+        handled.append(await anext(aiter(events)))
+
+    long = "ü" * 50_000
+    new_agent(lambda _: [*words(ANSWER), long], event_stream_handler=stop_early)
+    job = assistant.start("May I?")
+
+    assert job.result() == ["".join(job.follow("tokens"))] == [ANSWER + long]
+    assert handled
+
+
+def test_a_rate_limit_uses_no_retry_and_pauses_the_limit(new_agent, tiflow_eager: EagerClient):
+    refusals = [Refusal(429, retry_after="600"), Refusal(503, retry_after="60"), Refusal(429)]
+
+    def script(messages):
+        if refusals:
+            raise refusals.pop(0)
+        return words(ANSWER)
+
+    limit = tiflow.Limit("model", rate="100000/m", cost="tokens")
+    new_agent(script, model={"retries": 0, "limit": limit})
+    job = assistant.start("May I?")
+
+    assert job.result() == [ANSWER]
+    (step,) = (step for step in steps_of(job).steps if step.name == "doctor.model")
+    assert 670_000 <= step.ended_at_ms - step.began_at_ms < 730_000
+
+
+@pytest.mark.parametrize(
+    ("refusal", "requests"),
+    [(Refusal(400), 1), (Refusal(401), 1), (Refusal(429, "insufficient_quota"), 1), (Refusal(500), 6)],
+    ids=lambda value: getattr(value, "status", value),
+)
+def test_only_a_temporary_failure_is_retried(new_agent, refusal: Refusal, requests: int):
+    def script(messages):
+        raise refusal
+
+    _, server = new_agent(script)
+
+    with pytest.raises(ModelHTTPError, match=f"status_code: {refusal.status}"):
+        assistant.start("May I?").result()
+    assert len(server.requests) == requests
+
+
+def test_tools_have_their_own_options_and_a_limit_gets_an_estimate(new_agent):
+    def script(messages):
+        return [ToolCall("flaky", {}), ToolCall("in-workflow", {})] if len(messages) == 1 else words(ANSWER)
+
+    agent, server = new_agent(script)
+
+    @agent.tool_plain(metadata={"tiflow": {"retries": 1}})
+    def flaky() -> str:
+        assert tiflow.current().attempt == 2
+        return "x" * 4_000
+
+    @agent.tool_plain(name="in-workflow", metadata={"tiflow": False})
+    async def wait_for_approval() -> str:
+        return await tiflow.signal("approval")
+
+    job = assistant.start("y" * 8_000)
+    job.signal("approval", "approved")
+
+    assert job.result() == [ANSWER]
+    assert server.requests[-1][-1]["content"] == "approved"
+    assert names(job) == ["doctor.model", "doctor.flaky", "doctor.model"]
+    first, second = (step.arguments for step in steps_of(job).steps if step.name == "doctor.model")
+    assert "tokens=30" in first  # 2,000 for the prompt, 1,000 for the answer, and a few for the tools
+    assert "tokens=2323" in second  # 321 that the server has counted, 1,002 for the tools' results, and the answer
+
+
+def test_a_failed_tool_is_not_repeated_unless_it_has_retries(new_agent):
+    agent, _ = new_agent(lambda _: [ToolCall("refund", {})])
+    calls = []
+
+    @agent.tool_plain
+    def refund() -> None:
+        calls.append(1)
+        raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        assistant.start("Refund!").result()
+    assert calls == [1]
+
+
+def test_a_replay_tells_concurrent_runs_apart_but_ignores_the_instructions(new_agent):
+    new_agent(lambda messages: [messages[-1]["content"].upper()])
+    code = {"prompts": "ab", "instructions": "Be brief."}
+
+    @tiflow.workflow
+    async def waiting() -> list[str]:
+        answers = await assistant(*code["prompts"], instructions=code["instructions"], timeout=3_600)
+        await tiflow.signal("go")
+        return answers
+
+    edited, reordered = waiting.start(), waiting.start()
+    code["instructions"] = "Be polite."
+    edited.signal("go")
+    assert edited.result() == ["A", "B"]
+
+    code["prompts"] = "ba"
+    reordered.signal("go")
+    with pytest.raises(tiflow.TaskFailed, match="another value of `prompt`"):
+        reordered.result()
+
+
+def test_mistakes_are_named(new_agent):
+    @tiflow.workflow
+    async def creates_agent():
+        Agent(TestModel(), name="late", capabilities=[TiflowDurability()])
+
+    with pytest.raises(UserError, match="create it at the top of a module"):
+        creates_agent.start().result()
+    with pytest.raises(TypeError, match="retries"):
+        TiflowDurability(tools={"retrys": 1})
+
+    first, _ = new_agent(lambda _: ["first"])
+    second, _ = new_agent(lambda _: ["second"])
+    AGENTS["current"] = first
+    with pytest.raises(UserError, match="two agents have the name doctor"):
+        assistant.start("Who?").result()
+    assert asyncio.run(second.run("Who?")).output == "second", "outside workflows, the capability does nothing"
+
+
+@tiflow.workflow
+async def replayed(prompt: str) -> None:
+    """Run the agent, and replay that run after each signal."""
+    try:
+        AGENTS["output"] = (await AGENTS["current"].run(prompt)).output
+    except Exception as error:  # noqa: BLE001  the suite judges it
+        AGENTS["output"] = error
+    while True:
+        await tiflow.signal("recover")
+
+
+class Engine:
+    """Eager mode as the conformance suite sees it."""
+
+    name = "tiflow"
+
+    def durability(self) -> TiflowDurability:
+        return TiflowDurability(publish=None)  # some models of the suite cannot stream
+
+    async def run(self, agent: Agent[None, str], prompt: str) -> EngineRun:
+        AGENTS["current"] = agent
+        return self._outcome(replayed.start(prompt))
+
+    async def recover(self, run: EngineRun, *, after: int | None = None) -> EngineRun:
+        job = tiflow.job(run.id)
+        job.signal("recover")
+        return self._outcome(job)
+
+    def _outcome(self, job: tiflow.Job[Any]) -> EngineRun:
+        calls = [step for step in steps_of(job).steps if step.kind == "call"]
+        succeeded = [step.name for step in calls if step.state == "succeeded"]
+        failed = [step.name for step in calls if step.state == "failed"]
+        return EngineRun(job.id, AGENTS.pop("output"), succeeded, failed=failed)
+
+
+class TestConformance(DurableEngineSuite):
+    @pytest.fixture
+    def engine(self, tiflow_eager: EagerClient) -> Engine:
+        return Engine()
+
+    @pytest.fixture
+    def can_fork_mid_run(self) -> bool:
+        """Eager mode cannot repeat steps. But each run already continues in a replay after each request."""
+        return False

@@ -1,0 +1,132 @@
+"""A server with the chat API of OpenAI, which streams as real servers do, and answers by a script."""
+
+import json
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, NamedTuple
+
+
+class ToolCall(NamedTuple):
+    name: str
+    arguments: dict[str, Any]
+
+
+class Refusal(Exception):
+    """A script raises this before its first piece, to answer with an error."""
+
+    def __init__(self, status: int, code: str = "", retry_after: str = "") -> None:
+        self.status, self.code, self.retry_after = status, code, retry_after
+
+
+#: Takes the messages of a request, and yields the pieces of the answer. It may block between them.
+Script = Callable[[list[dict[str, Any]]], Iterable[str | ToolCall]]
+
+
+@dataclass
+class ModelServer:
+    url: str = ""  #: the value for OPENAI_BASE_URL
+    requests: list[list[dict[str, Any]]] = field(default_factory=list)  #: the messages of each request
+
+
+def words(text: str) -> list[str]:
+    first, *others = text.split(" ")
+    return [first, *(f" {word}" for word in others)]
+
+
+@contextmanager
+def model_server(script: Script) -> Iterator[ModelServer]:
+    served = ModelServer()
+
+    class Handler(_Handler):
+        def pieces(self, messages: list[dict[str, Any]]) -> Iterable[str | ToolCall]:
+            served.requests.append(messages)
+            return script(messages)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        served.url = f"http://127.0.0.1:{server.server_port}/v1"
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        try:
+            yield served
+        finally:
+            server.shutdown()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def pieces(self, messages: list[dict[str, Any]]) -> Iterable[str | ToolCall]:
+        raise NotImplementedError
+
+    def log_message(self, format: str, *args: Any) -> None:
+        pass
+
+    def do_POST(self) -> None:
+        request = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        try:
+            pieces = iter(self.pieces(request["messages"]))
+            first = next(pieces)
+        except Refusal as refusal:
+            self._refuse(refusal)
+            return
+        with suppress(ConnectionError):  # a test has killed the caller
+            if request.get("stream"):
+                self._stream(first, pieces)
+            else:
+                self._answer([first, *pieces])
+
+    def _begin(self, status: int, kind: str, **headers: str) -> None:
+        self.send_response(status)
+        for name, value in {"content_type": kind, **headers}.items():
+            self.send_header(name.replace("_", "-"), value)
+        self.end_headers()
+
+    def _refuse(self, refusal: Refusal) -> None:
+        headers = {"retry_after": refusal.retry_after} if refusal.retry_after else {}
+        # The client library would otherwise repeat some requests by itself.
+        self._begin(refusal.status, "application/json", x_should_retry="false", **headers)
+        error = {"message": "refused by the script", "type": refusal.code, "code": refusal.code}
+        self.wfile.write(json.dumps({"error": error}).encode())
+
+    def _answer(self, pieces: list[str | ToolCall]) -> None:
+        calls = [_call(at, piece) for at, piece in enumerate(one for one in pieces if isinstance(one, ToolCall))]
+        text = "".join(piece for piece in pieces if isinstance(piece, str))
+        message = {"role": "assistant", "content": text or None, "tool_calls": calls or None}
+        choice = {"index": 0, "message": message, "finish_reason": "tool_calls" if calls else "stop"}
+        self._begin(200, "application/json")
+        self.wfile.write(json.dumps(_reply("chat.completion", [choice], usage=_USAGE)).encode())
+
+    def _stream(self, first: str | ToolCall, others: Iterator[str | ToolCall]) -> None:
+        self._begin(200, "text/event-stream")
+        piece: str | ToolCall | None = first
+        calls, role = 0, {"role": "assistant"}
+        while piece is not None:
+            if isinstance(piece, str):
+                self._send_delta(role | {"content": piece})
+            else:
+                self._send_delta(role | {"tool_calls": [_call(calls, piece)]})
+                calls += 1
+            piece, role = next(others, None), {}
+        self._send_delta({}, "tool_calls" if calls else "stop")
+        self._send(json.dumps(_reply("chat.completion.chunk", [], usage=_USAGE)))
+        self._send("[DONE]")
+
+    def _send_delta(self, delta: dict[str, Any], finish_reason: str | None = None) -> None:
+        choice = {"index": 0, "delta": delta, "finish_reason": finish_reason}
+        self._send(json.dumps(_reply("chat.completion.chunk", [choice])))
+
+    def _send(self, data: str) -> None:
+        self.wfile.write(f"data: {data}\n\n".encode())
+
+
+_USAGE = {"prompt_tokens": 300, "completion_tokens": 21, "total_tokens": 321}
+
+
+def _reply(kind: str, choices: list[Any], **fields: Any) -> dict[str, Any]:
+    return {"id": "reply", "object": kind, "created": 1, "model": "script", "choices": choices, **fields}
+
+
+def _call(index: int, call: ToolCall) -> dict[str, Any]:
+    """Like some local servers, this one numbers the calls of each answer from 0, so their ids repeat."""
+    function = {"name": call.name, "arguments": json.dumps(call.arguments)}
+    return {"index": index, "id": f"call_{index}", "type": "function", "function": function}

@@ -1,0 +1,401 @@
+"""Runs a pydantic-ai agent in an async workflow. Each request to the model and each call of a tool is a step.
+
+This module implements pydantic-ai's interface for durable engines, and uses only the public API of tiflow. It needs
+the extra ``tiflow[pydantic-ai]``. See docs/guides/agents.md, and decisions/agents.md.
+
+Example::
+
+    agent = Agent("openai:gpt-5", name="support", capabilities=[TiflowDurability()])
+
+    @tiflow.workflow
+    async def answer(question):
+        return (await agent.run(question)).output
+"""
+
+import copy
+import re
+import sys
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import cached_property
+from importlib import import_module
+from typing import Any, Literal
+from weakref import WeakValueDictionary
+
+from pydantic_ai import (
+    AgentStreamEvent,
+    ModelResponse,
+    PartDeltaEvent,
+    PartStartEvent,
+    RunContext,
+    TextPart,
+    TextPartDelta,
+    ToolDefinition,
+    ToolReturnPart,
+    exceptions,
+)
+from pydantic_ai import durable_exec as durable
+from pydantic_ai.agent import AbstractAgent, EventStreamHandler
+from pydantic_ai.models import Model
+
+import tiflow
+
+__all__ = ["TiflowDurability"]
+
+SNOOZE_S = 10.0  #: after a rate limit, if the provider names no time
+SNOOZE_S_MAX = 3_600.0
+CHARS_PER_TOKEN = 4  #: the usual rule of thumb for English text
+ASSUMED_TOKENS = 1_000  #: for a file, and for an answer without `max_tokens`
+PUBLISHED_CHARS_MAX = 10_000  #: at four bytes for each character, this fits into one published value
+NAME_CHARS_MAX = 60
+
+_Options = dict[str, Any]
+_NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_.-]")
+_ENGINE = durable.DurabilityEngineSpec(
+    engine_name="tiflow",
+    durable_unit_noun="step",
+    durable_container_noun="workflow",
+    # A step may run in another process, so it opens its own connection to an MCP server.
+    toolset_lifecycles={
+        "function": "enter-outside-durable",
+        "mcp": "enter-outside-durable",
+        "dynamic": "enter-never",
+    },
+    unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+    tool_config_key="tiflow",
+    thread_wakeable_loop=False,
+)
+
+#: The capability of each agent in this process, by the agent's name. A step finds its model and its tools here.
+_capabilities: "WeakValueDictionary[str, TiflowDurability]" = WeakValueDictionary()
+
+
+class TiflowDurability(durable.BaseDurabilityCapability[Any]):
+    """The capability that turns an agent's requests and tool calls into steps. Outside workflows, it does nothing.
+
+    Create the agent at the top of a module, with a `name` that is unique in the app. A replay compares the prompt and
+    the `deps` of each run. It does not compare the instructions, the history, the settings or the tools, so a run can
+    be upgraded to a version that has changed those.
+
+    Args:
+        model: The options of each request to the model, as for `tiflow.task`. By default, a temporary failure is
+            retried five times, and up to 100 requests share a process. A request snoozes if the provider limits its
+            rate or sends ``Retry-After``, and then pauses its `limit`. A limit with ``cost="tokens"`` receives an
+            estimate of the request's tokens.
+        tools: The options of each call of a tool. By default, a failure is not retried. A tool adds its own options
+            with ``metadata={"tiflow": {"retries": 3}}``. With ``{"tiflow": False}``, it runs as the workflow's code.
+        publish: The name under which the model's text is published while it arrives; see `Job.follow`. With None,
+            nothing is published, and the model need not support streaming.
+        models: Further `Model` objects that a run may choose, by name.
+        event_stream_handler: Receives all events of a run, within steps.
+
+    Raises:
+        TypeError: There is no such option.
+        InvalidArgument: An option is invalid.
+    """
+
+    engine_spec = _ENGINE
+
+    def __init__(
+        self,
+        *,
+        model: Mapping[str, Any] | None = None,
+        tools: Mapping[str, Any] | None = None,
+        publish: str | None = "tokens",
+        models: Mapping[str, Model] | None = None,
+        event_stream_handler: EventStreamHandler[Any] | None = None,
+    ) -> None:
+        super().__init__(models=models, event_stream_handler=event_stream_handler)
+        self._model_options, self._tool_options = dict(model or {}), dict(tools or {})
+        self._published_name = publish
+        request_model.options(**self._model_options)  # check now, so that errors point to the line with the mistake
+        call_tool.options(**self._tool_options)
+
+    @property
+    def in_durable_context(self) -> bool:
+        return tiflow.in_workflow()
+
+    @property
+    def has_wrap_run_event_stream(self) -> bool:
+        """Whether the agent must stream its requests."""
+        return bool(self._published_name and tiflow.in_workflow()) or super().has_wrap_run_event_stream
+
+    def get_durable_operation_backend(self) -> "_Backend":
+        return self._backend
+
+    def get_default_run_id(self) -> str | None:
+        return str(tiflow.uuid()) if tiflow.in_workflow() else None
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:
+        return durable.conversation_id_from_run_id(run_id) if tiflow.in_workflow() else None
+
+    def get_run_clock(self) -> Callable[[], datetime] | None:
+        return tiflow.now if tiflow.in_workflow() else None
+
+    # The next two methods override hooks that the base class offers to engines.
+
+    def _bind_to_agent(self, agent: AbstractAgent[Any, Any]) -> None:
+        if tiflow.in_workflow():
+            raise exceptions.UserError(
+                f"the agent {self.name} was created in a workflow, so the processes of its steps would lack it; "
+                "create it at the top of a module"
+            )
+        options = durable.RoleBasedOperationConfig[_Options](
+            model=self._model_options, event={}, capability={}, tool={}, resolve_tool=self._options_of_tool
+        )
+        self._backend = _Backend(self, options)
+        if self._event_stream_handler is not None:
+            self._bound_event_operation = self._bind_event_operation(self._backend)
+        super()._bind_to_agent(agent)
+        _capabilities[self.name] = self
+
+    def _model_stream_event_handler(self) -> EventStreamHandler[Any] | None:
+        own_handler, name = super()._model_stream_event_handler(), self._published_name
+        if not name:
+            return own_handler
+
+        async def handle(context: RunContext[Any], events: AsyncIterable[AgentStreamEvent]) -> None:
+            events = _publishing_text(name, events)
+            if own_handler is not None:
+                await own_handler(context, events)
+            async for _ in events:
+                pass
+
+        return handle
+
+    def _options_of_tool(self, operation: object, tool: Any, name: str) -> _Options | Literal[False]:
+        if not isinstance(operation, durable.ToolsetCallToolId | durable.ToolsetValidateToolArgumentsId):
+            return {"retries": 3} | self._tool_options | {"at_most_once": None}  # listing tools has no effects
+        metadata = {} if tool is None else tool.tool_def.metadata or {}
+        own = metadata.get("tiflow", {})
+        if own is False:
+            return False
+        return {**self._tool_options, **own}
+
+    @cached_property
+    def _module(self) -> str:
+        """The module that has the agent as a global, or "". The worker of a script imports only what a call needs."""
+        for name, module in list(sys.modules.items()):
+            variables = list(getattr(module, "__dict__", {}).values())
+            if name != "__main__" and any(value is self.agent for value in variables):
+                return name
+        return ""
+
+
+# ---- in the workflow
+
+
+class _Backend(durable.RegisteredOperationBackend[_Options]):
+    """The operations of one agent. Each process that creates the agent has the same operations."""
+
+    def __init__(self, capability: TiflowDurability, options: durable.DurableOperationConfig[_Options]) -> None:
+        namer = durable.JournalOperationNamer(capability.name)
+        super().__init__(namer=namer, config=options, parameter_transports=_Transports())
+        self._capability = capability
+        self.steps: dict[str, _Step] = {}  #: by the name of the operation
+
+    def register(self, operation: Any, *, name: str, config: _Options) -> tuple[Any, Sequence[Any]]:
+        self.steps[name] = _Step(self._capability, operation, name, config)
+        return self.steps[name], ()
+
+    def execution_attempt(self) -> int:
+        return tiflow.current().attempt
+
+
+@dataclass
+class _Step:
+    """Takes a step for each call of one operation."""
+
+    capability: TiflowDurability
+    operation: durable.DurableOperation[Any, Any, Any]
+    name: str
+    options: _Options
+
+    async def __call__(self, params: Any, *, config: _Options | None = None) -> Any:
+        agent = self.capability.name
+        if _capabilities[agent] is not self.capability:
+            raise exceptions.UserError(f"two agents have the name {agent}, so their steps would mix; rename one")
+        request = _Request(agent, self.capability._module, self.name, self.operation.parameter_transport.dump(params))
+        options = self.options if config is None else config
+        options = options | {"name": _NOT_IN_NAMES.sub("-", f"{agent}.{self._label(params)}")[-NAME_CHARS_MAX:]}
+
+        # These three arguments tell concurrent steps apart. The others contain timestamps, or parts of the code.
+        prompt = deps = position = None
+        if (context := _context_of(params)) is not None:
+            prompt, deps = context.prompt, context.deps
+            position = context.conversation_id, context.run_id, context.run_step, context.tool_call_id
+        if self.operation.config_role == "model":
+            tokens = tiflow.unchecked(_estimate_tokens(params))
+            # Unlike a plain call, `submit` does not search the whole history for changes that the step has made.
+            step = request_model.options(**options).submit(prompt, tokens, tiflow.unchecked(request), deps, position)
+            return self.operation.result_codec.load(await step)
+        arguments = tiflow.unchecked(getattr(params, "tool_args", {}))
+        result = await call_tool.options(**options)(arguments, tiflow.unchecked(request), prompt, deps, position)
+        return self.operation.result_codec.load(result)
+
+    def _label(self, params: Any) -> str:
+        match self.operation.operation_id:
+            case durable.ModelRequestId():
+                return "model"
+            case durable.ToolsetCallToolId():
+                return str(params.name)
+        return self.name.rpartition("__")[2].replace("<agent>", "tools")
+
+
+def _estimate_tokens(params: object) -> int:
+    """Return the tokens that the provider has counted for the newest response, plus a guess for what follows it."""
+    if not isinstance(params, durable.ModelRequestParams):
+        return ASSUMED_TOKENS
+    tokens = (params.model_settings or {}).get("max_tokens") or ASSUMED_TOKENS
+    for message in reversed(params.messages):
+        if isinstance(message, ModelResponse) and message.usage.total_tokens:
+            return tokens + message.usage.total_tokens
+        tokens += sum(map(_tokens_of_part, message.parts))
+    parameters = params.model_request_parameters
+    schemas = [(tool.description, tool.parameters_json_schema) for tool in parameters.function_tools]
+    return (
+        tokens + sum(map(_tokens_of_part, parameters.instruction_parts or ())) + len(str(schemas)) // CHARS_PER_TOKEN
+    )
+
+
+def _tokens_of_part(part: object) -> int:
+    content = part.model_response_str() if isinstance(part, ToolReturnPart) else getattr(part, "content", "")
+    items = content if isinstance(content, list) else [content]
+    return sum(len(item) // CHARS_PER_TOKEN if isinstance(item, str) else ASSUMED_TOKENS for item in items)
+
+
+# ---- between the processes
+
+
+@dataclass
+class _Payload:
+    """The parameters of an operation. Its live objects are replaced by None, and described beside it."""
+
+    params: Any
+    context: dict[str, Any] | None  #: the fields of the `RunContext`, without `deps`
+    tool: ToolDefinition | None = None
+    tool_key: str | None = None  #: the name of the tool in its toolset, if `prepare` has renamed it
+
+
+@dataclass
+class _Request:
+    agent: str
+    module: str  #: see `TiflowDurability._module`
+    operation: str
+    payload: _Payload
+
+
+def _context_field(params: object) -> str:
+    return "ctx" if hasattr(params, "ctx") else "run_context"
+
+
+def _context_of(params: object) -> RunContext[Any] | None:
+    return getattr(params, _context_field(params))  # type: ignore[no-any-return]
+
+
+class _Transport:
+    """Converts between the parameters of any operation and a `_Payload`."""
+
+    def __init__(self, toolset: Any = None) -> None:
+        self._toolset = toolset
+
+    def dump(self, params: Any) -> _Payload:
+        payload = _Payload(replace(params, **{_context_field(params): None}), None)
+        if (context := _context_of(params)) is not None:
+            payload.context = durable.DurableRunContext.serialize_run_context(context)
+        if isinstance(params, durable.ToolsetCallToolParams) and params.tool is not None:
+            payload.params = replace(payload.params, tool=None)
+            payload.tool, payload.tool_key = params.tool.tool_def, getattr(params.tool, "original_name", None)
+        if isinstance(params, durable.ModelCompactMessagesParams):
+            payload.params = replace(payload.params, request_context=replace(params.request_context, model=None))
+        return payload
+
+    def load(self, payload: _Payload, *, runtime: Any) -> Any:
+        """`runtime` is the agent and the deps."""
+        if payload.context is None:
+            return payload.params
+        agent, deps = runtime
+        context = durable.DurableRunContext.restore(payload.context, deps=deps, agent=agent, engine_spec=_ENGINE)
+        params = replace(payload.params, **{_context_field(payload.params): context})
+        if payload.tool is None:
+            return params
+        renamed = {"original_name": payload.tool_key} if payload.tool_key else {}
+        return replace(params, tool=self._toolset.tool_for_tool_def(payload.tool, ctx=context, **renamed))
+
+
+class _Transports(durable.ParameterTransports):
+    def _with_toolset(self, toolset: Any) -> Any:
+        return _Transport(toolset)
+
+    def _without_toolset(self, *_: object, **__: object) -> Any:
+        return _Transport()
+
+    function_call = mcp_call = _with_toolset
+    model_request = compact_messages = cancel_suspended_response = _without_toolset
+    event_stream_handler = capability_operation = workspace_call = _without_toolset
+    get_tools = get_instructions = dynamic_get_tools = dynamic_call = _without_toolset
+
+
+# ---- in the steps
+
+
+def _is_temporary(error: BaseException) -> bool:
+    """Whether the same request to a model may succeed later."""
+    if isinstance(error, exceptions.FallbackExceptionGroup):
+        return any(map(_is_temporary, error.exceptions))
+    if isinstance(error, exceptions.ModelRequestRejectedError | exceptions.ModelQuotaExceededError):
+        return False
+    if isinstance(error, exceptions.ModelHTTPError) and 400 <= error.status_code < 500:
+        return error.status_code in (408, 409, 429)
+    return not durable.is_non_retryable(error)
+
+
+@tiflow.task(retries=5, retry_on=[_is_temporary, tiflow.TaskFailed], calls_per_worker=100)
+async def request_model(prompt: object, tokens: int, request: _Request, deps: object, position: object) -> Any:
+    step = _step_of(request)
+    try:
+        return await _run(step, request.payload, deps)
+    except exceptions.ModelAPIError as error:
+        wait_s = durable.model_error_retry_after(error, maximum=SNOOZE_S_MAX)
+        is_limited = isinstance(error, exceptions.ModelRateLimitError) or getattr(error, "status_code", 0) == 429
+        if not _is_temporary(error) or (wait_s is None and not is_limited):
+            raise
+        reason = f"{error.model_name} has asked to wait"
+        raise tiflow.Snooze(wait_s or SNOOZE_S, pause=step.options.get("limit"), reason=reason) from None
+
+
+@tiflow.task
+async def call_tool(arguments: object, request: _Request, prompt: object, deps: object, position: object) -> Any:
+    # The library updates the context, and a step must not change its arguments. Changes of `deps` are still refused.
+    return await _run(_step_of(request), copy.deepcopy(request.payload), deps)
+
+
+def _step_of(request: _Request) -> _Step:
+    if request.agent not in _capabilities and request.module:
+        import_module(request.module)
+    if request.agent not in _capabilities:
+        raise exceptions.UserError(
+            f"this process has no agent named {request.agent}; create the agent at the top of a module, and not in a "
+            "script or a function"
+        )
+    return _capabilities[request.agent].get_durable_operation_backend().steps[request.operation]
+
+
+async def _run(step: _Step, payload: _Payload, deps: object) -> object:
+    params = step.operation.parameter_transport.load(payload, runtime=(step.capability.agent, deps))
+    with durable.durable_unit_scope():
+        return step.operation.result_codec.dump(await step.operation.handler(params))
+
+
+async def _publishing_text(name: str, events: AsyncIterable[AgentStreamEvent]) -> AsyncIterator[AgentStreamEvent]:
+    """Pass events on, and publish their text. The first words of a text are in the event that starts its part."""
+    async for event in events:
+        text = ""
+        if isinstance(event, PartStartEvent) and isinstance(event.part, TextPart):
+            text = event.part.content
+        elif isinstance(event, PartDeltaEvent) and isinstance(event.delta, TextPartDelta):
+            text = event.delta.content_delta
+        for start in range(0, len(text), PUBLISHED_CHARS_MAX):
+            tiflow.publish(name, text[start : start + PUBLISHED_CHARS_MAX])
+        yield event
