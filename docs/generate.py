@@ -147,7 +147,7 @@ SUBJECTS = {
     "jobs": Subject(
         "Jobs",
         "Read the results and logs of a job, send it signals, and cancel or retry it.",
-        "job Job tiflow.client.jobs.results:Results tiflow.client.jobs.files:FileList load_job",
+        "job ajob Job tiflow.client.jobs.results:Results tiflow.client.jobs.files:FileList load_job",
     ),
     "client": Subject(
         "Client",

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from tiflow import sqlalchemy as sqlalchemy
     from tiflow import types as types
     from tiflow.client.client import Client
-    from tiflow.client.connect import connect, job, put
+    from tiflow.client.connect import ajob, connect, job, put
     from tiflow.client.jobs.job import Job
     from tiflow.client.shipping.refs import Ref
     from tiflow.errors import Canceled, NotFound, RemoteError, TaskFailed, TiflowError
@@ -80,6 +80,7 @@ __all__ = [
     "TaskFailed",
     "TiflowError",
     "Workflow",
+    "ajob",
     "as_completed",
     "command",
     "connect",
@@ -123,6 +124,7 @@ _MODULES = {
     "TaskFailed": "tiflow.errors",
     "TiflowError": "tiflow.errors",
     "Workflow": "tiflow.sdk.workflow",
+    "ajob": "tiflow.client.connect",
     "as_completed": "tiflow.sdk.waiting",
     "command": "tiflow.sdk.command",
     "connect": "tiflow.client.connect",

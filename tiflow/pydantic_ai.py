@@ -308,7 +308,8 @@ class _Transport:
             payload.params = replace(payload.params, tool=None)
             payload.tool, payload.tool_key = params.tool.tool_def, getattr(params.tool, "original_name", None)
         if isinstance(params, durable.ModelCompactMessagesParams):
-            payload.params = replace(payload.params, request_context=replace(params.request_context, model=None))
+            without_model = replace(payload.params.request_context, model=None)
+            payload.params = replace(payload.params, request_context=without_model)
         return payload
 
     def load(self, payload: _Payload, *, runtime: Any) -> Any:

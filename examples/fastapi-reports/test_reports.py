@@ -13,11 +13,11 @@ def test_a_report_tells_which_servers_are_unreachable():
         closed.bind(("127.0.0.1", 0))
         up, down = listening.getsockname(), closed.getsockname()
         started = asyncio.run(web.start_report(web.Wanted(servers=[up, down])))
-    report = web.show_report(started["id"])["report"]
+    report = asyncio.run(web.show_report(started["id"]))["report"]
     assert list(report.connect_ms) == [f"127.0.0.1:{up[1]}"]
     assert report.unreachable == [f"127.0.0.1:{down[1]}"]
 
 
 def test_an_unknown_report_is_not_found():
     with pytest.raises(HTTPException, match="404"):
-        web.show_report("nothing")
+        asyncio.run(web.show_report("nothing"))

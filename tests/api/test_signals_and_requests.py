@@ -1,6 +1,7 @@
 """Requests, the option `signal`, and signals between workflows, on a cluster and in eager mode."""
 
 import asyncio
+import threading
 from datetime import date
 from uuid import uuid4
 
@@ -11,8 +12,9 @@ from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.rest import Http
 from tests.support.work.durable import run, same
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.master.auth.rate_limits import CALLS_MAX
+from tiflow.rpc.channel import Channel
 
 LONG_S = 60 * SLOWDOWN
 CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
@@ -60,6 +62,55 @@ def test_more_senders_can_wait_at_once_than_a_caller_has_permits():
     job = run.start(collect)
 
     assert asyncio.run(ask_all()) == list(range(count))
+
+
+async def test_the_async_forms_do_what_the_blocking_forms_do(client: tiflow.Client):
+    def wait():
+        return tiflow.signal("day").result(), tiflow.signal("day").result()
+
+    started, unwanted = run.start(wait), run.start(wait)
+
+    job = await tiflow.ajob(started.id)
+    assert job == started
+    for day, key in ((date.min, "first"), (date.min, "first"), (date.max, "second")):
+        await job.asignal("day", day, key=key)
+    assert await job == (date.min, date.max)
+    assert (await job.ainfo()).state == "succeeded"
+    assert [one.id for one in await client.ajobs(state="succeeded", search=job.id)] == [job.id]
+    await unwanted.acancel(force=True)
+    assert unwanted.wait(LONG_S).state == "canceled"
+    with pytest.raises(FailedPrecondition, match="has ended"):
+        await job.asignal("day")
+    with pytest.raises(NotFound):
+        await tiflow.ajob("missing")
+
+
+@pytest.mark.parametrize("client", [CLUSTER], indirect=True)
+async def test_the_async_forms_neither_block_nor_start_a_thread(client: tiflow.Client, monkeypatch):
+    started = run.start(lambda: tiflow.signal("never").result())
+    eventually(lambda: steps_of(started).steps)
+    monkeypatch.setattr("tiflow.rpc.to_masters.LEADER_SEARCH_CALLS", 1_000)  # a rare search has a thread
+
+    with monkeypatch.context() as patch:
+        patch.delattr(threading.Thread, "start")
+        patch.delattr(Channel, "unary_unary")
+        client.function("shop/order")
+        job = await tiflow.ajob(started.id)
+        await job.asignal("day", date.max)  # for a pickle, the client first asks for its role
+        details = await job.ainfo(details=True, steps_from=-1)
+        await client.ajobs()
+        await job.acancel()
+
+    assert [step.name for step in details.steps.steps] == ["never"]
+
+
+def test_a_workflow_cannot_use_the_async_forms():
+    @tiflow.workflow
+    async def meddle():
+        await tiflow.ajob("other")
+
+    with pytest.raises(FailedPrecondition, match="a workflow cannot use a client"):
+        meddle.start().result(LONG_S)
 
 
 def test_a_start_with_the_same_id_signals_once_even_from_two_workflows(key: str):

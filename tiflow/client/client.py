@@ -12,6 +12,7 @@ from tiflow.client.jobs.job_list import Filters, JobList, find_jobs, job_filter
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.jobs import GetJob
+from tiflow.rpc.pending import Waiting, finish, finish_in_loop
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import Options
 from tiflow.views.bulk import BulkResult
@@ -142,6 +143,8 @@ class Client(Connection):
     def function(self, name: str) -> "NamedFunction":
         """Return a deployed task or workflow by its name, ``APP/FUNCTION``. The caller does not need its code.
 
+        This method sends no request, so it never blocks. If the function is not deployed, `start` raises NotFound.
+
         Example::
 
             print(client.function("shop/order").options(id="order-42").start("book", express=True).result())
@@ -189,10 +192,17 @@ class Client(Connection):
         Raises:
             NotFound: The job does not exist.
         """
+        return finish(self._job(id, uid))
+
+    async def ajob(self, id: str, *, uid: int | None = None) -> Job[Any]:
+        """Like `job`, without blocking the event loop."""
+        return await finish_in_loop(self._job(id, uid))
+
+    def _job(self, id: str, uid: int | None) -> Waiting[Job[Any]]:
         check_type("id", id, str)
         if uid is not None:
             return Job(self, id, uid)
-        job = self._masters.call(GetJob(id))
+        job = yield from self._masters.calling(GetJob(id))
         return Job(self, job.id, job.uid)
 
     def jobs(self, *, limit: int = 100, before_uid: int = 0, **filters: Unpack[Filters]) -> JobList:
@@ -218,6 +228,13 @@ class Client(Connection):
             version: Only list jobs whose last attempt used this version of their app; see `JobInfo.version`.
             before_uid: To get the next page, pass the `next` attribute of the previous page.
         """
+        return finish(self._jobs(limit, before_uid, filters))
+
+    async def ajobs(self, *, limit: int = 100, before_uid: int = 0, **filters: Unpack[Filters]) -> JobList:
+        """Like `jobs`, without blocking the event loop."""
+        return await finish_in_loop(self._jobs(limit, before_uid, filters))
+
+    def _jobs(self, limit: int, before_uid: int, filters: Filters) -> Waiting[JobList]:
         check_type("limit", limit, int)
         wanted = job_filter(**filters)
         return find_jobs(self._masters, wanted, limit or 100, before_uid)

@@ -202,6 +202,11 @@ def job(id: str) -> Job[Any]:
     return current_client().job(id)
 
 
+async def ajob(id: str) -> Job[Any]:
+    """Like `job`, without blocking the event loop."""
+    return await current_client().ajob(id)
+
+
 def put(value: T, *, project: str = "") -> Ref[T]:
     """Store a value in the current cluster, as `Client.put` does."""
     return current_client().put(value, project=project)

@@ -39,7 +39,7 @@ def short_digests(parts: list[Any], keyword_parts: Sequence[Any] = ()) -> bytes:
     return b"".join(map(_short_digest, named))
 
 
-def _short_digest(named: tuple[str, object]) -> bytes:
+def _short_digest(named: tuple[str, Any]) -> bytes:
     if type(named[1]) is bytes and named[1] == _UNCHECKED:
         return _SKIPPED
     return (1 + crc32(marshal.dumps(named, MARSHAL_VERSION)) % 0xFFFF).to_bytes(2)

@@ -17,6 +17,7 @@ from tiflow.python.exiting import is_successful_exit
 from tiflow.python.pickling import input_jobs
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.replay.data import WorkerStore, read_input_job
+from tiflow.rpc.pending import Pending
 from tiflow.sched.state.cluster import FORMAT
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob, TaskSpec
 from tiflow.spec.steps import Data
@@ -105,6 +106,17 @@ async def to_test_thread(function: Callable[[], T]) -> T:
     from asgiref.sync import sync_to_async
 
     return await sync_to_async(function)()
+
+
+class InTestThread(Pending):
+    """Precedes `result`. An event loop leaves the function to `to_test_thread`, and a thread calls it itself."""
+
+    def __init__(self, function: Callable[[], Any]) -> None:
+        self.result = function
+
+    async def ready(self) -> None:
+        value = await to_test_thread(self.result)
+        self.result = lambda: value
 
 
 def _has_running_loop() -> bool:

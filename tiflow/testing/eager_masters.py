@@ -1,6 +1,7 @@
 """Takes the place of the channel to the masters, and answers the requests of ordinary `Job` objects."""
 
 import pickle
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
@@ -43,6 +44,7 @@ from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.spec.published import NEWEST, Author, ValuePage, outdated
 from tiflow.spec.steps import AWAIT
 from tiflow.testing import eager_caller
+from tiflow.testing.eager_calls import InTestThread
 from tiflow.testing.eager_executor import EagerExecutor, EagerWork
 from tiflow.testing.eager_scheduler import Scheduler, plain_job, plain_task_spec
 from tiflow.views.records import JobInfo, JobPage, JobUpdate
@@ -242,8 +244,12 @@ class EagerMasters:
     streaming = stream  # nothing is ever pending, because a wait runs the job
 
     def calling(self, request: Request[Any], **_: Any) -> Waiting[Any]:
-        yield from ()
-        return self.call(request)
+        """A write may run tasks, and under Django they must see the transaction of the test."""
+        if request.reads or "django.db" not in sys.modules:
+            return self.call(request)
+        answer = InTestThread(partial(self.call, request))
+        yield answer
+        return answer.result()
 
     def _values(self, request: WatchValues) -> Iterator[ValuePage]:
         """A reader that waits skips time, but only until the next value."""

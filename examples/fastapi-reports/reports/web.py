@@ -18,14 +18,14 @@ async def start_report(wanted: Wanted):
 
 
 @app.get("/reports/{id}")
-def show_report(id: str):
+async def show_report(id: str):
     try:
-        job = tiflow.job(id)
+        job = await tiflow.ajob(id)
     except (tiflow.NotFound, tiflow.errors.InvalidArgument):
         raise HTTPException(404) from None
-    info = job.info()
+    info = await job.ainfo()
     if not info.function.endswith("availability"):  # visitors must not read other jobs
         raise HTTPException(404)
     if info.state != "succeeded":
         return {"state": info.state}
-    return {"state": info.state, "report": job.result()}
+    return {"state": info.state, "report": await job}

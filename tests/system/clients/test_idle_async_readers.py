@@ -61,10 +61,10 @@ def test_a_thousand_followers_share_a_connection_and_survive_the_leader(new_clus
         await wait_for_all()
 
         cluster.kill(leader)
-        await asyncio.to_thread(job.signal, "word", "after")
+        await job.asignal("word", "after")
         await wait_for_all()
 
-        await asyncio.to_thread(job.signal, "word", "")
+        await job.asignal("word", "")
         assert await followers == [["begin", "after"]] * FOLLOWERS
         assert await results == ["end"] * 50
 

@@ -76,6 +76,12 @@ def count_now():
     return Order.objects.count()
 
 
+@tiflow.workflow
+def count_later():
+    tiflow.signal("count").result()
+    return count_now()
+
+
 @tiflow.task
 async def count_nested():
     return await Order.objects.acount(), await (await count_now.astart())
@@ -167,6 +173,9 @@ def check_eager():
         Order.objects.create(customer="ada@example.com", quantity=1)
         assert async_to_sync(count_now.astart)().result() == 1
         assert async_to_sync(count_nested.astart)().result() == (1, 1)
+        waiting = count_later.start()
+        async_to_sync(waiting.asignal)("count")
+        assert waiting.result() == 1
         transaction.set_rollback(True)
     assert asyncio.run(count_nested.astart()).result() == (0, 0)
 

@@ -12,6 +12,7 @@ from tiflow.client.connecting.cluster_choice import CLUSTER_VARIABLES, CREDENTIA
 from tiflow.client.jobs.job_list import LIST_MAX, find_jobs
 from tiflow.errors import FailedPrecondition, NotFound, TiflowError
 from tiflow.rpc.api.jobs import GetJob
+from tiflow.rpc.pending import finish
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import Explanation, JobInfo
@@ -93,7 +94,7 @@ class LocalCluster:
             jobs = [job for job in _unfinished_jobs(masters) if job.type != "calls"]  # their futures are canceled
             if jobs:
                 _say(f"the local cluster stops and drops its unfinished jobs: {_describe(jobs)}")
-            failed = [job for job in find_jobs(masters, _FAILED, LIST_MAX, 0) if job.type != "calls"]
+            failed = [job for job in finish(find_jobs(masters, _FAILED, LIST_MAX, 0)) if job.type != "calls"]
             if failed:
                 _say(f"the local cluster stops and deletes the logs of its failed jobs: {_describe(failed)}")
         except TiflowError as error:
@@ -109,7 +110,7 @@ class LocalCluster:
 
 def _unfinished_jobs(masters: MasterChannel) -> list[JobInfo]:
     """Return the unfinished jobs, except idle jobs that another process keeps open for its calls."""
-    jobs = find_jobs(masters, _UNFINISHED, LIST_MAX, 0)
+    jobs = finish(find_jobs(masters, _UNFINISHED, LIST_MAX, 0))
     return [job for job in jobs if job.type != "calls" or job.total > job.succeeded + job.failed + job.canceled]
 
 

@@ -363,31 +363,57 @@ class Job(HasFuture[R_co]):
             steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
             steps_state: Only include steps in this state, such as "failed".
         """
+        return finish(self._info(spec, details, steps_from, steps_limit, steps_state))
+
+    @overload
+    async def ainfo(self, *, spec: bool = ...) -> JobInfo: ...
+    @overload
+    async def ainfo(
+        self, *, details: Literal[True], steps_from: int = ..., steps_limit: int = ..., steps_state: StepState = ...
+    ) -> "JobDetails": ...
+    async def ainfo(
+        self,
+        *,
+        spec: bool = False,
+        details: bool = False,
+        steps_from: int = 1,
+        steps_limit: int = 1_000,
+        steps_state: StepState = "",
+    ) -> JobInfo:
+        """Like `info`, without blocking the event loop."""
+        return await finish_in_loop(self._info(spec, details, steps_from, steps_limit, steps_state))
+
+    def _info(self, spec: bool, details: bool, start: int, limit: int, state: StepState) -> Waiting[JobInfo]:
         from tiflow.rpc.api.attempts import GetErrors
         from tiflow.views.attempts import JobDetails
 
-        job = self._client.services.masters.call(GetJob(self.id, spec or details, own_task(), self.uid))
+        masters = self._client.services.masters
+        job = yield from masters.calling(GetJob(self.id, spec or details, own_task(), self.uid))
         if not details:
             return job
         found = JobDetails(**asdict(job))
         if job.failed:
-            found = replace(found, errors=self._client.services.masters.call(GetErrors(self.id, self.uid)))
+            errors = yield from masters.calling(GetErrors(self.id, self.uid))
+            found = replace(found, errors=errors)
         if job.state == "failed" and job.arguments:
-            preview = self._client.services.masters.call(GetLongPreview(self.id, self.uid))
+            preview = yield from masters.calling(GetLongPreview(self.id, self.uid))
             found = replace(found, arguments=preview or job.arguments)
         if job.is_workflow:
             with suppress(FailedPrecondition):  # the steps have expired
-                found = replace(found, steps=self._steps(steps_from, steps_limit, steps_state))
+                steps = yield from self._steps(start, limit, state)
+                found = replace(found, steps=steps)
         return found
 
-    def _steps(self, start: int, limit: int, state: StepState = "") -> "JobSteps":
+    def _steps(self, start: int, limit: int, state: StepState = "") -> "Waiting[JobSteps]":
         from tiflow.rpc.api.workflows import ListSteps
         from tiflow.views.steps import job_steps
 
         if start < 0:
-            start = max(1, self._steps(1, 1).total + start + 1)
+            first = yield from self._steps(1, 1)
+            start = max(1, first.total + start + 1)
         request = ListSteps(self.id, self.uid, start, limit, filter=StepFilter(state))
-        return job_steps(self._client.services.masters.call(request))
+        page = yield from self._client.services.masters.calling(request)
+        return job_steps(page)
 
     def history(
         self,
@@ -558,6 +584,11 @@ class Job(HasFuture[R_co]):
         """
         return self._client.services.masters.call(CancelJob(self.id, reason, self.uid, force, running))
 
+    async def acancel(self, *, reason: str = "", force: bool = False, running: bool = True) -> JobInfo:
+        """Like `cancel`, without blocking the event loop."""
+        request = CancelJob(self.id, reason, self.uid, force, running)
+        return await finish_in_loop(self._client.services.masters.calling(request))
+
     def pause(self, *, reason: str = "") -> JobInfo:
         """Stop starting the job's tasks, and record the `reason` in its history. Has no effect on an ended job.
 
@@ -679,7 +710,14 @@ class Job(HasFuture[R_co]):
             FailedPrecondition: The job is not a workflow, or has ended.
             InvalidArgument: The name or the value is invalid.
         """
-        finish(signals.Message(self._client, self.id, self.uid, name, value, key, math.inf).send())
+        finish(self._signal(name, value, key))
+
+    async def asignal(self, name: "str | Signal[Any]", value: object = None, *, key: str | None = None) -> None:
+        """Like `signal`, without blocking the event loop. A canceled coroutine may still send the signal."""
+        await finish_in_loop(self._signal(name, value, key))
+
+    def _signal(self, name: "str | Signal[Any]", value: object, key: str | None) -> Waiting[None]:
+        return signals.Message(self._client, self.id, self.uid, name, value, key, math.inf).send()
 
     def ask(
         self,

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Self, TypedDict, Unpack
 
 from tiflow.rpc.api.jobs import ListJobs
+from tiflow.rpc.pending import Waiting
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.job_filter import DEFAULTS, RULES, JobFilter, parse_states
 from tiflow.views.records import JobInfo, JobPage
@@ -68,12 +69,12 @@ def _field_value(name: str, value: Any) -> Any:
     return several(value) if DEFAULTS[name] == () else value
 
 
-def find_jobs(masters: MasterChannel, wanted: JobFilter, limit: int, before_uid: int) -> JobList:
+def find_jobs(masters: MasterChannel, wanted: JobFilter, limit: int, before_uid: int) -> Waiting[JobList]:
     """Return the newest `limit` jobs that match. One request searches only a part of the jobs."""
     jobs: list[JobInfo] = []
     warning = ""
     while True:
-        page = masters.call(ListJobs(min(limit - len(jobs), LIST_MAX), before_uid, wanted))
+        page = yield from masters.calling(ListJobs(min(limit - len(jobs), LIST_MAX), before_uid, wanted))
         jobs += page.jobs
         before_uid, warning = page.next, warning or page.warning
         if not before_uid or len(jobs) >= limit:
