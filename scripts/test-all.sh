@@ -96,7 +96,7 @@ part_lowest() { # a small cluster with the lowest versions that pyproject.toml a
     scripts/lowest-versions.sh "$@"
 }
 
-part_integrations() { # Jupyter, Dask, Prefect and PyTorch
+part_integrations() { # Jupyter, Dask, Prefect, PyTorch, LangGraph and the OpenAI Agents SDK
     make --no-print-directory .tools/integrations/.installed
     .tools/integrations/bin/python "${pytest[@]}" -o faulthandler_timeout=0 -o 'python_files=with_*.py' \
         tests/system/integrations "$@"

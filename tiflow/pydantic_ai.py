@@ -216,7 +216,8 @@ class _Step:
         agent = self.capability.name
         if _capabilities[agent] is not self.capability:
             raise exceptions.UserError(f"two agents have the name {agent}, so their steps would mix; rename one")
-        request = _Request(agent, self.capability._module, self.name, self.operation.parameter_transport.dump(params))
+        payload = self.operation.parameter_transport.dump(params)
+        request = tiflow.unchecked(_Request(agent, self.capability._module, self.name, payload))
         options = self.options if config is None else config
         options = options | {"name": _NOT_IN_NAMES.sub("-", f"{agent}.{self._label(params)}")[-NAME_CHARS_MAX:]}
 
@@ -228,11 +229,11 @@ class _Step:
         if self.operation.config_role == "model":
             tokens = tiflow.unchecked(_estimate_tokens(params))
             # Unlike a plain call, `submit` does not search the whole history for changes that the step has made.
-            step = request_model.options(**options).submit(prompt, tokens, tiflow.unchecked(request), deps, position)
-            return self.operation.result_codec.load(await step)
-        arguments = tiflow.unchecked(getattr(params, "tool_args", {}))
-        result = await call_tool.options(**options)(arguments, tiflow.unchecked(request), prompt, deps, position)
-        return self.operation.result_codec.load(result)
+            step: Any = request_model.options(**options).submit(prompt, tokens, deps, position, request)
+        else:
+            arguments = tiflow.unchecked(getattr(params, "tool_args", {}))
+            step = call_tool.options(**options)(arguments, prompt, deps, position, request)
+        return self.operation.result_codec.load((await step)["details"])
 
     def _label(self, params: Any) -> str:
         match self.operation.operation_id:
@@ -353,7 +354,7 @@ def _is_temporary(error: BaseException) -> bool:
 
 
 @tiflow.task(retries=5, retry_on=[_is_temporary, tiflow.TaskFailed], calls_per_worker=100)
-async def request_model(prompt: object, tokens: int, request: _Request, deps: object, position: object) -> Any:
+async def request_model(prompt: object, tokens: int, deps: object, position: object, request: _Request) -> Any:
     step = _step_of(request)
     try:
         return await _run(step, request.payload, deps)
@@ -367,7 +368,7 @@ async def request_model(prompt: object, tokens: int, request: _Request, deps: ob
 
 
 @tiflow.task
-async def call_tool(arguments: object, request: _Request, prompt: object, deps: object, position: object) -> Any:
+async def call_tool(arguments: object, prompt: object, deps: object, position: object, request: _Request) -> Any:
     # The library updates the context, and a step must not change its arguments. Changes of `deps` are still refused.
     return await _run(_step_of(request), copy.deepcopy(request.payload), deps)
 
@@ -383,10 +384,20 @@ def _step_of(request: _Request) -> _Step:
     return _capabilities[request.agent].get_durable_operation_backend().steps[request.operation]
 
 
-async def _run(step: _Step, payload: _Payload, deps: object) -> object:
+async def _run(step: _Step, payload: _Payload, deps: object) -> dict[str, Any]:
     params = step.operation.parameter_transport.load(payload, runtime=(step.capability.agent, deps))
     with durable.durable_unit_scope():
-        return step.operation.result_codec.dump(await step.operation.handler(params))
+        result = await step.operation.handler(params)
+    return _summary_of(result) | {"details": step.operation.result_codec.dump(result)}
+
+
+def _summary_of(result: Any) -> dict[str, Any]:
+    """Return what people look for in a result. It comes first, so that the preview of the step shows it."""
+    response = getattr(result, "response", result)
+    if not isinstance(response, ModelResponse):
+        return {"result": result.result} if hasattr(result, "result") else {}
+    summary = {"text": response.text, "calls": [call.tool_name for call in response.tool_calls]}
+    return {key: value for key, value in summary.items() if value}
 
 
 async def _publishing_text(name: str, events: AsyncIterable[AgentStreamEvent]) -> AsyncIterator[AgentStreamEvent]:

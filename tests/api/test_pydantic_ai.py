@@ -1,9 +1,10 @@
 """`tiflow.pydantic_ai`, with a model that is reached through HTTP, and with the conformance suite of pydantic-ai.
-tests/system/dashboard/test_agent_chat.py adds faults, and tests/system/integrations/with_agents.py adds MCP."""
+tests/system/dashboard/test_agent_chat.py adds a cluster with faults."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,7 +16,9 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
 import tiflow
+from tests.support.apps import write_app
 from tests.support.calls import steps_of
+from tests.support.cluster import SLOWDOWN
 from tests.support.model_server import ModelServer, Refusal, Script, ToolCall, model_server, words
 from tiflow.pydantic_ai import TiflowDurability
 from tiflow.testing import EagerClient
@@ -118,6 +121,7 @@ def test_tools_have_their_own_options_and_a_limit_gets_an_estimate(new_agent):
     assert job.result() == [ANSWER]
     assert server.requests[-1][-1]["content"] == "approved"
     assert names(job) == ["doctor.model", "doctor.flaky", "doctor.model"]
+    assert steps_of(job).steps[-1].result.startswith(f"{{'text': '{ANSWER}'")
     first, second = (step.arguments for step in steps_of(job).steps if step.name == "doctor.model")
     assert "tokens=30" in first  # 2,000 for the prompt, 1,000 for the answer, and a few for the tools
     assert "tokens=2323" in second  # 321 that the server has counted, 1,002 for the tools' results, and the answer
@@ -174,6 +178,33 @@ def test_mistakes_are_named(new_agent):
     with pytest.raises(UserError, match="two agents have the name doctor"):
         assistant.start("Who?").result()
     assert asyncio.run(second.run("Who?")).output == "second", "outside workflows, the capability does nothing"
+
+
+WITH_MCP = """
+import sys
+from fastmcp.client.transports import StdioTransport
+from pydantic_ai import Agent
+from pydantic_ai.mcp import MCPToolset
+from pydantic_ai.models.test import TestModel
+from tiflow.pydantic_ai import TiflowDurability
+
+SERVER = "from fastmcp import FastMCP; s = FastMCP(); s.tool(lambda: 'sunny', name='weather'); s.run(show_banner=False)"
+server = MCPToolset(StdioTransport(sys.executable, ["-c", SERVER]), id="forecasts")
+agent = Agent(TestModel(), name="helper", toolsets=[server], capabilities=[TiflowDurability()])
+
+@tiflow.workflow
+async def assistant():
+    return (await agent.run("Can we eat outside?")).output
+"""
+
+
+@pytest.mark.tier(3)
+def test_an_mcp_server_in_another_process_is_reached_in_steps(client: tiflow.Client, tmp_path: Path):
+    client.apps.deploy(write_app(tmp_path, WITH_MCP))
+    job = client.function("shop/assistant").start()
+
+    assert job.result(timeout=120 * SLOWDOWN) == "".join(job.follow("tokens")) == '{"weather":"sunny"}'
+    assert "helper.weather" in [step.name for step in steps_of(job).steps]
 
 
 @tiflow.workflow

@@ -108,8 +108,10 @@ class StepArguments:
             return Difference()
         unnamed = (f"args[{at}]" for at in range(len(self._parameters), self.values[0]))
         names = [*self._parameters[: self.values[0]], *unnamed, *self._kwargs]
-        shown = [f"`{name}`" for name in names] + ["what its function is bound to"]
-        return Difference("with another value of " + " and ".join(shown[at] for at in positions))
+        if positions[0] == len(names):
+            return Difference("with other arguments in its closure, its partial or its command line")
+        shown = [f"`{name}`" for at, name in enumerate(names) if at in positions]
+        return Difference(f"with another value of {' and '.join(shown)}")
 
 
 def _compared(value: object) -> object:

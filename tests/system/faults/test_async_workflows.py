@@ -63,7 +63,7 @@ def test_parallel_branches_and_an_agent_survive_the_leader_and_all_executors(new
         assert branches.result(timeout=LONG_S) == ["A", "B", "C"]
         assert json.loads(agent.result(timeout=LONG_S)) == {"weather": "sunny", "book_table": "booked"}
         assert response.result(LONG_S).text == agent.result()
-        assert has_run(agent, "ask_model", 2)
+        assert has_run(agent, "waiter.model", 2)
         tiflow.testing.replay(assistant, agent)
 
     effects = (tmp_path / "log").read_text().split()[::2]

@@ -30,6 +30,7 @@ from tests.system.upgrade.releases import (
 )
 from tiflow.errors import InvalidArgument
 from tiflow.python.pickling import pickler
+from tiflow.rpc.api.workflows import ListSteps
 from tiflow.sched.state.cluster import FORMAT_MIN
 
 
@@ -112,6 +113,39 @@ def test_an_app_starts_its_own_interpreter_only_after_the_upgrade_and_on_new_exe
 
     deploy("packages = []")
     assert [job.result(120) for job in (waiting, look("new"))] == [(0, False), (0, True)]
+
+
+def test_the_previous_release_never_receives_the_digests_of_arguments(
+    new_cluster: Callable[..., Cluster], old: Path, tmp_path: Path
+):
+    cluster = new_cluster(masters=1, executors=1, patches={"m1": patch(old)})
+    client = cluster.client()
+    code = """
+@tiflow.task
+def add(left, right): return left + right
+
+@tiflow.workflow
+def total(): return add(1, 2) + tiflow.signal("more").result()
+"""
+    client.apps.deploy(write_app(tmp_path, code))
+
+    def start() -> tiflow.Job:
+        job = client.function("shop/total").start()
+        eventually(lambda: "signal" in "".join(job.info().waiting), within_s=60)
+        return job
+
+    earlier = start()
+    restart(cluster, "m1", "")
+    cluster.cli("cluster", "finalize-upgrade", check=True)
+    restart(cluster, "e1", "")  # a warm worker learns of the new format only later
+    later = start()
+    assert client.services.masters.call(ListSteps(later.id, with_digests=True)).steps[0].spec.argument_digests
+
+    restart(cluster, "e1", patch(old))
+    for job in earlier, later:
+        job.signal("more", 4)
+        assert job.result(120) == 7
+    assert "left=1" in cli(old, "job", "get", later.id, "--master-addrs", cluster.master_addrs).stdout
 
 
 def check_large_values(cluster: Cluster) -> None:
