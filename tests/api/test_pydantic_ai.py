@@ -188,7 +188,7 @@ from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.models.test import TestModel
 from tiflow.pydantic_ai import TiflowDurability
 
-SERVER = "from fastmcp import FastMCP; s = FastMCP(); s.tool(lambda: 'sunny', name='weather'); s.run(show_banner=False)"
+SERVER = "import fastmcp; s = fastmcp.FastMCP(); s.tool(lambda: 'sunny', name='weather'); s.run(show_banner=False)"
 server = MCPToolset(StdioTransport(sys.executable, ["-c", SERVER]), id="forecasts")
 agent = Agent(TestModel(), name="helper", toolsets=[server], capabilities=[TiflowDurability()])
 
