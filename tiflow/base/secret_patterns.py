@@ -1,5 +1,8 @@
 """Masks anything that looks like a secret in jobs, settings and logs before they are shown. It only uses patterns.
 
+A name is secret if it contains a word such as "key" anywhere, as in PGPASSWORD or apikey. The exceptions are listed,
+so that an unknown name is masked. They are ordinary words, counts of tokens, and source code apart from its literals.
+
 Masters apply the patterns to user-supplied text, so each pattern must run in linear time.
 """
 
@@ -14,15 +17,30 @@ from tiflow.errors import MASK, redact
 
 SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked without a search for secrets
 _WORDS = ("pass", "pwd", "secret", "token", "key", "credential", "auth", "dsn", "cookie")
-_WORD = rf"(?:{'|'.join(_WORDS)})"
-_HARMLESS = r"(?i)author(?!i[sz])|keyword|passenger|(?:max|num)[_-]tokens|(?:partition|sort)[_-]key"
+#: one of `_WORDS`, unless it is part of an ordinary word or of a harmless name
+_WORD = (
+    r"(?:pass(?!e[ds]\b|enger|age|ive)(?<!\bbypass)(?<!\bcompass)|pwd|secret(?!ar[yi])|credential|dsn|cookie"
+    r"|token(?!i[sz][ea]|s[_-]details)(?<!max[_-]token)(?<!num[_-]token)|auth(?!or(?!i[sz]))"
+    r"|key(?!word|board)(?<!\b(?:mon|tur|hoc|don)key)(?<!partition[_-]key)(?<!sort[_-]key))"
+)
+_COUNT_NAME, _COUNT = r"token(?:s|[_-]?(?:count|limit|budget|usage))", r"\d[\d_,]{0,11}(?:\.\d{1,20})?"
+_END = r"""(?=[.:;]?(?:\s|$)|[,)}\]'"])"""  #: of a word or a number
+_NO_COUNT = rf"""(?!{_COUNT_NAME}[\w-]{{0,20}}\\?["']? ?[=: ] ?{_COUNT}{_END})"""
+_CONSTANTS = ("None", "True", "False", "null", "true", "false")
+#: A call or a subscript that ends its line. A call may wrap a secret, as in `Secret("x")`, unless it looks up a name.
+_EXPRESSION = (
+    r"""[a-z_][\w.]{0,80}(?:\[|\((?![bfr]?["'])|(?:(?<=\.get)|(?<=getenv))\((?=["']\w{1,80}["']\)))"""
+    r"(?!\d)(?:[^()\[\]\n]{0,200}[)\]](?:\.\w{1,40}\(\))?)?(?=\n|\Z)"
+)
+_NO_CODE = rf"(?!(?:{'|'.join(_CONSTANTS)}|str|lambda|await){_END}|= |(?<= = ){_EXPRESSION})"
 #: the names of keys that only identify something, in the arguments of a call
 _IDENTIFYING_KEY = (
     r"(?i)^(?:primary|foreign|natural|unique|row|cache|lookup|object|blob|file|source|target|input|output"
     r"|shard|group|routing|idempotency|dedup|date|item|record|order)?[_-]?keys?$"
 )
 _NO_PLACE = r"(?<![_-]file)(?<![_-]path)(?<![_-]dir)(?<![_-]stdin)"  #: `token-file` says only where the secret is
-_NAME = rf"{_WORD}[\w-]{{0,20}}{_NO_PLACE}"
+_NAME = rf"{_NO_COUNT}{_WORD}[\w-]{{0,20}}{_NO_PLACE}"
+_SIGNATURE = r"sig(?:nature)?(?![a-z])[\w-]{0,20}"
 _OPTION, _USER_OPTION = rf"--?[\w-]{{0,40}}?{_NAME}", r"(?:-u|--user|--proxy-user)"
 _QUOTED = r"""\\"[^"\n]*"|'[^'\n]*'|"(?:[^"\\\n]|\\.){0,4096}\""""
 _VALUE = rf"(?:{_QUOTED}|(?:[^\s&;]|[&;](?![\w-]{{1,40}}=|[\s&]|$))+)"
@@ -37,11 +55,19 @@ _PATTERNS = (
     _OWN_TOKEN,
     r"""(?i)((?:authorization|cookie): ?)[^'"\n]+""",
     r"(?i)(bearer )[\w.~+/=-]{16,}",
-    rf"(?i)((?:{_NAME}|sig[\w-]{{0,20}}) ?= ?){_VALUE}",
-    rf"""(?i)({_NAME}\\?["'] ?: ?)(?:{_QUOTED}|[^\s,}}]+)""",  # JSON
-    rf"""(?i)((?:password|passwd|secret|token|[_-]key|apikey): )(?:{_QUOTED}|[^\s'"]+)""",  # YAML, or a header
+    rf"""(?i)((?:{_NAME}|{_SIGNATURE})(?:: str)? ?=(?:= (?=["']))? ?){_NO_CODE}{_VALUE}""",
+    rf"""(?i)({_NAME}\\?["'] ?: ?){_NO_CODE}(?:{_QUOTED}|[^\s,}}]+)""",  # JSON
+    # YAML, or a header
+    rf"""(?i)((?:password|passwd|secret|token|[_-]key|apikey): ){_NO_CODE}(?:{_QUOTED}|[^\s'"]+)""",
     rf"(?i)((?<![\w-]){_OPTION} +)(?!--){_VALUE}",
     rf"""((?<![\w-]){_USER_OPTION}[ =]?["']?[^\s:]{{1,100}}:)[^\s'"]+""",
+)
+#: a frame of a traceback, and the first line of its source
+_FRAME = r"""(?m)^([ |]{2,40}File "[^"\n]{1,500}", line \d+.{0,200}\n[ |]{4})(.{0,500})$"""
+#: in a line of source code: a comment, or a literal with the name to which it is assigned
+_LITERAL = (
+    r"""#.*|(?:(?<![\w-])["']?[\w-]{1,60}(?:["']|: str)? ?(?:==?|:) ?(?:[A-Z]\w{0,40}\()?[bfr]{0,2})?"""
+    r"""(?:"(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|\b\d{4}\w*+)"""
 )
 
 
@@ -63,7 +89,7 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
             return value
         case dict():
             return {
-                str(key): MASK if name == "env" or is_secret_key(str(key)) else masked(one, str(key), depth)
+                str(key): MASK if name == "env" or _is_secret_entry(str(key), one) else masked(one, str(key), depth)
                 for key, one in value.items()
             }
         case tuple() | list():
@@ -77,6 +103,18 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
 
 def masked_text(text: str) -> str:
     text = redact(text)
+    if 'File "' not in text:
+        return _without_secrets(text)
+    parts = re.split(_FRAME, text)  # other text, a frame and its source take turns
+    for at, part in enumerate(parts):
+        if at % 3 == 2:
+            parts[at] = re.sub(_LITERAL, lambda literal: _without_secrets(literal[0]), part)
+        else:
+            parts[at] = _without_secrets(part)
+    return "".join(parts)
+
+
+def _without_secrets(text: str) -> str:
     lowered = text.lower()
     has_clue = any(map(lowered.__contains__, _CLUES)) or ("_" in text and re.search(_OWN_TOKEN, text))
     if text.isascii() and not has_clue:  # the patterns have their own case folding for non-ASCII letters
@@ -88,7 +126,6 @@ def masked_text(text: str) -> str:
 
 def is_secret_key(key: str) -> bool:
     """Whether the name of a setting or of a variable suggests that its value is a secret."""
-    key = re.sub(_HARMLESS, "", key)
     return bool(re.search(_WORD, key, re.IGNORECASE) and re.search(rf"(?i){_NO_PLACE}\Z", key))
 
 
@@ -98,6 +135,18 @@ def is_secret_name(name: str) -> bool:
     The key of an object or a row is shown there, because it tells which item failed. Other kinds of keys are masked.
     """
     return is_secret_key(re.sub(_IDENTIFYING_KEY, "", name))
+
+
+def is_harmless_value(name: str, text: str) -> bool:
+    """Whether the text of a value shows that it is no secret, despite its name: a constant, or a count of tokens."""
+    return text in _CONSTANTS or bool(re.fullmatch(_COUNT, text) and re.search(_COUNT_NAME, name, re.IGNORECASE))
+
+
+def _is_secret_entry(key: str, value: object) -> bool:
+    if not is_secret_key(key):
+        return False
+    is_small = value is None or (isinstance(value, int | float) and abs(value) < 1e12)
+    return not (is_small and is_harmless_value(key, str(value)))
 
 
 def _masked_argument(before: Any, argument: Any) -> str:
@@ -110,6 +159,6 @@ def _masked_argument(before: Any, argument: Any) -> str:
         return ""
     if re.fullmatch(_USER_OPTION, before) and ":" in argument:
         return f"{argument.partition(':')[0]}:{MASK}"
-    if re.fullmatch(rf"(?i){_OPTION}", before):
+    if re.fullmatch(rf"(?i){_OPTION}", before) and not is_harmless_value(before, argument):
         return MASK
     return ""

@@ -21,7 +21,7 @@ from msgspec import Raw, Struct, msgpack
 
 from tiflow.base.annotations import signature_of
 from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, has_unsafe_keys
-from tiflow.base.secret_patterns import is_secret_name, masked, masked_text
+from tiflow.base.secret_patterns import is_harmless_value, is_secret_name, masked, masked_text
 from tiflow.base.terminal import size
 from tiflow.base.values import elided
 from tiflow.errors import MASK, InvalidArgument, escape
@@ -44,12 +44,14 @@ TEXTS_TASKS_MAX = 10_000  #: a larger map stores no texts with its results, beca
 mask_secrets: Callable[[str], str] | None = None
 
 _BRACKETS: dict[Any, str] = {list: "[%s]", tuple: "(%s)", set: "{%s}", frozenset: "{%s}"}
+_NUMBERS_AND_CONSTANTS = (int, float, bool, type(None))
 _TIMES = (datetime.date, datetime.time, datetime.datetime, datetime.timedelta)
 _SHOWN_AS_STRING = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")  #: modules of the standard library
 _HAVE_SHAPES = ("numpy", "pandas", "polars", "pyarrow", "scipy", "torch", "xarray")
 #: strings that are too short and simple for any pattern of a secret
 _is_harmless = re.compile(r"\w[\w./-]{0,30}|[\w ,.]{0,22}").fullmatch
-_is_name = re.compile(r"[^/=]{1,200}").fullmatch  #: neither a path nor an option that has its value
+#: up to three words, and so neither a sentence, a path, nor an option that has its value
+_is_name = re.compile(r"[^/= ]{1,200}(?: [^/= ]{1,40}){0,2} ?").fullmatch
 _is_path = re.compile(r"[^\s/]*/\S+").fullmatch  #: or a URL
 _LOGIN_OPTIONS = ("-u", "--user", "--proxy-user")  #: as in curl, they take USER:PASSWORD
 _is_secret_name = lru_cache(1_024)(is_secret_name)
@@ -97,7 +99,7 @@ def join_arguments(parameters: Sequence[str], described: Described, chars_max: i
     for position, (name, text) in enumerate(described[:ARGUMENTS_MAX]):
         if not name and position < len(parameters):
             name = parameters[position]
-        if _is_secret_name(name) and not _is_no_secret(name, text):
+        if _is_secret_name(name) and not is_harmless_value(name, text):
             text = MASK
         parts.append(f"{name}={text}" if name else text)
     if len(described) > ARGUMENTS_MAX:
@@ -106,13 +108,6 @@ def join_arguments(parameters: Sequence[str], described: Described, chars_max: i
     if len(text) > chars_max:
         text = ", ".join(_shortened(parts, chars_max))
     return _printable(text, chars_max)
-
-
-def _is_no_secret(name: str, text: str) -> bool:
-    """Whether an argument is no secret despite its name. A number of `tokens` is the usual cost of a limit."""
-    if text in ("None", "True", "False"):
-        return True
-    return name.endswith("tokens") and text.replace(".", "", 1).isdigit()
 
 
 def _shortened(parts: list[str], chars_max: int) -> list[str]:
@@ -264,6 +259,8 @@ class _Writer:
             if type(key) is bytes:
                 key = key[:TEXT_CHARS_MAX].decode("latin-1")
             is_secret = type(key) is str and _is_secret_name(key[:TEXT_CHARS_MAX])
+            if is_secret and type(value) in _NUMBERS_AND_CONSTANTS:
+                is_secret = not is_harmless_value(key[:TEXT_CHARS_MAX], self._describe(value, depth))
             text = MASK if is_secret else self._text(value, depth + 1)
             texts.append(name + separator + text)
             self._left = left - len(texts[-1]) - 2
