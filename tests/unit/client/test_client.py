@@ -44,7 +44,7 @@ from tiflow.rpc.api.starts import StartJobs, SubmitJob
 from tiflow.rpc.executor_calls import why_no_output
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.model import Command, JobSpec, RetryPolicy, Selector, TaskSpec, Ulimits
-from tiflow.views.records import ExecutorInfo, TaskCounts, TaskInfo
+from tiflow.views.records import ExecutorInfo, JobInfo, Repair, TaskCounts, TaskInfo
 
 encode = msgpack.encode
 
@@ -428,6 +428,16 @@ def test_wait_returns_when_the_job_has_ended(client: Client, master: Any, after:
 
     assert (job.state, job.failed) == ("failed", 1)
     assert client.job("a").wait().state == "failed"
+
+
+def test_an_upgrade_with_several_checks_is_announced_once(client: Client, monkeypatch: pytest.MonkeyPatch, capsys):
+    checks = [JobInfo(id=f"check-{uid}", uid=uid, type="workflow") for uid in (1, 2)]
+    upgraded = JobInfo(id="a", type="workflow", repair=Repair("new"))
+    monkeypatch.setattr(client.services.masters, "call", Mock(side_effect=[*checks, upgraded]))
+    monkeypatch.setattr(tiflow.Job, "wait", Mock())
+
+    assert tiflow.Job(client, "a", 7).upgrade(progress=True) == upgraded
+    assert capsys.readouterr().err == "checking that the new code can continue job a, in job check-1\n"
 
 
 def test_wait_asks_for_an_answer_within_the_timeout_of_the_client(master: Any, monkeypatch: pytest.MonkeyPatch):

@@ -673,11 +673,13 @@ class Job(HasFuture[R_co]):
         return self._after_checks(request, progress)
 
     def _after_checks(self, request: RetryJob | UpgradeJob, progress: bool) -> JobInfo:
+        is_announced = False  # each child of a workflow has a check of its own
         while True:
             info = self._client.services.masters.call(replace(request, returns_check=True))
             if info.repair or not info.is_workflow:
                 return info
-            if progress:
+            if progress and not is_announced:
+                is_announced = True
                 print(
                     f"checking that the new code can continue job {self.id}, in job {info.id}",
                     file=sys.stderr,
