@@ -24,6 +24,11 @@ def ship(count, order=None):
     return order_with_lock()
 
 
+def with_closure():
+    order = order_with_lock()
+    return tiflow.task(lambda: order.id)
+
+
 @tiflow.workflow
 def flow(how, order=None):
     if how == "call":
@@ -36,6 +41,10 @@ def flow(how, order=None):
         ship(1)
     elif how == "wait":
         tiflow.gather([tiflow.timer("1d"), tiflow.signal("paid")], timeout=0)
+    elif how == "closure":
+        with_closure().submit().result()
+    elif how == "continue":
+        tiflow.continue_as_new("nothing", order_with_lock())
     elif how == "return":
         return order_with_lock()
     return None
@@ -67,12 +76,27 @@ def test_an_error_names_the_part_that_cannot_be_pickled():
         flow.start("nothing", order)
     with raises(InvalidArgument, "the argument count contains an object of type lock, which cannot be pickled"):
         ship.start({threading.Lock()})
-    for how in ("call", "submit", "start"):
+    for how in ("call", "submit", "start", "continue"):
         with raises(TypeError, f"{argument}, {LOCK}"):
             flow.start(how).result()
     for outcome in (ship.submit(1), ship.start(1), flow.start("step"), flow.start("return")):
         with raises(TypeError, f"the result.rows[1]['db'], {LOCK}"):
             outcome.result()
+
+
+def test_an_error_names_the_variable_that_keeps_a_function_from_being_pickled(cluster: Cluster):
+    variable = f"the variable order.rows[1]['db'], {LOCK}"
+    uses_global = eval("lambda: DATABASE", {"DATABASE": order_with_lock()})
+
+    with tiflow.connect(cluster.master_addrs):
+        with raises(InvalidArgument, variable):
+            with_closure().start()
+        with raises(TypeError, variable):
+            with_closure().submit().result()
+        with raises(TypeError, variable):
+            flow.start("closure").result()
+        with raises(InvalidArgument, f"the global DATABASE.rows[1]['db'], {LOCK}"):
+            ship.start(uses_global)
 
 
 def test_a_call_by_name_names_the_argument(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):

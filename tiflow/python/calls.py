@@ -52,7 +52,7 @@ def dumps(value: object) -> bytes:
     try:
         return pickler.dump_result(value)
     except Exception as error:  # whatever a __reduce__ raises
-        error.add_note(f"tiflow: {culprits.describe_value('the result', value)}")
+        error.add_note(f"tiflow: {culprits.describe_result(value)}")
         raise
 
 

@@ -207,7 +207,7 @@ def _run_round(process: WorkflowHost, replay: Replay, function: Callable[..., An
     else:
         return replay.finish(value, lambda: "the end of the function" + _where_defined(function))
     signature_of(function).bind(*arguments[0], **arguments[1])  # the next round could never start
-    return replay.end_round(arguments, lambda: end)
+    return replay.end_round(function, arguments, lambda: end)
 
 
 def _run_coroutine(replay: Replay, coroutine: Coroutine[Any, Any, Any]) -> Any:

@@ -608,9 +608,11 @@ class Replay:
             self._wait_for_steps(())
         raise Continuing(args, kwargs)
 
-    def end_round(self, arguments: Any, end: Callable[[], str]) -> Never:
+    def end_round(self, function: object, arguments: Any, end: Callable[[], str]) -> Never:
         """Record the arguments of the next round, which begins when this process has left."""
-        arguments = self.finish(arguments, end, "continue_as_new: (args, kwargs)")
+        arguments = self.finish(
+            arguments, end, lambda given: f"continue_as_new: {culprits.describe_arguments(function, *given)}"
+        )
         pickled, _ = workflows.dump(arguments)
         spec = self.history.next(CONTINUE)
         if spec.number not in self.history.steps:
@@ -642,17 +644,19 @@ class Replay:
                 return self._waiter.read(number)[1]
         return None
 
-    def finish(self, value: Any, end: Callable[[], str], name: str = "the result") -> Any:
+    def finish(
+        self, value: Any, end: Callable[[], str], blame: Callable[[Any], str] = culprits.describe_result
+    ) -> Any:
         """Wait for all steps, and return the value with its futures resolved. Raises the first step exception that
-        was never retrieved. `end` describes how the function ended, for the error if it ended too early. `name`
-        names the value in errors."""
+        was never retrieved. `end` describes how the function ended, for the error if it ended too early. `blame`
+        says which part of the value cannot be pickled."""
         self.history.check_caller()
         pickled, numbers = b"", tuple[int, ...]()
         if type(value) not in (type(None), bool, int, float, str, bytes):
             try:
                 pickled, numbers = workflows.dump(value)  # first, because the future of a signal may begin a step
             except Exception as error:  # whatever a __reduce__ raises
-                error.add_note(f"tiflow: {culprits.describe_value(name, value)}")
+                error.add_note(f"tiflow: {blame(value)}")
                 raise
         self.history.check_complete(end)
         self._wait_for_steps(numbers)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tiflow.python import calls, commands
 from tiflow.python.encoding import call_item
 from tiflow.python.identity import identity_of, with_filled_key, with_identity
-from tiflow.python.pickling import packing, pickler
+from tiflow.python.pickling import culprits, packing, pickler
 from tiflow.python.pickling.app_classes import describe_classes
 from tiflow.python.runner import Function, callable_of, options_for
 from tiflow.python.running import WorkflowAttempt
@@ -60,11 +60,20 @@ def _python_work(attempt: WorkflowAttempt, function: Callable[..., Any]) -> Pyth
     """Refer to a function by name if it is in the job's code, or else pickle it. Raises the errors of pickling."""
     module, name = getattr(function, "__module__", ""), getattr(function, "__qualname__", name_of(function))
     is_in_code = calls.has_name(function) or (module == "__main__" and attempt.definitions.get(name) is function)
-    functions = () if is_in_code else (pickler.dump_for_call(function, pickler.FUNCTION)[0],)
+    functions = () if is_in_code else (_pickled(function),)
     if attempt.functions is not None:
         attempt.functions[f"{module}:{name}", functions] = function
     assert isinstance(attempt.spec.work, Python)
     return replace(attempt.spec.work, function=f"{module}:{name}", functions=functions, identity="")
+
+
+def _pickled(function: Callable[..., Any]) -> bytes:
+    try:
+        return pickler.dump_for_call(function, pickler.FUNCTION)[0]
+    except Exception as error:  # whatever a __reduce__ raises
+        for problem in culprits.describe_function(function):
+            error.add_note(f"tiflow: {problem}")
+        raise
 
 
 def task_spec_of_steps(master: TaskSpec, work: Work, options: Mapping[str, Any]) -> TaskSpec:

@@ -13,7 +13,7 @@ from tiflow.client.shipping.surroundings import Surroundings
 from tiflow.python import calls, previews
 from tiflow.python.identity import identity_of
 from tiflow.python.limits import KeyReader, with_own_limit
-from tiflow.python.pickling import culprits, pickler
+from tiflow.python.pickling import culprits
 from tiflow.python.runner import Arguments, Function, name_of
 
 
@@ -87,7 +87,7 @@ class Prepared:
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
                 if pickled is not None:  # otherwise the function is to blame
                     culprits.note_arguments(error, self.function, args, kwargs)
-                for note in pickler.describe_problem_globals(self.function):
+                for note in culprits.describe_function(self.function):
                     error.add_note(note)
                 self.queue.finish(future, error)
                 yield future, None

@@ -197,7 +197,7 @@ def _reference(
         except TiflowError:
             raise
         except Exception as error:  # as above
-            problems = [describe(error), *pickler.describe_problem_globals(function)]
+            problems = [describe(error), *culprits.describe_function(function)]
             raise InvalidArgument(f"function = {function!r}: cannot be pickled: {'; '.join(problems)}") from error
         pickled.warn_of_copies()
         return f"{module_name}:{name}", pickled, program.import_path()
