@@ -2,7 +2,8 @@
 
 A series consists of all steps with the same kind and name that one line of the function started, such as the calls
 of a `map` or of a loop. In a folded page, the first step of a long series represents the whole series. The values
-that a workflow has published are no work, so their steps form one series, which is folded whatever its length.
+that a workflow has published are no work, so their steps form one series, which is folded whatever its length. So are
+the steps of `tiflow.uuid`, and of `tiflow.now`.
 """
 
 import re
@@ -47,6 +48,7 @@ SIGNAL_NAMES_MAX = 100
 LINKS_MAX = 200  #: per entry of a folded page
 
 _PUBLISHED = (PUBLISH, "", "")
+_ALWAYS_FOLDED = (_PUBLISHED, (CALL, "uuid", ""), (CALL, "tiflow.now", ""))
 _ONLY_FUTURE = re.compile(r"(\w+=)?<step \d+>")
 
 
@@ -197,6 +199,9 @@ def as_at_end(job: Call, step: RecordedStep) -> RecordedStep:
 def _series(step: RecordedStep) -> tuple[str, str, str]:
     if step.spec.kind == PUBLISH and step.outcome is not None and not step.outcome.error:
         return _PUBLISHED
+    on_any_line = step.spec.kind, step.spec.name, ""
+    if on_any_line in _ALWAYS_FOLDED and not step.spec.arguments:
+        return on_any_line
     return step.spec.kind, step.spec.name, step.spec.line
 
 
@@ -216,7 +221,7 @@ def _entries(steps: Sequence[RecordedStep], longest: int) -> dict[int, list[Reco
     for step in steps:
         number = step.spec.number
         series = _series(step)
-        if longest and (lengths[series] > longest or series == _PUBLISHED):
+        if longest and (lengths[series] > longest or series in _ALWAYS_FOLDED):
             number = firsts.setdefault(series, number)
         entries[number].append(step)
     return entries

@@ -2,7 +2,7 @@
 import { html, signal, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 import { overview } from "./api.js";
 import { href } from "./route.js";
-import { absolute, capital, duration, now, percent, relative, sum } from "./format.js";
+import { absolute, capital, duration, percent, relative, sum } from "./format.js";
 
 const RING = "M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0Z";
 const ICONS = {
@@ -48,11 +48,8 @@ export function State({ of, children }) {
 }
 
 export const Time = ({ ms }) => (ms ? html`<time title=${absolute(ms)}>${relative(ms)}</time>` : "–");
-export const Took = ({ job }) => {
-  if (!job.started_at_ms && !job.ended_at_ms) return "–";
-  const ms = (job.ended_at_ms ?? now.value) - job.submitted_at_ms;
-  return duration(ms, !job.ended_at_ms && ms < 10000); // the clock ticks in seconds
-};
+/** A job that has not ended may only have waited, so it has not taken any time yet. */
+export const Took = ({ job }) => (job.ended_at_ms ? duration(job.ended_at_ms - job.submitted_at_ms) : "–");
 
 /** `parts` has the amounts by tone. */
 export function Bar({ parts, total }) {

@@ -3,7 +3,7 @@ import { html, useMemo } from "../vendor/preact.js";
 import { Graph, layout } from "../vendor/dagre.js";
 import { number } from "../format.js";
 import { Empty, Meter, Note, State, loaded, toneOf } from "../ui.js";
-import { Step, describeCounts, isPublished, nameOf, sizeOf, stateOf, stepHref, useSteps } from "./steps.js";
+import { Step, describeCounts, isFoldedAway, nameOf, sizeOf, stateOf, stepHref, useSteps } from "./steps.js";
 
 const NODES_MAX = 150;
 const EDGES_MAX = 600; // the layout of more would block the page for seconds
@@ -100,7 +100,7 @@ function Drawing({ job, page, query }) {
 
 export default function StepGraph({ job, query }) {
   const show = (page) => {
-    const steps = page.steps.filter((step) => !isPublished(step));
+    const steps = page.steps.filter((step) => !isFoldedAway(step));
     if (!steps.length)
       return html`<${Empty} title=${page.steps.length ? "No steps to draw" : "No steps recorded"} />`;
     return html`<${Drawing} job=${job} page=${{ ...page, steps }} query=${query} />`;

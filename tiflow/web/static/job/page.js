@@ -12,6 +12,7 @@ import {
   Loading,
   Project,
   Table,
+  Time,
   Took,
   isSingleCall,
   isWorkflow,
@@ -127,13 +128,15 @@ function Byline({ job, spec }) {
   const code = html`<code title=${work}>${app ? html`<a href=${href("functions", name)}>${work}</a>` : work}</code>`;
   const version = app ? html`<a href=${href("apps", app, { version: job.version })}>${job.version}</a>` : job.version;
   const usage = isSingleCall(job) && job.usage;
+  const took = html`took <${Took} job=${job} />`;
+  const started = html`started <${Time} ms=${job.started_at_ms} />`;
   const labels = Object.entries(job.labels).map((pair) => pair.join("="));
   const secrets = [...new Set(Object.values(spec?.tasks?.secrets ?? {}))].join(", ");
   return html`<p class="byline">
     ${work ? code : html`<span>${job.type}</span>`}
     <${Project} name=${job.project} />
     <span>submitted ${absolute(job.submitted_at_ms)}${by && html` by ${submitter}`}</span>
-    ${!hasTasks(job) && job.started_at_ms && html`<span>took <${Took} job=${job} /></span>`}
+    ${!hasTasks(job) && job.started_at_ms && html`<span>${job.ended_at_ms ? took : started}</span>`}
     ${usage && html`<span>uses ${number(usage.cpu_cores)} cores and ${bytes(usage.memory_bytes)}</span>`}
     ${job.scheduled_at && html`<span>scheduled for ${job.scheduled_at.replace("T", " ")}</span>`}
     ${job.version && html`<span>version <code>${version}</code></span>`}

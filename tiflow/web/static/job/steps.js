@@ -14,8 +14,10 @@ const ROWS = 50;
 const SERIES_MAX = 20; // a longer series is one row
 const PAUSE_MS_MIN = 10000;
 const TICK_PIXELS = 80;
+const LABEL_PIXELS = 60;
 const RUNNING = "The workflow is running. A plain call appears as a step within a second.";
 const CLOSED = { step: "", attempt: "" };
+const RECORDED = ["uuid", "tiflow.now"];
 const ATTEMPTS_MAX = 10;
 const WORST_FIRST = ["failed", "retrying", "running", "waiting", "canceled", "skipped", "succeeded"];
 const VERBS = {
@@ -57,7 +59,11 @@ export function stepHref(job, step, isOpen = false) {
 }
 
 /** Whether an entry stands for published values. They are no work, and have their own section. */
-export const isPublished = (step) => step.kind === "publish" && step.state === "succeeded";
+const isPublished = (step) => step.kind === "publish" && step.state === "succeeded";
+/** Whether an entry stands for steps that are no work, and that the charts leave out. */
+export const isFoldedAway = (step) =>
+  isPublished(step) ||
+  (step.kind === "call" && stateOf(step) === "succeeded" && RECORDED.includes(step.name) && !step.arguments);
 
 /** `difference` is the part of the arguments that tells the step from the other calls of its function. */
 export const StepName = ({ step, difference = step.arguments }) =>
@@ -257,7 +263,7 @@ function Row({ job, step, difference, attempts, place, query }) {
 
 /**
  * Lay time out on an axis. A long pause, such as the wait for an approval or for a retry, would leave no room for the
- * work, so it is shortened. `breaks` has the ends of these pauses, in ms after `from`.
+ * work, so it is shortened. Between the pauses, the scale is the same everywhere.
  */
 function axisOf(job, steps) {
   const from = Math.min(...steps.map((step) => step.began_at_ms));
@@ -271,34 +277,64 @@ function axisOf(job, steps) {
   }
   const workMs = to - from - sum(gaps, ([start, end]) => end - start);
   const pauses = gaps.filter(([start, end]) => workMs > 0 && end - start > Math.max(PAUSE_MS_MIN, 3 * workMs));
-  const omitted = (ms, [start, end]) => Math.max(0, Math.min(ms, end) - start) * (1 - workMs / 4 / (end - start));
+  const shownMs = workMs / Math.max(4, 2 * pauses.length); // of each pause; all of them take a third at most
+  const omitted = (ms, [start, end]) => Math.max(0, Math.min(ms, end) - start) * (1 - shownMs / (end - start));
   const positionOf = (ms) => ms - from - sum(pauses, (pause) => omitted(ms, pause));
-  return { from, length: Math.max(1, positionOf(to)), breaks: pauses.map(([, end]) => end - from), positionOf };
+  return { from, to, length: Math.max(1, positionOf(to)), pauses, positionOf };
+}
+
+/** Return the marks of an axis. The first mark after a pause has the time since the beginning, and others count on. */
+function ticksOf({ from, to, length, pauses, positionOf }, width) {
+  const pixelMs = length / width;
+  const tickMs = roundTimeStep((pixelMs * TICK_PIXELS) / (pauses.length ? 2 : 1)); // short parts need marks too
+  const roomMs = pixelMs * LABEL_PIXELS;
+  const starts = [from, ...pauses.map(([, end]) => end)];
+  const ends = [...pauses.map(([start]) => start), to];
+  const ticks = starts.flatMap((start, part) =>
+    Array.from({ length: Math.floor((ends[part] - start) / tickMs) + 1 }, (_, at) => ({
+      position: positionOf(start + at * tickMs),
+      text: at ? `${part ? "+" : ""}${duration(at * tickMs)}` : part ? duration(start - from) : "0",
+      isFirst: at === 0,
+    })),
+  );
+  const labeled = [];
+  for (const tick of ticks.toSorted((a, b) => Number(b.isFirst) - Number(a.isFirst))) {
+    const isFree = labeled.every((other) => Math.abs(other.position - tick.position) >= roomMs);
+    if (isFree && (!tick.position || tick.position <= length - roomMs)) labeled.push(tick);
+  }
+  return {
+    lines: ticks.map((tick) => tick.position),
+    labeled: ticks.filter((tick) => labeled.includes(tick)),
+    tickMs,
+  };
 }
 
 function Gantt({ job, steps, differences, query }) {
   const [axis, width] = useWidth();
   const attempts = useAttempts(job, steps);
-  const { from, length, breaks, positionOf } = axisOf(job, steps);
+  const scale = axisOf(job, steps);
+  const { length, pauses, positionOf } = scale;
   const share = (ms) => `${(100 * Math.max(0, ms)) / length}%`;
   const place = (start, end) => ({
     left: share(positionOf(start)),
     width: share(positionOf(end) - positionOf(start)),
   });
-  const tickMs = roundTimeStep((length * TICK_PIXELS) / (width || 1));
-  const regular = Array.from({ length: Math.max(1, Math.floor(length / tickMs + 0.4)) }, (_, at) => at * tickMs);
-  const hasRoom = (ms) => positionOf(from + ms) > tickMs / 2 && positionOf(from + ms) < length - tickMs / 2;
-  const ticks = breaks.length ? [0, ...breaks.slice(-1).filter(hasRoom)] : regular;
-  const tick = (ms) => html`<span style=${{ left: share(positionOf(from + ms)) }}>${ms ? duration(ms) : "0"}</span>`;
+  const { lines, labeled, tickMs } = ticksOf(scale, width || 1);
+  const tick = ({ position, text }) => html`<span style=${{ left: share(position) }}>${text}</span>`;
+  const stripe = (color, left, right) => `linear-gradient(90deg, #0000 ${left}, var(${color}) 0 ${right}, #0000 0)`;
+  const grid = [
+    ...lines.map((position) => stripe("--line", share(position), `calc(${share(position)} + 1px)`)),
+    ...pauses.map(([start, end]) => stripe("--hover", share(positionOf(start)), share(positionOf(end)))),
+  ];
   const row = (step) =>
     html`<${Row} key=${step.number} job=${job} step=${step} attempts=${attempts.get(step.number) ?? []}
       difference=${differences[step.number]} place=${place} query=${query} />`;
   return html`<div class="card gantt"
-      style=${{ "--tick": share(breaks.length ? length : tickMs), "--digits": `${steps.at(-1).number}`.length }}>
+      style=${{ "--grid": grid.join(), "--digits": `${steps.at(-1).number}`.length }}>
     <div class="row muted" aria-hidden="true">
-      <span>Step${breaks.length > 0 && " (long pauses are shortened)"}</span>
+      <span>Step${pauses.length > 0 && ` (grid of ${duration(tickMs)}, pauses shortened)`}</span>
       <span class="track" ref=${axis}>
-        ${ticks.map(tick)}
+        ${labeled.map(tick)}
       </span>
       <span class="number">Time</span>
     </div>
@@ -331,7 +367,7 @@ const Legend = () =>
 
 const FoldedAway = ({ job, step }) =>
   html`<a href=${href("jobs", job.id, { series: step.number })}>
-    Show ${plural(step.fold ? sizeOf(step.fold) : 1, "publish step")}
+    Show ${plural(step.fold ? sizeOf(step.fold) : 1, `${isPublished(step) ? "publish" : step.name} step`)}
   </a>`;
 
 export function Steps({ job, query }) {
@@ -339,8 +375,8 @@ export function Steps({ job, query }) {
   const isFiltered = Boolean(state || series || q);
   const answer = useSteps(job, { state, series, q, page_token, page_size: ROWS, fold: isFiltered ? "" : SERIES_MAX });
   const show = (page) => {
-    const published = !isFiltered && page.steps.length > 1 && page.steps.find(isPublished);
-    const steps = page.steps.filter((step) => step !== published);
+    const away = isFiltered || page.steps.every(isFoldedAway) ? [] : page.steps.filter(isFoldedAway);
+    const steps = page.steps.filter((step) => !away.includes(step));
     const isElsewhere = query.step && !steps.some((step) => `${step.number}` === query.step && !step.fold);
     const signals = Object.entries(page.signals).map(([name, count]) => `${name} (${number(count)})`);
     const chart = steps.length
@@ -350,7 +386,7 @@ export function Steps({ job, query }) {
       ${chart}
       ${job.tasks.running > 0 && html`<${State} of="running">${RUNNING}<//>`}
       <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
-      ${published && html`<p><${FoldedAway} job=${job} step=${published} /></p>`}
+      ${away.length > 0 && html`<p class="pairs">${away.map((step) => html`<${FoldedAway} job=${job} step=${step} />`)}</p>`}
       ${signals.length > 0 && html`<p class="muted">Pending signals: ${signals.join(", ")}</p>`}`;
   };
   return html`${answer.data?.total > 0 && html`<${Filters} query=${query} page=${answer.data} />`}

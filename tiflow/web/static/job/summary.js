@@ -1,6 +1,6 @@
 // The first tab of a job.
 import { html } from "../vendor/preact.js";
-import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
+import { bytes, capital, duration, now, number, percent, plural, timeOfDay } from "../format.js";
 import { href } from "../route.js";
 import { Icon, Note, Section, Stat, State, Took, isSingleCall, isWorkflow } from "../ui.js";
 import { Errors } from "./errors.js";
@@ -22,11 +22,16 @@ function Stats({ job, counts }) {
     <${Stat} label="Running" value=${number(counts.running)}>${number(counts.waiting)} waiting<//>`;
   const inUse = ({ cpu_cores, memory_bytes }) =>
     html`<${Stat} label="In use now" value="${number(cpu_cores)} cores">${bytes(memory_bytes)} of memory<//>`;
+  const took = html`<${Stat} label="Took" value=${html`<${Took} job=${job} />`}>
+    until ${timeOfDay(job.ended_at_ms)}
+  <//>`;
+  const elapsedMs = now.value - job.submitted_at_ms;
+  const elapsed = html`<${Stat} label="Elapsed" value=${duration(elapsedMs, elapsedMs < 10000)}>
+    since ${timeOfDay(job.submitted_at_ms)}
+  <//>`;
   return html`<dl class="card stats compact">
     ${ofTasks}
-    <${Stat} label="Took" value=${html`<${Took} job=${job} />`}>
-      ${job.ended_at_ms ? `until ${timeOfDay(job.ended_at_ms)}` : "so far"}
-    <//>
+    ${job.ended_at_ms ? took : elapsed}
     <${Stat} label="CPU time" value=${counts.cpu_s ? duration(1000 * counts.cpu_s) : "–"}>
       ${memory > 0 && `${bytes(memory)} peak memory`}
     <//>

@@ -100,7 +100,7 @@ export function Chosen({ schedule, column, row }) {
   const until = run.until_ms ? ` to ${inZone(run.until_ms, schedule.timezone)}` : "";
   const facts = [
     run.id && html`<a href=${href("jobs", run.id)}>${run.id}</a>`,
-    run.submitted_at_ms && `${run.state}, took ${duration(tookMs(run))}`,
+    run.submitted_at_ms && (run.ended_at_ms ? `${run.state}, took ${duration(tookMs(run))}` : run.state),
     run.is_triggered && "started manually",
     run.runs > 1 && `the newest of ${run.runs} runs for this time`,
     !run.id && capital(run.error),
