@@ -32,6 +32,36 @@ def lines(text: str | bytes, *keys: str) -> list[tuple[Any, ...]]:
     return [tuple(json.loads(line)[key] for key in keys) for line in text.splitlines()]
 
 
+def test_pieces_of_text_are_joined_without_the_text_of_an_interrupted_attempt(http: Http, cluster: Cluster):
+    @tiflow.task(retries=1, backoff=0.001)
+    def answer(turn):
+        for piece in (f"turn {turn}:", " pass", None, "word=", "4711"):
+            tiflow.publish("tokens", piece)
+            assert turn == 1 or tiflow.current().attempt == 2
+
+    @tiflow.workflow
+    def chat(turn):
+        answer(turn)
+        if turn < 3:  # the steps of rounds 2 and 3 have the same number
+            tiflow.continue_as_new(turn + 1)
+        for state in ("packed", "shipped"):
+            tiflow.publish("state", state)
+
+    job = chat.start(1)
+    job.result(WAIT_S)
+
+    passages = http("GET", f"jobs/{job.id}/text?name=tokens")["passages"]
+    assert [one["text"] for one in passages if one["is_interrupted"]] == ["turn 2:", "turn 3:"]
+    kept = [one["text"] for one in passages if not one["is_interrupted"]]
+    assert kept == [f"turn {turn}: password=******" for turn in (1, 2, 3)]
+    assert http("GET", f"jobs/{job.id}/text?name=state")["passages"] == []
+    printed = cluster.cli("job", "values", job.id, "tokens", "--text").stdout
+    assert printed.splitlines() == [f"turn {turn}: password=4711" for turn in (1, 2, 3)]
+    followed = cluster.cli("job", "values", job.id, "tokens", "--text", "--follow", "--from", "11")
+    assert followed.stdout == "turn 3:\nturn 3: password=4711\n"
+    assert "has begun again with attempt 2" in followed.stderr
+
+
 def test_the_values_of_a_running_workflow_are_read_without_pickles(http: Http, cluster: Cluster):
     @tiflow.task(retries=1, backoff=0.001)
     def count():

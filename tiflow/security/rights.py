@@ -139,6 +139,7 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/results": _VIEW,
     "GET /api/v1/jobs/{id}/value": _VIEW,
     "GET /api/v1/jobs/{id}/values": _VIEW,
+    "GET /api/v1/jobs/{id}/text": _VIEW,
     "GET /api/v1/jobs/{id}/checkpoints": _CALL,
     "POST /api/v1/apps/{app}/functions/{function}/start": _CALL,
     "GET /api/v1/apps": _VIEW,

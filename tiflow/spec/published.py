@@ -64,6 +64,9 @@ class StoredValue(Record, frozen=True):
     attempt: int
     at_ms: Millis
     restarts: bool = False
+    #: Identifies the call, unlike `task`, which repeats when a workflow continues as new. It is 0 for the function of
+    #: a workflow, and without `WatchValues.with_calls`.
+    call: int = 0
 
 
 class ValuePage(Record, frozen=True):

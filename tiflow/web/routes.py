@@ -157,6 +157,8 @@ ROUTES = (
     RestRoute("GET", "jobs/{id}/values", "Read the published values of a name; to continue after a broken "
               "connection, pass the last `position` plus 1", published.get_values, (results.LINES,),
               published.ValuesQuery, errors=(409,)),
+    RestRoute("GET", "jobs/{id}/text", "Get the newest 2,000 published values of a name as running text",
+              published.get_text, published.RunningText, published.TextQuery, errors=(409,)),
     RestRoute("GET", "jobs/{id}/checkpoints", "Read the checkpoints of the calls that have not succeeded",
               published.get_checkpoints, (results.LINES,), published.CheckpointQuery, errors=(409,)),
 

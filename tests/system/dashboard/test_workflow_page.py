@@ -1,10 +1,11 @@
 """The page of a workflow run: its call, its Gantt chart, its graph and the logs of its steps."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Route, expect
 
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
@@ -36,6 +37,23 @@ def nightly(day: str) -> int:
     parts = [transform.submit(region, extract.submit(region)) for region in ("eu", "asia", "us")]
     return load.submit(parts).result()
 """
+
+CHAT = """
+@tiflow.task(retries=1, backoff=0)
+def answer() -> None:
+    for piece in ("Hello", " <b>Ada</b>", " !"):
+        tiflow.publish("tokens", piece)
+        assert tiflow.current().attempt == 2
+
+@tiflow.workflow
+def chat() -> None:
+    while True:
+        tiflow.uuid()
+        tiflow.uuid()
+        answer()
+        tiflow.signal("next").result()
+"""
+BEGINNINGS = (1_000, 5_000, 3_601_000, 3_605_000)  #: of two answers and their waits, in ms
 
 LONG = """
 @tiflow.task
@@ -245,6 +263,36 @@ def test_published_values_and_checkpoints_appear_while_a_job_runs(person: Person
     person.finds_it_accessible()
     person.chooses("Step 6", "link")
     person.sees("Step 6: charge")
+
+
+def test_a_waiting_chat_shows_its_text_and_its_work(person: Person, cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path, CHAT, app="chat"))
+    job = client.function("chat/chat").options(id="chat").start()
+
+    person.opens("jobs/chat", "Waits for step 4", "Attempt 1 was interrupted")
+    expect(person.main.locator(".running-text li > p")).to_have_text(["Hello <b>Ada</b> !"])
+    job.signal("next")
+    expect(person.main.locator(".running-text li > p")).to_have_text(["Hello <b>Ada</b> !"] * 2)
+    person.sees("Show 4 uuid steps")
+    expect(person.main.locator(".gantt li b")).to_have_text(["answer", "wait for next"] * 2)
+    expect(person.main.locator(".byline")).not_to_contain_text("took")
+
+    def an_hour_later(route: Route) -> None:
+        page = route.fetch().json()
+        for step, began_at_ms in zip(
+            (one for one in page["steps"] if one["name"] != "uuid"), BEGINNINGS, strict=True
+        ):
+            step |= {"began_at_ms": began_at_ms, "ended_at_ms": began_at_ms + 4_000}
+        route.fulfill(json=page)
+
+    person.page.route("**/steps?*", an_hour_later)
+    person.sees("pauses shortened")
+    expect(person.main.locator(".gantt div.row .track")).to_have_text(re.compile(r"0.*2 s.*1 h.*\+2 s"))
+    person.page.unroute_all(behavior="ignoreErrors")
+    person.finds_it_accessible()
+    job.cancel(force=True)
+    expect(person.main.locator(".byline")).to_contain_text("took")
 
 
 def test_lists_lead_with_the_work_and_with_what_tells_its_steps_apart(

@@ -14,8 +14,9 @@ from tiflow.client.jobs.published import ValueReader
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.python.json_copy import with_named_floats
 from tiflow.rpc.pending import each, finish
-from tiflow.spec.published import CHECKPOINTS, StoredValue
+from tiflow.spec.published import CHECKPOINTS, StoredValue, ValuePage
 from tiflow.spec.steps import check_name
+from tiflow.views.published_text import passages_of
 
 
 @command(follows=True)
@@ -31,22 +32,30 @@ from tiflow.spec.steps import check_name
 )
 @click.option("--newest", is_flag=True, help="Print only the newest value, and wait if there is none yet.")
 @click.option("--checkpoints", is_flag=True, help="Print the checkpoints of the calls that have not succeeded.")
-def values(job_id: str, name: str | None, follow: bool, start: int | None, newest: bool, checkpoints: bool) -> int:
+@click.option("--text", is_flag=True, help="Print the strings as running text, with a line break after each call.")
+def values(
+    job_id: str, name: str | None, follow: bool, start: int | None, newest: bool, checkpoints: bool, text: bool
+) -> int:
     """Print the values that a job has published under NAME, or its checkpoints.
 
     Each value is printed as one line of JSON, and is converted as in `tiflow job results`. --json adds its position
     and the attempt that has published it. The exit code is 1 if a value can only be read from Python.
 
+    --text leaves out the text of an interrupted attempt. With --follow, a note marks where the call begins again.
+
     \b
     Examples:
       tiflow job values order-42 link --newest
       tiflow job values chat-7 tokens --follow --json
+      tiflow job values chat-7 tokens --text
       tiflow job values copy --checkpoints
     """
     if checkpoints == (name is not None):
         raise click.UsageError("specify either NAME or --checkpoints; `tiflow job get` lists the names")
     if checkpoints + newest + (follow or start is not None) > 1:
         raise click.UsageError("--checkpoints and --newest cannot be used together, or with --follow or --from")
+    if text and (checkpoints or newest or shows_data()):
+        raise click.UsageError("--text cannot be used with --checkpoints, --newest or another output format")
     if name is None:
         name = CHECKPOINTS
     else:
@@ -58,7 +67,11 @@ def values(job_id: str, name: str | None, follow: bool, start: int | None, newes
     reader = ValueReader(client, job.id, job.uid, name)
     if newest:
         return _print_lines(iter([_record(finish(reader.newest()))]))
-    pages = each(reader.pages(start, math.inf if follow else 0))
+    pages = each(reader.pages(start, math.inf if follow else 0, with_calls=text))
+    if text:
+        print_text = _follow_text if follow else _print_passages
+        print_text(_strings(pages))
+        return 0
     records = (_record(stored) for page in pages for stored in page.values)
     if checkpoints and not shows_data():
         return _print_checkpoints(list(records))
@@ -89,6 +102,37 @@ def _print_lines(records: Iterator[ValueRecord]) -> int:
     if record is None:
         note("no values found; `tiflow job get` shows what the job has published")
     return code
+
+
+def _strings(pages: Iterator[ValuePage]) -> Iterator[tuple[StoredValue, str]]:
+    for page in pages:
+        for stored in page.values:
+            value = _record(stored).value
+            if isinstance(value, str):
+                yield stored, value
+
+
+def _print_passages(pieces: Iterator[tuple[StoredValue, str]]) -> None:
+    passages = passages_of(pieces)
+    for passage in passages:
+        if passage.is_interrupted:
+            note(f"left out the text of attempt {passage.attempt} of task {passage.task}, which was interrupted")
+        else:
+            echo(passage.text, indent=0)
+    if not passages:
+        note("no text found; `tiflow job get` shows what the job has published")
+
+
+def _follow_text(pieces: Iterator[tuple[StoredValue, str]]) -> None:
+    call = None
+    for stored, text in pieces:
+        if call is not None and (stored.call != call or stored.restarts):
+            echo()
+        if stored.restarts:
+            note(f"task {stored.task} has begun again with attempt {stored.attempt}")
+        echo(text, indent=0, newline=False)
+        call = stored.call
+    echo()
 
 
 def _print_checkpoints(records: list[ValueRecord]) -> int:

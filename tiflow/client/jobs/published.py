@@ -42,13 +42,13 @@ class ValueReader:
         refuse_in_workflow()
         self._masters, self._id, self._uid, self._name = client.services.masters, id, uid, name
 
-    def pages(self, start: int | None, timeout_s: float = math.inf) -> Items[ValuePage]:
-        """Yield pages until the job has ended or the time is over. See `WatchValues` for `start`."""
+    def pages(self, start: int | None, timeout_s: float = math.inf, *, with_calls: bool = False) -> Items[ValuePage]:
+        """Yield pages until the job has ended or the time is over. See `WatchValues` for the other arguments."""
         deadline_s = time.monotonic() + timeout_s
 
         def request() -> WatchValues:
             wait_ms = math.ceil(min(1_000 * max(0, deadline_s - time.monotonic()), WAIT_MS_MAX))
-            return WatchValues(self._id, self._name, start, wait_ms, self._uid, own_task())
+            return WatchValues(self._id, self._name, start, wait_ms, self._uid, own_task(), with_calls)
 
         if timeout_s == math.inf:
             yield from check_may_wait()

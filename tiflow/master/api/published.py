@@ -58,7 +58,7 @@ class ValueService:
         while True:
             if state.is_expired:  # this may also happen while a slow reader is behind
                 raise has_expired(request.id, "its published values cannot be read")
-            page = page_of(state, job, request.name, start)
+            page = page_of(state, job, request.name, start, request.with_calls)
             yield page
             if page.values and start != NEWEST:
                 start = page.values[-1].position + 1

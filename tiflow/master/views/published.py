@@ -1,6 +1,7 @@
 """The checkpoints and the published values of a job, for readers."""
 
 from collections.abc import Iterator
+from zlib import crc32
 
 from msgspec.structs import replace
 
@@ -47,13 +48,14 @@ def _text_of(data: bytes) -> str:
     return previews.result_text(data)
 
 
-def page_of(state: State, job: Call, name: str, start: int | None) -> ValuePage:
-    """Return the next values that a job has published under a name. See `WatchValues` for `start`.
+def page_of(state: State, job: Call, name: str, start: int | None, with_calls: bool = False) -> ValuePage:
+    """Return the next values that a job has published under a name. See `WatchValues` for the arguments.
 
     Raises:
         FailedPrecondition: The value at `start` was dropped.
     """
-    values = next(in_parts(_values_from(state, job.uid, name, start), _size_of, PAGE_BYTES, PAGE_VALUES), [])
+    stored = _values_from(state, job.uid, name, start, with_calls)
+    values = next(in_parts(stored, _size_of, PAGE_BYTES, PAGE_VALUES), [])
     if values and name != CHECKPOINTS and start not in (None, NEWEST, values[0].position):
         raise FailedPrecondition(
             f"job {names.bare(job.request.id)} has dropped the values of {name!r} before position "
@@ -73,16 +75,19 @@ def has_value(state: State, uid: int, name: str, start: int | None) -> bool:
     return newest is not None and newest.stop > (start or 0)
 
 
-def _values_from(state: State, uid: int, name: str, start: int | None) -> Iterator[StoredValue]:
+def _values_from(state: State, uid: int, name: str, start: int | None, with_calls: bool) -> Iterator[StoredValue]:
     if start == NEWEST:
         newest = published.row_before(state, uid, name)
         start = 0 if newest is None else newest.stop - 1
     start = start or 0
     first = published.row_before(state, uid, name, start + 1)
     for row in published.rows_from(state, uid, name, first.number if first else 0, PAGE_VALUES):
+        call = 0
+        if with_calls and row.key:
+            call = 1 + crc32(row.key.encode())
         for position in range(max(start, row.number), row.stop):
             data, restarts = row.values[position - row.number], row.restarts and position == row.number
-            yield StoredValue(data, position, row.task, row.attempt, row.at_ms, restarts)
+            yield StoredValue(data, position, row.task, row.attempt, row.at_ms, restarts, call)
 
 
 def _size_of(value: StoredValue) -> int:

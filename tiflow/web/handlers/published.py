@@ -14,13 +14,15 @@ from msgspec import Meta, Struct, json
 from msgspec.structs import asdict, replace
 
 from tiflow.base.parts import in_parts
+from tiflow.base.secret_patterns import masked_text
 from tiflow.base.values import parse_duration_ms
-from tiflow.errors import Throttled, Unavailable
+from tiflow.errors import MASK, FailedPrecondition, Throttled, Unavailable
 from tiflow.rpc.api.published import WatchValues
 from tiflow.rpc.api.workflows import WatchReply
 from tiflow.spec.model import Millis
 from tiflow.spec.published import CHECKPOINTS, NEWEST, StoredValue, ValueName, ValuePage, never_published
 from tiflow.spec.steps import check_name
+from tiflow.views.published_text import Passage, passages_of
 from tiflow.web.handlers.jobs import ELECTION_POLL_S, WAIT_MS_MAX
 from tiflow.web.handlers.results import LINES, PART_BYTES, as_json
 from tiflow.web.route import Parameters, RouteRequest, StreamedResponse
@@ -29,6 +31,8 @@ FOLLOW_WAIT_MS = 15_000  #: of each request for the next page
 #: How long a stream tries to read its next page before it breaks. This must be less than `server.REQUEST_S`.
 STREAM_PATIENCE_MS = 40_000
 PART_VALUES = 100
+TEXT_VALUES_MAX, TEXT_BYTES_MAX = 2_000, 64 << 10  #: of the newest values that are shown as running text
+READ_BYTES_MAX = 1 << 20  #: values that take more than this together are no pieces of a text
 
 Position = Annotated[int, Meta(ge=0, lt=1 << 53)]
 
@@ -44,6 +48,19 @@ class ValuesQuery(Parameters, frozen=True):
         Position | None, Meta(description="`position` of the first line; by default, the oldest value that is kept")
     ] = None
     follow: Annotated[bool, Meta(description="continue until the job has ended")] = False
+
+
+class TextQuery(Parameters, frozen=True):
+    name: ValueName
+
+
+class RunningText(Struct, frozen=True):
+    """The newest strings of a name, joined and with secrets masked. `first_position` is the position of the first
+    value that is included. There are no passages if the values do not look like the pieces of a text, because they
+    are large, or because none begins or ends with white space."""
+
+    passages: list[Passage] = []
+    first_position: int = 0
 
 
 class CheckpointQuery(Parameters, frozen=True):
@@ -104,6 +121,45 @@ async def get_values(call: RouteRequest) -> StreamedResponse:
     return StreamedResponse(parts, LINES, {"x-accel-buffering": "no"})
 
 
+async def get_text(call: RouteRequest) -> RunningText:
+    check_name(call.query.name)
+    request = WatchValues(call.path["id"], call.query.name, NEWEST, with_calls=True)
+    page = await _next_page(call, request, 0)
+    if not page.values:
+        return RunningText()
+    last = page.values[-1].position
+    request = replace(request, uid=page.uid, start=max(0, last + 1 - TEXT_VALUES_MAX))
+    try:
+        page = await _next_page(call, request, 0)
+    except FailedPrecondition:  # the workflow has continued as new, and keeps fewer values
+        page = await _next_page(call, replace(request, start=None), 0)
+    values = list(page.values)
+    while page.values and values[-1].position < last:
+        if sum(map(_size_of, values)) > READ_BYTES_MAX:
+            return RunningText()
+        page = await _next_page(call, replace(request, start=values[-1].position + 1), 0)
+        values += page.values
+    return await call.master.compute(lambda: _running_text(values), call.by)
+
+
+def _size_of(value: StoredValue) -> int:
+    return len(value.data)
+
+
+def _running_text(values: list[StoredValue]) -> RunningText:
+    newest_first = next(in_parts(reversed(values), _size_of, TEXT_BYTES_MAX, TEXT_VALUES_MAX), [])
+    values = newest_first[::-1]
+    pieces = []
+    for one in values:
+        kind, encoded = as_json(one.data)
+        if bytes(encoded).startswith(b'"'):  # a worker pickles a string only to hide one of its task's secrets
+            pieces.append((one, MASK if kind == "pickle" else json.decode(encoded)))
+    if not any(text != text.strip() for _, text in pieces):  # whole values, such as "packed" and "shipped"
+        return RunningText()
+    passages = [replace(passage, text=masked_text(passage.text)) for passage in passages_of(pieces)]
+    return RunningText(passages, values[0].position)
+
+
 async def get_checkpoints(call: RouteRequest) -> StreamedResponse:
     request = WatchValues(call.path["id"], CHECKPOINTS, call.query.from_task)
     return StreamedResponse(_parts(call, request, _checkpoint_line, follow=False), LINES)
@@ -119,7 +175,7 @@ async def _parts(
             request = replace(request, start=page.values[-1].position + 1)
         else:
             yield b""
-        for values in in_parts(page.values, lambda one: len(one.data), PART_BYTES, PART_VALUES):
+        for values in in_parts(page.values, _size_of, PART_BYTES, PART_VALUES):
             await call.master.next_slice()
             yield b"".join(json.encode(line_of(one)) + b"\n" for one in values)
         page = await _next_page(call, request, STREAM_PATIENCE_MS)
