@@ -173,7 +173,7 @@ def test_no_route_reaches_or_shows_an_object_of_another_project(web: Web):
     web.send(red, "PUT /api/v1/schedules/hidden", schedule)
     eventually(lambda: web.send(red, "GET /api/v1/jobs/hidden?consistency=stale")[0] == 200)
     rows = sorted(web.matching(r"(?!PUT /api/v1/schedules)\w+ /api/v1/(jobs/{id}|schedules/{name}).*"))
-    rows = [re.sub(r"/values?$", r"\g<0>?name=link", row) for row in rows]
+    rows = [re.sub(r"/(values?|text)$", r"\g<0>?name=link", row) for row in rows]
     stale = [f"{row}{'&' if '?' in row else '?'}consistency=stale" for row in rows if row.startswith("GET")]
 
     statuses = web.walk(blue, [*rows, *stale, *web.matching("GET /metrics.*")], "red:hidden")

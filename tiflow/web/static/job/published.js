@@ -29,11 +29,12 @@ function Passage({ job, task, attempt, text, is_interrupted }) {
 function RunningText({ job, name, count }) {
   const { data } = useData(withQuery(pathOf("jobs", job.id, "text"), { name }), { version: count });
   if (!data?.passages.length) return null;
+  const omitted = html`<li class="muted">${plural(data.first_position, "earlier value")} not shown</li>`;
   return html`<${Section} title="Text of “${name}”"
       aside=${html`<${Command} text="tiflow job values ${job.id} ${quoted(name)} --text" />`}>
     <div class="card running-text" tabindex="0" role="region" aria-label="Published text ${name}">
       <ul>
-        ${data.first_position > 0 && html`<li class="muted">${plural(data.first_position, "earlier value")} not shown</li>`}
+        ${data.first_position > 0 && omitted}
         ${data.passages.map((passage) => html`<${Passage} job=${job} ...${passage} />`)}
       </ul>
     </div>

@@ -283,7 +283,7 @@ function axisOf(job, steps) {
   return { from, to, length: Math.max(1, positionOf(to)), pauses, positionOf };
 }
 
-/** Return the marks of an axis. The first mark after a pause has the time since the beginning, and others count on. */
+/** Return the marks of an axis. The mark after a pause shows the elapsed time, and later marks count from there. */
 function ticksOf({ from, to, length, pauses, positionOf }, width) {
   const pixelMs = length / width;
   const tickMs = roundTimeStep((pixelMs * TICK_PIXELS) / (pauses.length ? 2 : 1)); // short parts need marks too
@@ -377,6 +377,7 @@ export function Steps({ job, query }) {
   const show = (page) => {
     const away = isFiltered || page.steps.every(isFoldedAway) ? [] : page.steps.filter(isFoldedAway);
     const steps = page.steps.filter((step) => !away.includes(step));
+    const links = away.map((step) => html`<${FoldedAway} job=${job} step=${step} />`);
     const isElsewhere = query.step && !steps.some((step) => `${step.number}` === query.step && !step.fold);
     const signals = Object.entries(page.signals).map(([name, count]) => `${name} (${number(count)})`);
     const chart = steps.length
@@ -386,7 +387,7 @@ export function Steps({ job, query }) {
       ${chart}
       ${job.tasks.running > 0 && html`<${State} of="running">${RUNNING}<//>`}
       <${Pager} next=${page.next_page_token}>${page.steps.length > 0 && html`<${Legend} />`}<//>
-      ${away.length > 0 && html`<p class="pairs">${away.map((step) => html`<${FoldedAway} job=${job} step=${step} />`)}</p>`}
+      ${away.length > 0 && html`<p class="pairs">${links}</p>`}
       ${signals.length > 0 && html`<p class="muted">Pending signals: ${signals.join(", ")}</p>`}`;
   };
   return html`${answer.data?.total > 0 && html`<${Filters} query=${query} page=${answer.data} />`}
