@@ -48,7 +48,7 @@ export function State({ of, children }) {
 }
 
 export const Time = ({ ms }) => (ms ? html`<time title=${absolute(ms)}>${relative(ms)}</time>` : "–");
-/** A job that has not ended may only have waited, so it has not taken any time yet. */
+/** The duration of a job that has ended. Until then, the job may be waiting rather than working. */
 export const Took = ({ job }) => (job.ended_at_ms ? duration(job.ended_at_ms - job.submitted_at_ms) : "–");
 
 /** `parts` has the amounts by tone. */

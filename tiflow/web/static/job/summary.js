@@ -22,7 +22,7 @@ function Stats({ job, counts }) {
     <${Stat} label="Running" value=${number(counts.running)}>${number(counts.waiting)} waiting<//>`;
   const inUse = ({ cpu_cores, memory_bytes }) =>
     html`<${Stat} label="In use now" value="${number(cpu_cores)} cores">${bytes(memory_bytes)} of memory<//>`;
-  const took = html`<${Stat} label="Took" value=${html`<${Took} job=${job} />`}>
+  const took = () => html`<${Stat} label="Took" value=${html`<${Took} job=${job} />`}>
     until ${timeOfDay(job.ended_at_ms)}
   <//>`;
   const elapsedMs = now.value - job.submitted_at_ms;
@@ -31,7 +31,7 @@ function Stats({ job, counts }) {
   <//>`;
   return html`<dl class="card stats compact">
     ${ofTasks}
-    ${job.ended_at_ms ? took : elapsed}
+    ${job.ended_at_ms ? took() : elapsed}
     <${Stat} label="CPU time" value=${counts.cpu_s ? duration(1000 * counts.cpu_s) : "–"}>
       ${memory > 0 && `${bytes(memory)} peak memory`}
     <//>
