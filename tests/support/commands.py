@@ -7,7 +7,15 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.cli.access.config import ContextInfo
 from tiflow.cli.admin.executor_status import ExecutorDetails
 from tiflow.cli.common.several import Deleted
-from tiflow.cli.job.records import JobDescription, JobIdentity, LogRecord, ResultRecord, SentSignal, ValueRecord
+from tiflow.cli.job.records import (
+    JobDescription,
+    JobIdentity,
+    LogRecord,
+    ResultRecord,
+    SentSignal,
+    StepValueRecord,
+    ValueRecord,
+)
 from tiflow.client.jobs.files import TaskFile
 from tiflow.errors import TiflowError
 from tiflow.security.tokens import TokenInfo
@@ -72,6 +80,7 @@ LINES = (
     Line("job upgrade asked", _Job),
     Line("job signal asked answer 42 --key first", SentSignal),
     Line("job values asked asks --follow", ValueRecord, is_stream=True),
+    Line("job step asked 2", StepValueRecord),
     Line("job get asked long", list[attempts.JobDetails]),
     Line("status", overview.ClusterOverview),
     Line("acknowledge bad", list[overview.Problem]),

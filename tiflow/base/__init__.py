@@ -13,7 +13,7 @@ Those processes must start quickly, so each module imports as little as it can, 
 - `annotations` reads the signatures of user code, and `arguments` checks the arguments of public functions.
 - `decoders` creates msgspec decoders, and `counting` measures encoded data without decoding it.
 - `env_file` reads `.env`, `task_variables` has the variables that describe a task, and `paths` converts client paths.
-- `secret_patterns` masks text that looks like a secret.
+- `secret_patterns` masks text that looks like a secret, and `output_masking` masks the values of known secrets.
 - `startup` defers imports, and `systems` checks what this installation can do.
 
 Helpers that only masters and executors need, such as logs, metrics and background tasks, are in `tiflow.daemon`.

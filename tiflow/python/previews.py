@@ -1,4 +1,4 @@
-"""Short display texts for the arguments and results of calls. See decisions/pickles.md.
+"""Display texts for the arguments and results of calls: short previews, and whole values. See decisions/pickles.md.
 
 Clients and workers describe live values. Masters describe encoded values without loading pickles: a plain value is
 decoded, and any other value carries its own text. A user-defined `__repr__` is never called, because it could raise,
@@ -7,7 +7,9 @@ hang, query a database or reveal a secret. For a value of an unknown class, only
 
 import datetime
 import inspect
+import math
 import re
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -17,7 +19,7 @@ from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, TypeAlias
 from urllib.parse import ParseResult, SplitResult
 
-from msgspec import Raw, Struct, msgpack
+from msgspec import Raw, Struct, json, msgpack
 
 from tiflow.base.annotations import signature_of
 from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, has_unsafe_keys
@@ -25,9 +27,10 @@ from tiflow.base.secret_patterns import is_harmless_value, is_secret_name, maske
 from tiflow.base.terminal import size
 from tiflow.base.values import elided
 from tiflow.errors import MASK, InvalidArgument, escape
-from tiflow.python.encoding import ARGUMENTS, CALL, JSON, PICKLED, RAISED, call_parts
+from tiflow.python.encoding import ARGUMENTS, CALL, JSON, PICKLED, RAISED, NoJson, call_parts
 from tiflow.python.runner import Function
 from tiflow.spec.model import KEPT_TEXT_CHARS_MAX, SECRET_BYTES_MAX, TEXT_CHARS_MAX, KeptResult, Result
+from tiflow.spec.steps import WHOLE_BYTES_MAX
 
 #: the text of each argument of a call, with its keyword or ""
 Described: TypeAlias = Sequence[tuple[str, str]]
@@ -38,6 +41,7 @@ PARTS_MAX, DEPTH_MAX = 8, 4  #: limits for containers and records
 DECODED_BYTES_MAX = 64 << 10  #: a larger plain value shows only its size
 SEARCHED_CHARS = 400  #: how much of a string is searched for the patterns of secrets
 LONG_CHARS_MAX = 64 << 10  #: length of the preview that is kept with a failure
+WHOLE_DEPTH_MAX = 60  #: deeper parts of a whole value are left out
 TEXTS_TASKS_MAX = 10_000  #: a larger map stores no texts with its results, because they stay in the masters' memory
 
 #: masks the running task's secrets; None if the task has no secrets
@@ -322,6 +326,96 @@ def _printable(text: str, chars_max: int) -> str:
     if not text.isprintable():
         text = escape(text[: chars_max + 1])
     return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
+
+
+# ---- whole values
+
+
+def whole_json(value: object, mask: Callable[[str], str] | None = None) -> bytes:
+    """Return a whole value as JSON for people to read, masked like a preview. Raises NoJson if it is too large.
+
+    Unlike `json_copy`, this accepts any value. A record becomes an object whose key "$type" names its class, and a
+    part that JSON cannot hold becomes its preview.
+    """
+    writer = _WholeWriter(mask)
+    data = json.encode(writer.convert(value))
+    writer.check(len(data))
+    return data
+
+
+class _WholeWriter:
+    """Converts a value to the types of JSON, and stops as soon as the JSON would be too large."""
+
+    def __init__(self, mask: Callable[[str], str] | None) -> None:
+        self._mask = mask
+        self._bytes = 0  #: a lower bound of the size so far
+        self._parents: set[int] = set()  #: the ids of the containers around the current part
+
+    def check(self, size_bytes: int) -> None:
+        if size_bytes > WHOLE_BYTES_MAX:
+            raise NoJson(f"its JSON would have more than {size(WHOLE_BYTES_MAX)}")
+
+    def convert(self, value: Any, name: object = "") -> Any:
+        """`name` is the key, the field or the option that the value belongs to."""
+        kind = type(value)
+        self._bytes += len(value) if kind is str else 2
+        self.check(self._bytes)
+        if type(name) is bytes:
+            name = name[:TEXT_CHARS_MAX].decode("latin-1")
+        if type(name) is str and _is_secret_name(name[:TEXT_CHARS_MAX]):
+            return self.convert(value) if _is_no_secret(name, self._preview(value)) else MASK
+        if kind is str:
+            return self._string(value)
+        if value is None or kind is bool or (kind is int and value.bit_length() < 500):
+            return value
+        if kind is float:
+            return value if math.isfinite(value) else repr(value)
+        if id(value) in self._parents or len(self._parents) >= WHOLE_DEPTH_MAX:
+            return "…"
+        self._parents.add(id(value))
+        converted = self._container(value)
+        self._parents.remove(id(value))
+        return converted
+
+    def _container(self, value: Any) -> Any:
+        kind = type(value)
+        if issubclass(kind, Summarized | Enum | SplitResult | ParseResult):
+            return self.convert(self._preview(value))
+        if fields := _fields(value, WHOLE_BYTES_MAX):  # libraries such as pydantic-ai give records their own `repr`
+            extra = _attribute(value, "__pydantic_extra__")
+            if type(extra) is dict:
+                fields += extra.items()
+            return self._object([("$type", kind.__name__), *fields])
+        if kind.__module__ == "numpy" and hasattr(kind, "tolist"):
+            self.check(self._bytes + 2 * value.size)
+            return self.convert(value.tolist())
+        if not _has_own_repr(kind):
+            if issubclass(kind, dict):
+                return self._object(dict.items(value))
+            if issubclass(kind, list | tuple | set | frozenset | deque):
+                return [self.convert(part, name) for name, part in _with_names(value, len(value))]
+            if issubclass(kind, str) and kind.__str__ is str.__str__:
+                return self.convert(str.__str__(value))
+        return self.convert(self._preview(value))
+
+    def _object(self, parts: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
+        converted: dict[str, Any] = {}
+        for key, part in parts:
+            text = self.convert(key if type(key) is str else self._preview(key))
+            if text in converted:  # the keys differ only in what is masked
+                text += f" ({len(converted)})"
+            converted[text] = self.convert(part, key)
+        return converted
+
+    def _string(self, text: str) -> str:
+        if not text.isascii():
+            text = text.encode(errors="replace").decode()  # JSON cannot hold lone surrogates
+        if self._mask is not None:
+            text = self._mask(text)
+        return text if _is_harmless(text) else masked_text(text)
+
+    def _preview(self, value: object) -> str:
+        return _Writer(TEXT_CHARS_MAX, self._mask).whole(value)
 
 
 # ---- from encoded values, which anybody may have written

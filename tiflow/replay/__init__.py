@@ -23,6 +23,7 @@ an ordinary call. `tiflow.master.work.step_requests` is the leader's side of the
     history         the recorded steps, the requests to the leader, and the check that a replay takes the same steps
     arguments       compares the arguments of a step with the recorded ones, and names the one that differs
     upgrade_check   a history that takes no new steps, used to try new code against a recorded run
+    whole_values    such a history that converts the result or the arguments of one step for a user
     async_mistakes  the errors for common mistakes in async workflows, such as a call that is never awaited
     callers         the source lines of steps, and the check that the function left no state for the next replay
     handlers        whether unwinding a waiting workflow would run the user's code

@@ -41,7 +41,10 @@ class WorkerStore:
 
     def keep(self, data: bytes) -> Data:
         """Return the data if it fits into the log, and otherwise its blob."""
-        return data if len(data) <= INLINE_BYTES_MAX else self._with_retries(partial(self._upload, data))
+        return data if len(data) <= INLINE_BYTES_MAX else self.upload(data)
+
+    def upload(self, data: bytes) -> Blob:
+        return self._with_retries(partial(self._upload, data))
 
     def read(self, data: Data) -> Any:
         if isinstance(data, bytes):

@@ -28,6 +28,7 @@ from tiflow.replay.history import WorkflowHistory, ask
 from tiflow.replay.perform import attempt_of_job, foreign_code_in, perform, run
 from tiflow.replay.replay import Replay
 from tiflow.replay.upgrade_check import CheckedHistory
+from tiflow.replay.whole_values import ReadingHistory
 from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, CheckedRun, Python
@@ -181,10 +182,16 @@ def _run_check(
     def report(verdict: Verdict) -> None:
         ask(process, StepRequest(report=StepOutcome(msgpack.encode(verdict))))
 
-    history = CheckedHistory(process, WorkflowHistory(process, is_first_attempt=False).steps.values(), report)
+    recorded = WorkflowHistory(process, is_first_attempt=False)
+    if checked.reads is None:
+        history = CheckedHistory(process, recorded.steps.values(), report)
+    else:
+        history = ReadingHistory(process, recorded, report, checked.reads, store, attempt.mask)
     for step in history.steps.values():  # also the small outcomes that the function has yet to read
         if foreign := foreign_code_in(step, store, bytes_max=1 << 20):
             history.conclude(Verdict(foreign))
+    if isinstance(history, ReadingHistory) and not history.shown_step:
+        history.show_result()
     identity = {
         "TIFLOW_JOB_ID": names.bare(checked.id),
         "TIFLOW_JOB_UID": str(checked.uid),

@@ -87,6 +87,7 @@ class WorkflowHistory:
     """Always holds every change up to some `RecordedStep.order`, so steps end in the same order in each replay."""
 
     is_check = False  #: whether the replay only compares the function with the recorded steps
+    shown_step = 0  #: the step whose arguments a user has asked for; see `whole_values`
 
     def __init__(self, process: WorkflowHost, *, is_first_attempt: bool) -> None:
         global _has_replayed
@@ -281,6 +282,9 @@ class WorkflowHistory:
         if self.is_async and not recorded.spec.is_async:
             advice = f"{_NEW_RULES}. Otherwise, {advice}"
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {advice}")
+
+    def show_arguments(self, spec: StepSpec, function: object, args: Any, kwargs: Any) -> None:
+        """Receive the arguments of `shown_step`."""
 
     def fail(self, error: str) -> None:
         """Fail the job without a step, and without an exception that the function could catch."""

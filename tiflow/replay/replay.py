@@ -358,6 +358,8 @@ class Replay:
             if compared.has_unchecked:
                 args, kwargs = workflows.unwrapped(args, kwargs)
             spec = self._next_with_objects(kind, traits.name, compared, (args, kwargs))
+        if spec.number == history.shown_step:
+            history.show_arguments(spec, traits.function, args, kwargs)
         show_values = traits.show_values
         if show_values is None:
             show_values = self._attempt.spec.show_values

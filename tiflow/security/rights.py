@@ -126,6 +126,8 @@ RIGHTS: Final = {
     "POST /api/v1/jobs/{id}/signal": _CALL,
     "POST /api/v1/jobs/{id}/ask": _CALL,
     "GET /api/v1/jobs/{id}/steps": _VIEW,
+    "GET /api/v1/jobs/{id}/steps/{number}/result": _VIEW,
+    "GET /api/v1/jobs/{id}/steps/{number}/arguments": _CALL,
     "GET /api/v1/jobs/{id}/tasks": _VIEW,
     "GET /api/v1/jobs/{id}/tasks/{index}": _VIEW,
     "GET /api/v1/jobs/{id}/signal-types": _VIEW,

@@ -165,6 +165,14 @@ class Program(Record, frozen=True):
         return bool(self.id) and not self.python
 
 
+class StepPart(Record, frozen=True):
+    """The arguments or the result of a step."""
+
+    number: int
+    order: int  #: see `RecordedStep`; a retry may give the number to another step
+    is_arguments: bool = False
+
+
 class CheckedRun(Record, frozen=True):
     """The workflow whose recorded steps a check replays. It is in the same project as the check."""
 
@@ -173,6 +181,8 @@ class CheckedRun(Record, frozen=True):
     key: str
     from_step: int = 0  #: the first step to leave out, along with all later steps; 0 keeps all steps
     input_jobs: tuple[InputJob, ...] = ()  #: with the results that the masters have kept for the workflow
+    #: if set, the check converts this value for a user, and reports a `steps.Verdict` only if that is impossible
+    reads: Annotated[StepPart | None, Since(4)] = None
 
 
 RULES_0_1 = 1  #: see `Python.rules`

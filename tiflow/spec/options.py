@@ -180,7 +180,7 @@ class Options(TypedDict, total=False):
     #: With `calls_per_worker`, a call also fails if another call crashes their process. The default is False.
     at_most_once: bool | None
     #: If True (the default), the dashboard, the command line and the REST API show short previews of the arguments
-    #: and the result, with secrets masked.
+    #: and the result, and the whole values of steps, with secrets masked.
     show_values: bool | None
 
     #: The id of the job, which must be unique in its project. By default, an id is generated.

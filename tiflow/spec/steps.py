@@ -76,6 +76,8 @@ LINGER_MS_MAX = 2_000
 PARKED_STEPS_MIN = 100
 #: A step in its workflow's process is shown as running after this time, which costs a log entry.
 SHOWN_AFTER_MS = 500
+WHOLE_BYTES_MAX = 8 << 20  #: of the JSON in a `WholeValue`
+STEP_VALUE_LABEL = "tiflow-step-value"  #: marks the jobs that make a `WholeValue`, and begins their ids
 GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
@@ -328,6 +330,15 @@ class Verdict(Record, frozen=True):
     failure: str = ""  #: why the replay could not run
     #: the first step whose arguments could not be compared, which does not stop a repair; 0 if there is none
     by_name_only: Annotated[int, Meta(ge=0, le=1 << 32)] = 0
+
+
+class WholeValue(Struct, frozen=True):
+    """The result or the arguments of a step, as users see them."""
+
+    json: bytes = b""  #: with secrets masked; b"" while the value is not ready
+    #: the arguments that a replay does not compare, so that they may differ from what the step has received
+    unchecked: tuple[str, ...] = ()
+    waiting: str = ""  #: why the value is not ready
 
 
 class Crash(Record, frozen=True):

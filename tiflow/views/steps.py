@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.python import previews
 from tiflow.spec.model import Blob, KeptResult, Millis, Result
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, Fold, RecordedStep, StepOutcome, StepPage
@@ -131,11 +132,16 @@ def _needs(step: RecordedStep) -> tuple[int, ...]:
     return needs
 
 
+def shows_values(step: RecordedStep, *, show_values: bool) -> bool:
+    """Whether users see the arguments and the result of a step. `show_values` is the option of the workflow."""
+    if step.spec.kind in (SIGNAL, END):
+        return show_values
+    return step.spec.arguments is not None
+
+
 def step_result(step: RecordedStep, *, show_values: bool) -> str:
     """Return `StepInfo.result`. `show_values` is the option of the workflow."""
-    if step.spec.kind not in (SIGNAL, END):
-        show_values = step.spec.arguments is not None
-    if step.outcome is None or step.outcome.error or not show_values:
+    if step.outcome is None or step.outcome.error or not shows_values(step, show_values=show_values):
         return ""
     return previews.result_text(as_result(step.outcome))
 
@@ -148,3 +154,21 @@ def as_result(outcome: StepOutcome) -> Result:
     if outcome.text and not data:
         return KeptResult(0, "", text=outcome.text)
     return data
+
+
+def outcome_with_result(step: RecordedStep, job_id: str) -> StepOutcome:
+    """Return the outcome of a step that has a result. Raises FailedPrecondition for any other step."""
+    name = f"step {step.spec.number} of job {job_id}"
+    if step.spec.kind not in (CALL, JOB, SIGNAL, END):
+        raise FailedPrecondition(f"{name} has no result, because it is of the kind {step.spec.kind}")
+    if step.outcome is None:
+        raise FailedPrecondition(f"{name} has no result yet, because it has not ended")
+    if step.outcome.error:
+        raise FailedPrecondition(f"{name} has no result: {step.outcome.error}")
+    return step.outcome
+
+
+def step_not_found(number: int, job_id: str) -> NotFound:
+    return NotFound(
+        f"job {job_id} has not recorded a step {number}; a step in the workflow's own process is recorded at its end"
+    )

@@ -30,7 +30,7 @@ PATHS = {name: codec.path(kind) for name, kind in METHODS.items()} | {
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
-    "|ReadKeptLog|GetScheduleGrid|GetApp|GetCatalog|ListMessages|GetSignalTypes|GetFunction|ListApps"
+    "|ReadKeptLog|GetScheduleGrid|GetApp|GetCatalog|ListMessages|GetSignalTypes|GetStepValue|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "caller": "StartCall|StartJobs|(Cancel|Retry|RunNow)Job|ChangeJobs|RerunLost|SendSignal|WatchReply|GetArguments"

@@ -37,9 +37,9 @@ OPEN = r"GET /(healthz|readyz|docs|static/.*)?|POST /(logout|sso-begin|sso-finis
 #: Written independently of the table, so that a slip in it fails. Each role also has the routes of those before it.
 ALLOWED = {
     "viewer": r"POST /(login|sso-token)"
-    r"|GET /(metrics.*|openapi.json|(?!.*/(log|backup|tokens|secrets|stack|checkpoints|destinations)$).*/.*)",
+    r"|GET /(metrics.*|openapi.json|(?!.*/(log|backup|tokens|secrets|stack|checkpoints|destinations|arguments)$).*/.*)",
     "caller": r"POST /api/v1/(jobs/(matching|bulk|.*/(cancel|run-now|retry|signal|ask))|apps/.*/start)"
-    "|GET /api/v1/jobs/.*/checkpoints",
+    "|GET /api/v1/jobs/.*/(checkpoints|arguments)",
     "submitter": r"\w+ /api/v1/(jobs|schedules).*"
     "|POST /api/v1/(limits|overview/.*|apps/.*/(start|rollback|pause|resume))",
     "operator": r"PUT /api/v1/projects/.*|\w+ /api/v1/(executors/.*(drain|acknowledge)|leader/resign)",

@@ -28,7 +28,7 @@ from tests.system.upgrade.releases import (
     roll_masters,
     versions,
 )
-from tiflow.errors import InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.pickling import pickler
 from tiflow.rpc.api.workflows import ListSteps
 from tiflow.sched.state.cluster import FORMAT_MIN
@@ -146,6 +146,28 @@ def total(): return add(1, 2) + tiflow.signal("more").result()
         job.signal("more", 4)
         assert job.result(120) == 7
     assert "left=1" in cli(old, "job", "get", later.id, "--master-addrs", cluster.master_addrs).stdout
+
+
+def test_executors_convert_the_values_of_steps_only_when_all_processes_are_upgraded(
+    new_cluster: Callable[..., Cluster], old: Path, tmp_path: Path
+):
+    cluster = new_cluster(masters=1, executors=1, patches={"m1": patch(old), "e1": patch(old)})
+    restart(cluster, "m1", "")
+    client = cluster.client()
+    code = "@tiflow.task\ndef twice(text): return 2 * text\n@tiflow.workflow\ndef run(): twice('a' * 300)"
+    client.apps.deploy(write_app(tmp_path, code))
+    job = client.function("shop/run").start()
+    job.result(120)
+
+    assert job.step_result(1, pickles=False) == "a" * 600
+    with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
+        job.step_arguments(1)
+    cluster.cli("cluster", "finalize-upgrade", check=True)
+    with pytest.raises(FailedPrecondition, match="upgrade executor e1"):
+        job.step_arguments(1)
+    restart(cluster, "e1", "")
+    eventually(lambda: PREVIOUS not in versions(cluster)[1], within_s=60)
+    assert job.step_arguments(1) == {"text": "a" * 300}
 
 
 def check_large_values(cluster: Cluster) -> None:

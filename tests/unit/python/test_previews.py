@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from msgspec import Raw, msgpack
 
+from tiflow.base.output_masking import Mask
 from tiflow.base.secret_patterns import masked
-from tiflow.exec.agent.output_masking import Mask
 from tiflow.python import calls, previews
 from tiflow.python.encoding import call_item
 from tiflow.python.raised import Raised

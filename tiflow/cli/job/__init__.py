@@ -17,6 +17,7 @@ COMMANDS = {
         "history": ("job.history:history", "Show the events of a job, and the attempts of its tasks."),
         "logs": ("job.logs:logs", "Print the output of tasks, or a stack trace."),
         "results": ("job.results:results", "Print the results of tasks."),
+        "step": ("job.step:step", "Print the whole result or arguments of a step."),
         "values": ("job.values:values", "Print published values or checkpoints."),
         "files": ("job.files:files", "List or download the output files of tasks."),
     },

@@ -39,6 +39,13 @@ class ResultRecord(Struct, frozen=True):
     state: str
 
 
+class StepValueRecord(Struct, frozen=True):
+    """The whole result or arguments of a step."""
+
+    value: Any
+    unchecked: tuple[str, ...]  #: the arguments that may differ from what the step has received
+
+
 class ValueRecord(Struct, frozen=True):
     """A published value or a checkpoint; see `PublishedValue`. The position of a checkpoint is its task."""
 

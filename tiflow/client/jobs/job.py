@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
+from msgspec import json
 from msgspec.structs import asdict, replace
 
 from tiflow.base import ids
@@ -49,7 +50,7 @@ from tiflow.views.records import EndedTasks, JobEvent, JobInfo, TaskInfo
 
 if TYPE_CHECKING:
     from tiflow.client.display import progress as shown_progress
-    from tiflow.client.jobs import files, logs, published, results, signals
+    from tiflow.client.jobs import files, logs, published, results, signals, step_values
     from tiflow.client.jobs.files import FileList
     from tiflow.client.jobs.logs import LogChunk
     from tiflow.client.jobs.published import PublishedValue
@@ -66,6 +67,7 @@ else:  # most commands do not need them, and neither does a process that only st
     published = Deferred("tiflow.client.jobs.published")
     results = Deferred("tiflow.client.jobs.results")
     signals = Deferred("tiflow.client.jobs.signals")
+    step_values = Deferred("tiflow.client.jobs.step_values")
     pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 PROGRESS_POLL_S = 0.25  #: polling interval for a job whose progress is shown but cannot be watched
@@ -337,6 +339,42 @@ class Job(HasFuture[R_co]):
 
         arguments = decode_arguments(stored.encoded)
         return load_arguments(arguments, fetch, untyped_arguments, is_workflow=stored.is_workflow, as_result=True)
+
+    def step_result(self, number: int, *, pickles: bool = True, timeout: float | str | timedelta = "2m") -> Any:
+        """Return the whole result of a step of a workflow.
+
+        Args:
+            number: The number of the step, as in `tiflow.types.StepInfo`.
+            pickles: Load the unmasked value itself, which can run arbitrary code, and needs its classes here. A value
+                of more than 64 KiB needs the role submitter. With False, return what the dashboard shows: JSON
+                values with secrets masked, which an executor may have to convert.
+            timeout: How long to wait for that executor, in seconds or as a string such as "30s".
+
+        Raises:
+            NotFound: The job has not recorded such a step.
+            FailedPrecondition: The step has not succeeded, or the job has expired. With ``pickles=False``, also if
+                the value is hidden by ``show_values=False``, or has more than 8 MiB.
+            PermissionDenied: The caller's role may not read this value.
+            TimeoutError: No executor has converted the value in time.
+        """
+        if pickles:
+            return decode_result(step_values.encoded_result(self._client, self.id, self.uid, number))
+        return self._step_value(number, timeout, is_arguments=False)
+
+    def step_arguments(self, number: int, *, timeout: float | str | timedelta = "2m") -> dict[str, Any]:
+        """Return the whole arguments of a step by the names of their parameters, as JSON values with secrets masked.
+
+        An executor replays the workflow up to this step, without running any step. So an argument that is marked
+        with `tiflow.unchecked` may differ from what the step has received. The parameters and the errors are those of
+        `step_result` with ``pickles=False``, but the step need not have succeeded.
+        """
+        arguments: dict[str, Any] = self._step_value(number, timeout, is_arguments=True)
+        return arguments
+
+    def _step_value(self, number: int, timeout: float | str | timedelta, *, is_arguments: bool) -> Any:
+        timeout_s = _seconds(timeout, "timeout")
+        whole = step_values.whole_value(self._client, self.id, self.uid, number, timeout_s, is_arguments=is_arguments)
+        return json.decode(whole.json)
 
     @overload
     def info(self, *, spec: bool = ...) -> JobInfo: ...

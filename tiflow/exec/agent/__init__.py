@@ -22,7 +22,6 @@ task arrives as a `tiflow.exec.ends.TaskEnd`, and stays in that form until it en
     batch_size              how many tasks a process gets at once, from the measured duration of earlier tasks
     probes                  what the agent can ask about its processes during a decision
     report_queue            reports about tasks, kept until the leader has committed them
-    output_masking          replaces the values of secrets in output and errors
 
 Three invariants hold after every event. All slots are empty once all leases have expired. No task starts without a
 free slot, except in the spare process. Each task of a lease is reported as ended once.

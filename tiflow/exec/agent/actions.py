@@ -6,7 +6,7 @@ from typing import TypeAlias, TypeGuard
 
 from msgspec import Raw, Struct
 
-from tiflow.exec.agent.output_masking import Mask
+from tiflow.base.output_masking import Mask
 from tiflow.exec.ends import TaskEnd
 from tiflow.exec.linux.credentials import TaskUser
 from tiflow.spec.data.packs import Pack

@@ -11,10 +11,10 @@ import structlog
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base.output_masking import Mask
 from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage, call_id
 from tiflow.exec.agent.calls_per_worker import Death
-from tiflow.exec.agent.output_masking import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import persist
 from tiflow.exec.data.task_logs import AttemptOutput

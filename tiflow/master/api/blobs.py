@@ -27,6 +27,7 @@ from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.master.views.results import result_at
+from tiflow.master.work import payloads
 from tiflow.rpc.api.blobs import (
     CopyBlobs,
     ExpectBlobs,
@@ -195,6 +196,8 @@ class BlobService:
         outcome = _outcome_in_row(state, job, request.row)
         if outcome is None or not outcome.blobs:
             raise NotFound(f"result row {request.row} of job {request.id} has no result that other machines keep")
+        if outcome.code is Code.SUCCEEDED and payloads.task_spec_of(state, job).checks is not None:
+            raise PermissionDenied(f"job {request.id} holds the value of a step; read it with `tiflow job step`")
         if outcome.code is not Code.SUCCEEDED and not caller.principal.has_role(CALLER):
             raise PermissionDenied(f"{caller.principal} may not read exceptions; the role {CALLER} is required")
         with suppress(NotFound):

@@ -30,6 +30,7 @@ from tiflow.master.api.read_relay import ReadRelay
 from tiflow.master.api.repairs import RepairService
 from tiflow.master.api.schedules import ScheduleService
 from tiflow.master.api.status import StatusService
+from tiflow.master.api.step_values import StepValueService
 from tiflow.master.context import Context
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.monitoring.activity import Activity
@@ -103,6 +104,7 @@ class Services:
         self.tickets = TicketService(context)
         self.blobs = BlobService(context, holder, self.tickets)
         self.arguments = ArgumentService(context, self.blobs.read_part)
+        self.step_values = StepValueService(context, self.jobs, self.repairs, self.blobs.read_part)
         self.attempts = AttemptService(context, Pages(self.blobs.read_part))
         self.read_relay = ReadRelay(context)
         self.tokens = TokenService(context, self.masters)
@@ -139,6 +141,7 @@ class Services:
             arguments.GetArguments: self.arguments.get_arguments,
             arguments.GetLongPreview: self.arguments.get_long_preview,
             workflows.ListSteps: self.repairs.list_steps,
+            workflows.GetStepValue: self.step_values.get_step_value,
             published.Publish: self.values.publish,
             published.GetCheckpoint: self.values.get_checkpoint,
             published.WatchValues: self.values.watch_values,

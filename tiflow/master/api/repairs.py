@@ -35,7 +35,7 @@ from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.state import State
 from tiflow.security.principal import CALLER, Caller
 from tiflow.spec import names
-from tiflow.spec.model import TOKEN_CHARS_MAX, Python
+from tiflow.spec.model import TOKEN_CHARS_MAX, JobSpec, Python
 from tiflow.spec.rules import Length
 from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict, for_release_0_3
 from tiflow.views.records import JobInfo, Repair
@@ -63,13 +63,18 @@ class RepairService:
         self._context = context
         self._jobs = jobs
 
-    async def list_steps(self, request: ListSteps, caller: Caller) -> StepPage:
-        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
-        job_id, sees_input = job.request.id, caller.principal.has_role(CALLER)
+    async def find_with_steps(self, job_id: str, uid: int) -> tuple[State, Call]:
+        """Like `Context.find`, but raise FailedPrecondition unless the job is a workflow whose steps are kept."""
+        state, job = await self._context.find(await self._context.read(), job_id, uid)
         if job.kind is not Kind.WORKFLOW:
             raise FailedPrecondition(f"job {job_id} has no steps, because it is not a @tiflow.workflow function")
         if state.is_expired:
             raise has_expired(job_id, "its steps and its result cannot be read")
+        return state, job
+
+    async def list_steps(self, request: ListSteps, caller: Caller) -> StepPage:
+        state, job = await self.find_with_steps(request.id, request.uid)
+        job_id, sees_input = job.request.id, caller.principal.has_role(CALLER)
         run_input = None
         if request.with_input and not sees_input:
             raise PermissionDenied(f"reading the arguments of job {job_id} requires the role caller")
@@ -297,9 +302,14 @@ class RepairService:
         state, _ = await context.find(context.state, job.request.id, job.uid)
         spec = repairs.check_spec(state, change, key_of(context.state, job))
         if spec.id not in context.state.index.jobs:
-            admitted = await offload(partial(admission.admit, spec, caller.name))
-            admitted = replace(admitted, request=replace(admitted.request, scheduled=job.request.scheduled))
-            token = Token(spec.id, context.state.revision, context.proposer.now_ms())  # a deleted check runs again
-            with suppress(AlreadyExists):
-                await self._jobs.start(admitted, token, caller)
+            await self.start_replay(spec, caller)
         return (await context.find(context.state, spec.id))[1]
+
+    async def start_replay(self, spec: JobSpec, caller: Caller) -> None:
+        """Start a job from `repairs.replay_spec`, unless its id is taken."""
+        context = self._context
+        admitted = await offload(partial(admission.admit, spec, caller.name))
+        admitted = replace(admitted, request=replace(admitted.request, scheduled=spec.task.scheduled))
+        token = Token(spec.id, context.state.revision, context.proposer.now_ms())  # a deleted check runs again
+        with suppress(AlreadyExists):
+            await self._jobs.start(admitted, token, caller)

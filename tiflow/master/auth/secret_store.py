@@ -7,6 +7,7 @@ from importlib import import_module
 
 from tiflow.base.startup import if_imported
 from tiflow.daemon.eventloop import next_round
+from tiflow.daemon.offload import offload
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.secret_keys import KEY_BYTES, SecretKeys
@@ -81,6 +82,14 @@ class SecretStore:
         if secret is None or secret.key_id not in self.key_ids:
             return None
         return self._open(secret)
+
+    async def values_of(self, project: str) -> dict[str, str]:
+        """Return the secrets that the jobs of a project can use, by name, in order to mask them."""
+        secrets = [one for one in self._replica.state.secrets.values() if one.is_for_jobs and one.project == project]
+        if not secrets:
+            return {}
+        await _load_cipher()
+        return await offload(lambda: {one.name: self._open(one) for one in secrets if one.key_id in self.key_ids})
 
     async def fetch_keys(self) -> None:
         await self.keys.fetch(self._used_keys())

@@ -328,6 +328,9 @@ class StepRequests:
         job = state.calls.get(checked.uid)
         if job is None or job.kind is not Kind.WORKFLOW or job.request.project != check.request.project:
             raise FailedPrecondition("the job being checked was deleted")
+        if checked.reads is not None:
+            page = step_requests.page_of(repairs.steps_to_read(state, job, checked.reads, after))
+            return replace(page, cancel_order=state.workflows[job.uid].cancel_order)
         return step_requests.page_of(repairs.compared_steps(state, job, checked.from_step, after))
 
 

@@ -17,6 +17,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import NOTIFICATION
+from tiflow.spec.steps import STEP_VALUE_LABEL
 from tiflow.views.overview import Problem, SimilarFailures
 from tiflow.views.records import Acknowledged, JobInfo
 
@@ -31,6 +32,8 @@ def failure_of(job: JobInfo) -> Problem | None:
     """Return the problem of a job that has failed, or that runs with failed tasks. `job.error` must be the
     `full_error` of a failed job."""
     if job.continued_as:  # the newer job needs attention if it fails for good
+        return None
+    if STEP_VALUE_LABEL in job.labels:  # only the user who has looked at the step needs to know
         return None
     tasks = "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
     if job.state == "failed":

@@ -24,7 +24,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec import names
 from tiflow.spec.deployed.interpreters import PYTHON_VARIABLE
 from tiflow.spec.idempotency_keys import derive_key
-from tiflow.spec.model import CheckedRun, JobSpec, Python, TaskSpec
+from tiflow.spec.model import CheckedRun, JobSpec, Python, StepPart, TaskSpec
 from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, RecordedStep, Verdict
 
 CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install packages
@@ -59,6 +59,16 @@ def compared_steps(state: State, job: Call, from_step: int, after: int) -> Itera
         if row.number in continued and (step.outcome == JOB_CANCELED or row.is_abandoned):
             step = replace(step, outcome=None)
         yield step
+
+
+def steps_to_read(state: State, job: Call, part: StepPart, after: int) -> Iterator[RecordedStep]:
+    """Like `compared_steps`, for a check that converts a value. Raises FailedPrecondition if the step is gone."""
+    own = state.steps.get((job.uid, part.number))
+    if own is None:
+        raise FailedPrecondition(f"the job no longer has step {part.number}")
+    rows = steps.rows_of(state, job.uid) if part.is_arguments else [own]
+    for row in sorted((row for row in rows if row.order > after), key=lambda row: row.order):
+        yield steps.step_of(state, row)
 
 
 def version_of(state: State, job: Call) -> str:
@@ -237,13 +247,20 @@ def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
     `state` may contain only an archived job, so the caller passes the `key` of the workflow.
     """
     job, from_step, work = change.move.job, change.move.rewind.from_step, _work_of(change.task_spec)
-    arguments = payloads.with_event(state, job, key, round_versions.arguments_to_run(state, job))
     digest = derive_key(key, workflow_retries.digest_of(state, job, work.program.id), job.ended_at_ms, from_step)
-    received = with_results(state, job, change.task_spec, arguments.input_jobs)
-    checked = CheckedRun(job.request.id, job.uid, key, from_step, _work_of(received).input_jobs)
+    checked = CheckedRun(job.request.id, job.uid, key, from_step)
+    spec = replay_spec(state, job, change.task_spec, checked, f"check-{digest[:16]}")
+    return replace(spec, priority=100)  # a user is waiting for the result
+
+
+def replay_spec(state: State, job: Call, code: TaskSpec, checked: CheckedRun, name: str) -> JobSpec:
+    """Return a job with this name that replays a workflow with this code, and takes no steps."""
+    arguments = payloads.with_event(state, job, checked.key, round_versions.arguments_to_run(state, job))
+    received = with_results(state, job, code, arguments.input_jobs)
+    checked = replace(checked, input_jobs=_work_of(received).input_jobs)
     task = replace(
-        change.task_spec,
-        work=replace(work, deployed="", checks=checked),
+        code,
+        work=replace(_work_of(code), deployed="", checks=checked),
         items=arguments.items,
         attachments=received.attachments + arguments.attachments,
         scheduled=job.request.scheduled,
@@ -251,9 +268,8 @@ def check_spec(state: State, change: WorkflowRepair, key: str) -> JobSpec:
         outputs=(),
     )
     return JobSpec(
-        names.key_of(job.request.project, f"check-{digest[:16]}"),
+        names.key_of(job.request.project, name),
         task,
-        priority=100,  # a user is waiting for the result
         labels={"check": str(job.uid)},
         job_timeout_ms=CHECK_MS_MAX,
         keep_ms=CHECK_MS_MAX,

@@ -161,7 +161,7 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
 
 
 def _fits_into_job(outcome: StepOutcome) -> bool:
-    return isinstance(outcome.data, bytes) and len(outcome.data) <= COLLECTED_INLINE_BYTES_MAX
+    return not isinstance(outcome.data, bytes) or len(outcome.data) <= COLLECTED_INLINE_BYTES_MAX
 
 
 def _is_inline(outcome: StepOutcome) -> bool:

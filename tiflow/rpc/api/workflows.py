@@ -1,6 +1,7 @@
 """Requests that send signals to workflows, and list their steps.
 
-Signals are handled in `tiflow.master.api.jobs`, and `ListSteps` in `tiflow.master.api.repairs`.
+Signals are handled in `tiflow.master.api.jobs`, `ListSteps` in `tiflow.master.api.repairs`, and `GetStepValue` in
+`tiflow.master.api.step_values`.
 """
 
 from typing import Annotated
@@ -10,7 +11,7 @@ from msgspec import Meta
 from tiflow.rpc.api.request import CallingTask, Count, Request, Text
 from tiflow.security.principal import CALLER, VIEWER
 from tiflow.security.rights import Right
-from tiflow.spec.steps import StepFilter, StepPage
+from tiflow.spec.steps import StepFilter, StepPage, WholeValue
 from tiflow.views.apps import SignalTypes
 
 
@@ -55,3 +56,16 @@ class ListSteps(Request[StepPage], frozen=True):
     with_input: bool = False  #: requires the role caller
     filter: StepFilter = StepFilter()
     with_digests: bool = False  #: whether the steps have `argument_digests`. Masters of 0.3 refuse this field
+
+
+class GetStepValue(Request[WholeValue], frozen=True):
+    """Return the whole result or arguments of a step. Repeat the request until the value is ready. Arguments,
+    signals, and results that an executor must convert require the role caller."""
+
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
+    reads = True
+    is_slow = True
+    id: Text
+    number: Count
+    is_arguments: bool = False
+    uid: Count = 0

@@ -1,14 +1,15 @@
 """The routes for workflows."""
 
+import time
 from typing import Annotated, Any
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Raw, Struct
 
 from tiflow.base.values import parse_duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.python.encoding import encode_plain
 from tiflow.rpc.api.request import Count
-from tiflow.rpc.api.workflows import ListSteps, SendSignal, WatchReply
+from tiflow.rpc.api.workflows import GetStepValue, ListSteps, SendSignal, WatchReply
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import NAME_CHARS_MAX, StepFilter, StepState, signal_token
 from tiflow.views.step_differences import differences
@@ -65,6 +66,20 @@ class StepList(Struct, frozen=True):
     differences: dict[int, str]
 
 
+class StepValueQuery(Parameters, frozen=True):
+    wait: Annotated[str, Meta(description="how long to wait for an executor, at most 30s")] = "30s"
+
+
+class StepValue(Struct, frozen=True):
+    """The whole result or arguments of a step, with secrets masked. If `ready` is false, `waiting` says why; repeat
+    the request. `unchecked` names the arguments that may differ from what the step has received."""
+
+    ready: bool
+    value: Raw
+    unchecked: tuple[str, ...]
+    waiting: str
+
+
 async def send_signal(call: RouteRequest) -> Empty:
     await _send(call)
     return Empty()
@@ -115,3 +130,23 @@ async def list_steps(call: RouteRequest) -> StepList:
     differing = await call.master.compute(lambda: differences(shown.steps), call.by)
     next_token = call.page_token(page.next) if page.next else ""
     return StepList(shown.steps, next_token, page.total, page.signals, page.counts, page.links, differing)
+
+
+async def get_step_result(call: RouteRequest) -> StepValue:
+    return await _step_value(call, is_arguments=False)
+
+
+async def get_step_arguments(call: RouteRequest) -> StepValue:
+    return await _step_value(call, is_arguments=True)
+
+
+async def _step_value(call: RouteRequest, *, is_arguments: bool) -> StepValue:
+    number = call.path["number"]
+    if not (number.isascii() and number.isdigit() and len(number) <= 10):
+        raise InvalidArgument(f"number = {number[:40]!r}: must be the number of a step")
+    until_s = time.monotonic() + parse_duration_ms(call.query.wait, "wait", 0, WAIT_MS_MAX) / 1_000
+    call.may_be_stale = False  # only the leader can answer, and it may need longer than usual
+    while True:
+        whole = await call.ask(GetStepValue(call.path["id"], int(number), is_arguments))
+        if whole.json or time.monotonic() >= until_s:
+            return StepValue(bool(whole.json), Raw(whole.json or b"null"), whole.unchecked, whole.waiting)

@@ -87,6 +87,7 @@ export function reload() {
  * @property {number} [everyMs] Pause between reads. Without it, the path is read only when the page is shown.
  * @property {any} [version] The path is read again when this value changes.
  * @property {(response: Response) => Promise<any>} [read] Default: as JSON.
+ * @property {(data: any) => boolean} [isComplete] Such an answer, or a final error, ends all reads of the path.
  * @property {boolean} [keeps] Whether the answer of the previous path is shown until the new one arrives.
  */
 
@@ -103,6 +104,7 @@ class Source {
     this.options = options;
     this.state = signal({ data }); // after the first read also error, readAtMs, leader, contactMs
     this.isReading = false;
+    this.isDone = false; // see `isComplete`
     this.mustReadAgain = false; // the answer that is on its way may be older than a change
   }
 
@@ -124,7 +126,7 @@ class Source {
   async load() {
     clearTimeout(this.timer);
     this.mustReadAgain = this.isReading;
-    if (this.isReading || !isVisible.peek() || !sources.has(this)) return;
+    if (this.isDone || this.isReading || !isVisible.peek() || !sources.has(this)) return;
     this.isReading = true;
     const pauseMs = await this.readOnce();
     this.isReading = false;
@@ -134,12 +136,13 @@ class Source {
 
   /** Return the time until the next read. */
   async readOnce() {
-    const { read, everyMs = Infinity } = this.options;
+    const { read, isComplete, everyMs = Infinity } = this.options;
     const beganMs = performance.now();
     try {
       const response = await request(urlOf(this.path));
       const header = (name) => decodeURIComponent(response.headers.get(`tiflow-${name}`));
       const data = await (read ? read(response) : response.json());
+      this.isDone = Boolean(isComplete?.(data));
       this.set({
         data,
         error: null,
@@ -150,6 +153,7 @@ class Source {
     } catch (error) {
       this.set(isFinal(error) ? { error, data: undefined } : { error });
       if (!isFinal(error)) return RETRY_MS;
+      this.isDone = Boolean(isComplete);
     }
     return Math.max(everyMs, Math.min(PAUSE_MS_MAX, PAUSE_FACTOR * (performance.now() - beganMs)));
   }

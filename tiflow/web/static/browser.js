@@ -7,7 +7,7 @@ const ENGINE_STATES = { Created: "waiting", Finished: "succeeded" };
 const UNPRINTABLE = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g;
 
 /** Show control characters as escapes. Some of them would reverse the text around them, or act when it is pasted. */
-const printable = (text) =>
+export const printable = (text) =>
   text.replace(UNPRINTABLE, (one) => `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
 function revive(_, value) {

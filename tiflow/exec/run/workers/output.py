@@ -4,9 +4,9 @@ import asyncio
 import re
 from collections.abc import Callable
 
+from tiflow.base.output_masking import Mask
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.agent.actions import Run
-from tiflow.exec.agent.output_masking import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
 from tiflow.exec.data.task_logs import AttemptOutput

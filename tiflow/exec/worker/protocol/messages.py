@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import astuple
 
-from tiflow.exec.agent.output_masking import Mask
+from tiflow.base.output_masking import Mask
 from tiflow.python import previews
 from tiflow.spec.data.packs import Pack
 from tiflow.spec.model import TaskSpec

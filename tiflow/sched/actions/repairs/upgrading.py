@@ -56,7 +56,7 @@ def upgrade(state: State, job_id: str, uid: int, checked: str, by: str = "") -> 
     progress = replace(state.workflows[job.uid], awaits=0, suspended_fence=0)  # a parked process has the old code
     if job.uid not in state.index.owned_calls:
         state.workflows.put(progress)
-    elif _older_processes(state):
+    elif older_processes(state):
         workflow_retries.begin_rewind(state, job.uid, move.rewind)
     else:
         state.workflows.put(replace(progress, moved_order=progress.order))
@@ -119,7 +119,7 @@ def _check_nothing_is_lost(state: State, job: Call) -> None:
             f"step {number} of job {job.request.id} has ended its process, and only the old code can record that "
             "attempt; upgrade the job after it has continued, and resume it if it is paused"
         )
-    remedy = _older_processes(state)
+    remedy = older_processes(state)
     if not remedy:
         return
     for _, number, uid in state.index.owned.with_prefix((job.uid,)):
@@ -144,7 +144,7 @@ def _check_no_new_limit(state: State, job: Call, version: str) -> None:
             )
 
 
-def _older_processes(state: State) -> str:
+def older_processes(state: State) -> str:
     """Return advice to upgrade any master or executor too old to give a waiting call new code; otherwise ""."""
     if state.cluster_row.format < _FORMAT_OF_MOVES:
         return "upgrade all masters and executors, and run `tiflow cluster finalize-upgrade`"

@@ -9,6 +9,7 @@ import { RetryFrom } from "./actions.js";
 import { roundTimeStep } from "./canvas.js";
 import { Log } from "./logs.js";
 import { executorLink } from "./tasks.js";
+import { Value } from "./value.js";
 
 const ROWS = 50;
 const SERIES_MAX = 20; // a longer series is one row
@@ -98,7 +99,7 @@ function Outcome({ job, step }) {
     return html`<${Part} title="Skipped"><p>${capital(step.error)}, and this step needs its result.</p><//>`;
   if (step.due_at_ms) return html`<${Part} title="Ends"><p><${Time} ms=${step.due_at_ms} /></p><//>`;
   if (step.kind === "publish") return html`<${Command} text="tiflow job values ${job.id} ${quoted(step.name)}" />`;
-  return step.result && html`<${Part} title="Result"><${Text} of=${step.result} /><//>`;
+  return step.result && html`<${Value} job=${job} step=${step} part="result" title="Result" preview=${step.result} />`;
 }
 
 const describeAttempt = ({ executor, duration_ms, reason }) =>
@@ -156,7 +157,7 @@ function Details({ job, step, query }) {
       <${RetryFrom} job=${job} step=${step} />
     </p>
     <div class="parts">
-      ${step.arguments && html`<${Part} title="Input"><${Text} of=${withLinks(step)} /><//>`}
+      ${step.arguments && html`<${Value} job=${job} step=${step} part="arguments" title="Input" preview=${withLinks(step)} />`}
       <${Outcome} job=${job} step=${step} />
     </div>
     ${hasLog && html`<${Output} job=${job} step=${step} query=${query} />`}`;
@@ -172,7 +173,7 @@ function OneStep({ job, query }) {
   useEffect(() => element.current.scrollIntoView({ block: "nearest" }), [Boolean(answer.data)]);
   const show = ({ steps: [step] }) =>
     `${step?.number}` === query.step
-      ? html`<${Details} job=${job} step=${step} query=${query} />`
+      ? html`<${Details} key=${step.began_at_ms} job=${job} step=${step} query=${query} />`
       : html`<p>${capital(`the job has no step ${query.step.slice(0, 20)}`)}. A retry may have removed it.</p>`;
   return html`<div class="step" ref=${element}>
     ${loaded(answer, show)}

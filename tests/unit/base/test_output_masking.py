@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiflow.exec.agent.output_masking import Mask
+from tiflow.base.output_masking import Mask
 from tiflow.spec.failures import describe
 
 NAMES = {"A": "p/x", "B": "p/y"}

@@ -1,0 +1,153 @@
+// A JSON value as a tree that folds. Only the rows of open parts exist, so the size of the value does not matter.
+import { html, useMemo, useRef, useState } from "../vendor/preact.js";
+import { printable } from "../browser.js";
+import { number, plural } from "../format.js";
+
+const TYPE = "$type"; // the key that names the class of a record
+const PAGE = 100; // children that appear at once
+const LINE_CHARS = 160; // a longer text can be opened
+const PAGE_CHARS = 20000;
+const FIRST_ROWS = 24;
+export const EXPANDED_ROWS = 1500;
+
+const json = /** @type {any} */ (JSON);
+const isBigNumber = (value) => Boolean(json.isRawJSON?.(value));
+const isContainer = (value) => value !== null && typeof value === "object" && !isBigNumber(value);
+const isLongText = (value) => typeof value === "string" && value.length > LINE_CHARS;
+
+/** Like `JSON.parse`, but large integers such as ids keep all their digits, in browsers that can do this. */
+export function parseExactly(text) {
+  if (!json.rawJSON || !/[:,[]-?\d{16}/.test(text)) return JSON.parse(text);
+  const isInexact = (value) => Number.isInteger(value) && !Number.isSafeInteger(value);
+  return json.parse(text, (_, value, context) => (isInexact(value) ? json.rawJSON(context.source) : value));
+}
+
+const knownKeys = new WeakMap(); // listing the keys of a large object takes too long for each key press
+const typeOf = (value) => (typeof value[TYPE] === "string" ? value[TYPE] : "");
+
+function keysOf(value) {
+  if (!knownKeys.has(value)) {
+    const keys = Array.isArray(value) ? [...value.keys()] : Object.keys(value);
+    knownKeys.set(value, typeOf(value) ? keys.filter((key) => key !== TYPE) : keys);
+  }
+  return knownKeys.get(value);
+}
+
+const canOpen = (value) => (isContainer(value) ? keysOf(value).length > 0 : isLongText(value));
+
+/** Return the open parts of a tree with about this many rows, level by level: their number of pages by their path. */
+export function opened(root, rowsMax = FIRST_ROWS) {
+  const pages = new Map();
+  const queue = [{ value: root, path: "" }];
+  let rows = 0;
+  for (const { value, path } of queue) {
+    if (!canOpen(value)) continue;
+    const keys = isContainer(value) ? keysOf(value).slice(0, PAGE) : [];
+    const needed = isContainer(value) ? keys.length : Math.min(value.length, PAGE_CHARS) / (LINE_CHARS / 2);
+    if (path && rows + needed > rowsMax) continue;
+    rows += needed;
+    pages.set(path, 1);
+    queue.push(...keys.map((key, at) => ({ value: value[key], path: `${path}/${at}` })));
+  }
+  return pages;
+}
+
+/** Yield the visible rows of a value. A row with `rest` stands for what the open pages of its parent leave out. */
+function* rowsOf(row, pages) {
+  const { value, path, level } = row;
+  const count = pages.get(path) ?? 0;
+  if (level > 0 || !isContainer(value) || !canOpen(value)) yield row;
+  if (!count) return;
+  const keys = isContainer(value) ? keysOf(value) : [];
+  for (const [at, key] of keys.slice(0, count * PAGE).entries())
+    yield* rowsOf({ name: key, value: value[key], path: `${path}/${at}`, parent: path, level: level + 1 }, pages);
+  const rest = isContainer(value) ? keys.length - count * PAGE : value.length - count * PAGE_CHARS;
+  const next = isContainer(value) ? count * PAGE : "more";
+  if (rest > 0) yield { rest, value, path: `${path}/${next}`, parent: path, level: level + 1 };
+}
+
+/** Describe a value in a few words, for the row of a closed parent. */
+function brief(value) {
+  if (typeof value === "string") return JSON.stringify(value.length > 60 ? `${value.slice(0, 60)}…` : value);
+  if (!isContainer(value)) return JSON.stringify(value);
+  const dots = canOpen(value) ? "…" : "";
+  return typeOf(value) || (Array.isArray(value) ? `[${dots}]` : `{${dots}}`);
+}
+
+function Container({ value, isOpen }) {
+  const [keys, isList] = [keysOf(value), Array.isArray(value)];
+  const parts = keys.slice(0, 8).map((key) => (isList ? "" : `${key.slice(0, 60)}: `) + brief(value[key]));
+  const inside = printable(parts.join(", ") + (keys.length > parts.length ? ", …" : ""));
+  const count = keys.length > 0 && !typeOf(value) && plural(keys.length, isList ? "item" : "key");
+  return html`<span class="summary">
+    ${typeOf(value) && html`<b>${printable(typeOf(value))}</b> `}${count && `${count} `}
+    ${!isOpen && (isList ? `[${inside}]` : `{${inside}}`)}
+  </span>`;
+}
+
+function Value({ value, pages }) {
+  if (isContainer(value)) return html`<${Container} value=${value} isOpen=${pages > 0} />`;
+  if (typeof value !== "string")
+    return html`<span class=${value === null ? "muted" : "literal"}>${JSON.stringify(value)}</span>`;
+  if (pages) return html`<span class="string long">${printable(value.slice(0, pages * PAGE_CHARS))}</span>`;
+  if (!isLongText(value)) return html`<span class="string">"${printable(value)}"</span>`;
+  return html`<span class="summary">
+    ${plural(value.length, "character")} <span class="string">"${printable(value.slice(0, LINE_CHARS))}…"</span>
+  </span>`;
+}
+
+function Content({ row: { name, value, rest }, pages }) {
+  if (rest) {
+    const left = isContainer(value) ? number(rest) : plural(rest, "character");
+    return html`<span class="more">Show more (${left} left)</span>`;
+  }
+  const key = html`<span class=${typeof name === "number" ? "key muted" : "key"}>${printable(`${name}`)}:</span> `;
+  return html`${name !== undefined && key}<${Value} value=${value} pages=${pages} />`;
+}
+
+/** `pages` comes from `opened`, and `setPages` changes it. The keys are those of the tree pattern of WAI-ARIA. */
+export function Tree({ value, label, pages, setPages }) {
+  const rows = useMemo(() => [...rowsOf({ value, path: "", level: 0 }, pages)], [value, pages]);
+  const [focused, setFocused] = useState("");
+  const element = useRef();
+  const current = rows.find((row) => row.path === focused) ?? rows[0];
+  const isOpen = (row) => !row.rest && pages.get(row.path) > 0;
+  const focus = (at) => element.current.children[at]?.focus();
+
+  function toggle(row) {
+    if (row.rest) setPages(new Map(pages).set(row.parent, 2 * pages.get(row.parent)));
+    else if (canOpen(row.value)) setPages(new Map(pages).set(row.path, isOpen(row) ? 0 : 1));
+  }
+
+  function onKeyDown(event) {
+    const at = [...element.current.children].indexOf(event.target);
+    const row = rows[at];
+    const action = {
+      ArrowDown: () => focus(at + 1),
+      ArrowUp: () => focus(at - 1),
+      ArrowRight: () => (isOpen(row) ? focus(at + 1) : toggle(row)),
+      ArrowLeft: () => (isOpen(row) ? toggle(row) : focus(rows.findIndex((one) => one.path === row.parent))),
+      Home: () => focus(0),
+      End: () => focus(rows.length - 1),
+      Enter: () => toggle(row),
+      " ": () => toggle(row),
+    }[event.key];
+    if (!row || !action || event.altKey || event.ctrlKey || event.metaKey) return;
+    event.preventDefault();
+    action();
+  }
+
+  // a click that ends a selection must not fold the selected text away
+  const item = (row) =>
+    html`<div key=${row.path} role="treeitem" aria-level=${Math.max(1, row.level)} style=${{ "--level": row.level }}
+        aria-expanded=${!row.rest && canOpen(row.value) ? isOpen(row) : null} tabindex=${row === current ? 0 : -1}
+        onFocus=${() => setFocused(row.path)} onClick=${() => getSelection().isCollapsed && toggle(row)}>
+      <${Content} row=${row} pages=${pages.get(row.path)} />
+    </div>`;
+  return html`<div class="tree" role="tree" aria-label=${label} ref=${element} onKeyDown=${onKeyDown}>
+    ${rows.map(item)}
+  </div>`;
+}
+
+export const classOf = (value) => (isContainer(value) ? printable(typeOf(value)) : "");
+export const hasLevels = (value) => isContainer(value) && keysOf(value).some((key) => canOpen(value[key]));
