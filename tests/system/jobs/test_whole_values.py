@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from msgspec.structs import replace
 
 import tiflow
 from tests.support.apps import write_app
@@ -17,7 +18,6 @@ from tests.system.storage.archiving import ARCHIVE_ON_DEMAND, archive
 from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied
 from tiflow.master.api.step_values import READERS_MAX
 from tiflow.master.views.problems import failure_of
-from tiflow.rpc.api.blobs import ReadResult
 from tiflow.rpc.api.workflows import GetStepValue
 from tiflow.spec.steps import STEP_VALUE_LABEL
 from tiflow.types import JobInfo
@@ -62,7 +62,7 @@ def chat(question):
     history.append("thanks")
     plain.submit(0).result()  # step 2
     ask(history[2:], count=1)  # step 3
-    plain(100_000)  # step 4
+    plain(60_000)  # step 4
     plain(600_000)  # step 5
     leak()  # step 6
     private("hidden")  # step 7
@@ -142,7 +142,7 @@ def test_a_secret_of_one_step_is_masked_and_hidden_values_stay_hidden(cluster: C
 def test_a_viewer_gets_only_plain_results_and_starts_no_work(cluster: Cluster, chat: tiflow.Job):
     viewer, client = with_role(cluster, "viewer"), cluster.client()
 
-    assert viewer("GET", f"jobs/{chat.id}/steps/4/result")["value"] == "a" * 100_000
+    assert viewer("GET", f"jobs/{chat.id}/steps/4/result")["value"] == "a" * 60_000
     for path in ("1/result", "5/result", "8/result", "4/arguments"):
         assert viewer.send("GET", f"jobs/{chat.id}/steps/{path}?wait=0s")[0] == 403, path
     with pytest.raises(PermissionDenied, match="arguments"):
@@ -170,9 +170,9 @@ def test_a_project_converts_few_values_at_once_and_nobody_reads_them_as_results(
 
     for reader in readers(cluster):
         assert client.job(reader.id).wait().state == "succeeded"
-        assert viewer.send("GET", f"jobs/{reader.id}/results")[0] == 403
-        with pytest.raises(PermissionDenied, match="tiflow job step"):
-            cluster.client(token=viewer.token).services.masters.call(ReadResult(reader.id, reader.uid, 0))
+        status, answer = viewer.send("GET", f"jobs/{reader.id}/results")
+        assert (status, "tiflow job step" in answer["message"]) == (403, True)
+        assert failure_of(replace(reader, state="failed")) is None  # it would need nobody's attention
     archive(cluster, client, READERS_MAX)
     assert "reason" in chat.step_arguments(9)  # it takes the id of a value that nobody has fetched
     for reader in readers(cluster):
@@ -210,7 +210,7 @@ def test_a_result_needs_no_replay_and_a_replay_that_differs_is_explained(cluster
         job.step_arguments(1)
 
 
-def test_a_conversion_that_crashes_needs_nobodys_attention(cluster: Cluster):
+def test_a_conversion_that_crashes_is_an_error_for_its_reader(cluster: Cluster):
     class Fatal:
         def __reduce__(self):
             return os._exit, (3,)
@@ -224,6 +224,3 @@ def test_a_conversion_that_crashes_needs_nobodys_attention(cluster: Cluster):
     job.result()
     with pytest.raises(FailedPrecondition, match="result of step 1 cannot be shown"):
         job.step_result(1, pickles=False)
-
-    failed = JobInfo("any", state="failed", labels={STEP_VALUE_LABEL: "7"})
-    assert failure_of(failed) is None

@@ -243,8 +243,6 @@ def use_durable(ask: Ask) -> None:
     ask(WatchValues("durable", "progress"))
     ask(ReadKeptLog("durable"))
     assert ask(ListSteps("durable")).signals == {"go": 1}
-    with pytest.raises(NotFound):  # no executor runs the workflow
-        ask(GetStepValue("durable", 1))
     for request in (CancelJob("durable"), DeleteJob("durable")):
         ask(request)
 

@@ -37,7 +37,8 @@ OPEN = r"GET /(healthz|readyz|docs|static/.*)?|POST /(logout|sso-begin|sso-finis
 #: Written independently of the table, so that a slip in it fails. Each role also has the routes of those before it.
 ALLOWED = {
     "viewer": r"POST /(login|sso-token)"
-    r"|GET /(metrics.*|openapi.json|(?!.*/(log|backup|tokens|secrets|stack|checkpoints|destinations|arguments)$).*/.*)",
+    r"|GET /(metrics.*|openapi.json"
+    r"|(?!.*/(log|backup|tokens|secrets|stack|checkpoints|destinations|arguments)$).*/.*)",
     "caller": r"POST /api/v1/(jobs/(matching|bulk|.*/(cancel|run-now|retry|signal|ask))|apps/.*/start)"
     "|GET /api/v1/jobs/.*/(checkpoints|arguments)",
     "submitter": r"\w+ /api/v1/(jobs|schedules).*"

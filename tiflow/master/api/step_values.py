@@ -1,8 +1,8 @@
 """The request handler for the whole result or arguments of a step. See decisions/pickles.md.
 
-The leader converts a result that is stored as a plain value or with a JSON copy. Any other result is a pickle, and
-arguments are not stored at all, so a check (`work.repairs`) converts them on an executor. Such a job is deleted once
-its value has been read. A project has only a few ids for these jobs, which bounds both their work and their data.
+The leader converts a small result that is stored as a plain value or with a JSON copy. A check (`work.repairs`)
+converts other results on an executor, and finds arguments by a replay. Such a job is deleted once its value has been
+read. A project has only a few ids for these jobs, which bounds both their work and their data.
 """
 
 import re
@@ -35,7 +35,17 @@ from tiflow.security.principal import CALLER, Caller
 from tiflow.spec import names
 from tiflow.spec.data.blobs import PART_BYTES, Key
 from tiflow.spec.model import Blob, CheckedRun, StepPart
-from tiflow.spec.steps import CALL, JOB, SIGNAL, START, STEP_VALUE_LABEL, WHOLE_BYTES_MAX, RecordedStep, WholeValue
+from tiflow.spec.steps import (
+    CALL,
+    JOB,
+    SIGNAL,
+    START,
+    STEP_VALUE_LABEL,
+    WHOLE_BYTES_MAX,
+    Data,
+    RecordedStep,
+    WholeValue,
+)
 from tiflow.views.steps import outcome_with_result, shows_values, step_not_found
 
 READERS_MAX = 4  #: jobs that convert values, for each project
@@ -61,7 +71,7 @@ class StepValueService:
         step = _shown_step(state, job, request, caller)
         value = None
         if not request.is_arguments:
-            value = await self._stored_result(job, step)
+            value = await offload(partial(_convert_plain, outcome_with_result(step, job.request.id).data))
         if value is None:
             _require_caller(caller, "an executor must convert this result, which")
             value = await self._from_executor(job, StepPart(request.number, step.order, request.is_arguments), caller)
@@ -70,19 +80,6 @@ class StepValueService:
         # A step may have secrets of its own, which neither its workflow nor the conversion knows.
         secrets = await self._context.secrets.values_of(job.request.project)
         return replace(value, json=await offload(partial(without_secrets, value.json, secrets)))
-
-    async def _stored_result(self, job: Call, step: RecordedStep) -> WholeValue | None:
-        """Return a result if it is small, and can be read without loading a pickle."""
-        data = outcome_with_result(step, job.request.id).data
-        if isinstance(data, Blob):
-            if data.size_bytes > PART_BYTES:
-                return None
-            data = await self._read_blob(job, data)
-        return await offload(partial(_convert_plain, data))
-
-    async def _read_blob(self, job: Call, blob: Blob) -> bytes:
-        key = Key(job.request.project, blob)
-        return b"".join([await self._read(key, offset) for offset in range(0, blob.size_bytes, PART_BYTES)])
 
     async def _from_executor(self, job: Call, part: StepPart, caller: Caller) -> WholeValue:
         """Have an executor convert a value, and wait briefly for it."""
@@ -148,7 +145,8 @@ class StepValueService:
         assert reader.outcome is not None
         blobs = reader.outcome.blobs
         if reader.outcome.code is Code.SUCCEEDED and blobs and blobs[0].size_bytes <= WHOLE_BYTES_MAX + PART_BYTES:
-            data = await self._read_blob(reader, blobs[0])
+            key, offsets = Key(reader.request.project, blobs[0]), range(0, blobs[0].size_bytes, PART_BYTES)
+            data = b"".join([await self._read(key, offset) for offset in offsets])
             with suppress(*_DAMAGED):
                 return await offload(partial(_decode_converted, data))
         verdict = repairs.verdict_of(state, reader)
@@ -190,8 +188,9 @@ def _require_caller(caller: Caller, action: str) -> None:
         raise PermissionDenied(f"{action} requires the role {CALLER}")
 
 
-def _convert_plain(data: bytes) -> WholeValue | None:
-    if has_more_values(data) or has_unsafe_keys(data):
+def _convert_plain(data: Data) -> WholeValue | None:
+    """Return None if an executor must convert a result. Searching a blob for secrets would hold the GIL too long."""
+    if isinstance(data, Blob) or has_more_values(data) or has_unsafe_keys(data):
         return None
     with suppress(*_DAMAGED):
         return WholeValue(previews.whole_json(decode_plain(data) if data else None))

@@ -87,7 +87,7 @@ export function reload() {
  * @property {number} [everyMs] Pause between reads. Without it, the path is read only when the page is shown.
  * @property {any} [version] The path is read again when this value changes.
  * @property {(response: Response) => Promise<any>} [read] Default: as JSON.
- * @property {(data: any) => boolean} [isComplete] Such an answer, or a final error, ends all reads of the path.
+ * @property {(data: any) => boolean} [isComplete] The path is read until such an answer, or a final error.
  * @property {boolean} [keeps] Whether the answer of the previous path is shown until the new one arrives.
  */
 
@@ -155,6 +155,7 @@ class Source {
       if (!isFinal(error)) return RETRY_MS;
       this.isDone = Boolean(isComplete);
     }
+    if (isComplete) return 0; // the master waits instead
     return Math.max(everyMs, Math.min(PAUSE_MS_MAX, PAUSE_FACTOR * (performance.now() - beganMs)));
   }
 }

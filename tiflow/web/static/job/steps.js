@@ -99,7 +99,9 @@ function Outcome({ job, step }) {
     return html`<${Part} title="Skipped"><p>${capital(step.error)}, and this step needs its result.</p><//>`;
   if (step.due_at_ms) return html`<${Part} title="Ends"><p><${Time} ms=${step.due_at_ms} /></p><//>`;
   if (step.kind === "publish") return html`<${Command} text="tiflow job values ${job.id} ${quoted(step.name)}" />`;
-  return step.result && html`<${Value} job=${job} step=${step} part="result" title="Result" preview=${step.result} />`;
+  return (
+    step.result && html`<${Value} job=${job} step=${step} part="result" title="Result" preview=${step.result} />`
+  );
 }
 
 const describeAttempt = ({ executor, duration_ms, reason }) =>

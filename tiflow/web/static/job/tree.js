@@ -7,7 +7,8 @@ const TYPE = "$type"; // the key that names the class of a record
 const PAGE = 100; // children that appear at once
 const LINE_CHARS = 160; // a longer text can be opened
 const PAGE_CHARS = 20000;
-const FIRST_ROWS = 24;
+const BRIEF_PARTS = 6;
+const FIRST_ROWS = 32;
 export const EXPANDED_ROWS = 1500;
 
 const json = /** @type {any} */ (JSON);
@@ -25,10 +26,21 @@ export function parseExactly(text) {
 const knownKeys = new WeakMap(); // listing the keys of a large object takes too long for each key press
 const typeOf = (value) => (typeof value[TYPE] === "string" ? value[TYPE] : "");
 
+/** The fields of a record that are null share one row, or else they would push the others out of sight. */
+function nullsOf(value) {
+  const keys = isContainer(value) && typeOf(value) ? Object.keys(value) : [];
+  const nulls = keys.filter((key) => value[key] === null);
+  return nulls.length > 2 && nulls.length < Math.min(PAGE, keys.length - 1) ? nulls : [];
+}
+
 function keysOf(value) {
   if (!knownKeys.has(value)) {
     const keys = Array.isArray(value) ? [...value.keys()] : Object.keys(value);
-    knownKeys.set(value, typeOf(value) ? keys.filter((key) => key !== TYPE) : keys);
+    const hidden = new Set(typeOf(value) ? [TYPE, ...nullsOf(value)] : []);
+    knownKeys.set(
+      value,
+      keys.filter((key) => !hidden.has(key)),
+    );
   }
   return knownKeys.get(value);
 }
@@ -64,7 +76,15 @@ function* rowsOf(row, pages) {
   const rest = isContainer(value) ? keys.length - count * PAGE : value.length - count * PAGE_CHARS;
   const next = isContainer(value) ? count * PAGE : "more";
   if (rest > 0) yield { rest, value, path: `${path}/${next}`, parent: path, level: level + 1 };
+  const nulls = nullsOf(value);
+  if (nulls.length) yield { nulls, value: null, path: `${path}/nulls`, parent: path, level: level + 1 };
 }
+
+/** Return the class of a record, or the length of a list or a dict. */
+export const labelOf = (value) =>
+  isContainer(value) &&
+  (printable(typeOf(value)) || plural(keysOf(value).length, Array.isArray(value) ? "item" : "key"));
+const colorOf = (value) => ({ string: "string", number: "literal", boolean: "literal" })[typeof value];
 
 /** Describe a value in a few words, for the row of a closed parent. */
 function brief(value) {
@@ -76,12 +96,14 @@ function brief(value) {
 
 function Container({ value, isOpen }) {
   const [keys, isList] = [keysOf(value), Array.isArray(value)];
-  const parts = keys.slice(0, 8).map((key) => (isList ? "" : `${key.slice(0, 60)}: `) + brief(value[key]));
-  const inside = printable(parts.join(", ") + (keys.length > parts.length ? ", …" : ""));
-  const count = keys.length > 0 && !typeOf(value) && plural(keys.length, isList ? "item" : "key");
+  const part = (key, at) =>
+    html`${at > 0 && ", "}${!isList && `${printable(key.slice(0, 60))}: `}<span class=${colorOf(value[key])}
+      >${printable(brief(value[key]))}</span>`;
+  const inside = html`${keys.slice(0, BRIEF_PARTS).map(part)}${keys.length > BRIEF_PARTS && ", …"}`;
+  const hasLabel = typeOf(value) || isOpen || (isList && keys.length > 0);
   return html`<span class="summary">
-    ${typeOf(value) && html`<b>${printable(typeOf(value))}</b> `}${count && `${count} `}
-    ${!isOpen && (isList ? `[${inside}]` : `{${inside}}`)}
+    ${hasLabel && html`<span class=${typeOf(value) && "type"}>${labelOf(value)}</span> `}
+    ${!isOpen && (isList ? html`[${inside}]` : html`{${inside}}`)}
   </span>`;
 }
 
@@ -96,7 +118,8 @@ function Value({ value, pages }) {
   </span>`;
 }
 
-function Content({ row: { name, value, rest }, pages }) {
+function Content({ row: { name, value, rest, nulls }, pages }) {
+  if (nulls) return html`<span class="muted">null: ${printable(nulls.join(", "))}</span>`;
   if (rest) {
     const left = isContainer(value) ? number(rest) : plural(rest, "character");
     return html`<span class="more">Show more (${left} left)</span>`;
@@ -108,6 +131,11 @@ function Content({ row: { name, value, rest }, pages }) {
 /** `pages` comes from `opened`, and `setPages` changes it. The keys are those of the tree pattern of WAI-ARIA. */
 export function Tree({ value, label, pages, setPages }) {
   const rows = useMemo(() => [...rowsOf({ value, path: "", level: 0 }, pages)], [value, pages]);
+  // these stay the same when only the focus moves, so Preact skips them
+  const contents = useMemo(
+    () => rows.map((row) => html`<${Content} row=${row} pages=${pages.get(row.path)} />`),
+    [rows],
+  );
   const [focused, setFocused] = useState("");
   const element = useRef();
   const current = rows.find((row) => row.path === focused) ?? rows[0];
@@ -138,16 +166,15 @@ export function Tree({ value, label, pages, setPages }) {
   }
 
   // a click that ends a selection must not fold the selected text away
-  const item = (row) =>
+  const item = (row, at) =>
     html`<div key=${row.path} role="treeitem" aria-level=${Math.max(1, row.level)} style=${{ "--level": row.level }}
         aria-expanded=${!row.rest && canOpen(row.value) ? isOpen(row) : null} tabindex=${row === current ? 0 : -1}
         onFocus=${() => setFocused(row.path)} onClick=${() => getSelection().isCollapsed && toggle(row)}>
-      <${Content} row=${row} pages=${pages.get(row.path)} />
+      ${contents[at]}
     </div>`;
   return html`<div class="tree" role="tree" aria-label=${label} ref=${element} onKeyDown=${onKeyDown}>
     ${rows.map(item)}
   </div>`;
 }
 
-export const classOf = (value) => (isContainer(value) ? printable(typeOf(value)) : "");
 export const hasLevels = (value) => isContainer(value) && keysOf(value).some((key) => canOpen(value[key]));

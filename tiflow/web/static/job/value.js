@@ -5,7 +5,7 @@ import { printable } from "../browser.js";
 import { bytes, capital } from "../format.js";
 import { withQuery } from "../route.js";
 import { Copy, Icon, Note } from "../ui.js";
-import { EXPANDED_ROWS, Tree, classOf, hasLevels, opened, parseExactly } from "./tree.js";
+import { EXPANDED_ROWS, Tree, hasLevels, labelOf, opened, parseExactly } from "./tree.js";
 
 const KINDS = { arguments: ["call", "job", "start"], result: ["call", "job", "signal", "end"] };
 const FLAT_CHARS_MAX = 60;
@@ -36,7 +36,7 @@ function Whole({ title, file, answer: { value, unchecked } }) {
   return html`<div class="part whole">
     <div class="head">
       <h2>${title}</h2>
-      <code>${classOf(value)}</code><span class="muted size">${bytes(size)}</span>
+      <code>${labelOf(value)}</code><span class="muted size">${bytes(size)}</span>
       ${
         hasLevels(value) &&
         html`<button type="button" class="fold" onClick=${expand}>${isExpanded ? "Collapse" : "Expand"}</button>`
@@ -57,12 +57,12 @@ export function Value({ job, step, part, title, preview }) {
   const isWanted = KINDS[part].includes(step.kind) && isRecorded && needsTree(step[part]);
   const path = withQuery(pathOf("jobs", job.id, `steps/${step.number}/${part}`), { wait: "2s" });
   const options = {
-    everyMs: 1,
     read: async (response) => parseExactly(await response.text()),
     isComplete: (answer) => answer.ready,
   };
   const { data, error } = useData(isWanted && path, options);
-  if (data?.ready) return html`<${Whole} title=${title} answer=${data} file="${job.id}-step-${step.number}-${part}.json" />`;
+  if (data?.ready)
+    return html`<${Whole} title=${title} answer=${data} file="${job.id}-step-${step.number}-${part}.json" />`;
   const waiting = `Loading the whole value${data ? `: ${printable(data.waiting)}` : ""}…`;
   return html`<div class=${isWanted ? "part whole" : "part"}>
     <div class="head"><h2>${title}</h2><${Copy} text=${step[part]} name="the ${title.toLowerCase()}" /></div>
