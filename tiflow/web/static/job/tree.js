@@ -35,12 +35,9 @@ function nullsOf(value) {
 
 function keysOf(value) {
   if (!knownKeys.has(value)) {
-    const keys = Array.isArray(value) ? [...value.keys()] : Object.keys(value);
-    const hidden = new Set(typeOf(value) ? [TYPE, ...nullsOf(value)] : []);
-    knownKeys.set(
-      value,
-      keys.filter((key) => !hidden.has(key)),
-    );
+    const hidden = typeOf(value) ? [TYPE, ...nullsOf(value)] : [];
+    const isShown = (key) => !hidden.includes(key);
+    knownKeys.set(value, Array.isArray(value) ? [...value.keys()] : Object.keys(value).filter(isShown));
   }
   return knownKeys.get(value);
 }

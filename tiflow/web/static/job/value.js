@@ -20,7 +20,7 @@ function download(text, name) {
   URL.revokeObjectURL(href);
 }
 
-function Whole({ title, file, answer: { value, unchecked } }) {
+function Whole({ part, title, file, answer: { value, unchecked } }) {
   const [pages, setPages] = useState(() => opened(value));
   const [isExpanded, setExpanded] = useState(false);
   const text = useMemo(() => printable(JSON.stringify(value, null, 2)), [value]);
@@ -36,7 +36,7 @@ function Whole({ title, file, answer: { value, unchecked } }) {
   return html`<div class="part whole">
     <div class="head">
       <h2>${title}</h2>
-      <code>${labelOf(value)}</code><span class="muted size">${bytes(size)}</span>
+      ${part === "result" && html`<code>${labelOf(value)}</code>`}<span class="muted size">${bytes(size)}</span>
       ${
         hasLevels(value) &&
         html`<button type="button" class="fold" onClick=${expand}>${isExpanded ? "Collapse" : "Expand"}</button>`
@@ -62,7 +62,7 @@ export function Value({ job, step, part, title, preview }) {
   };
   const { data, error } = useData(isWanted && path, options);
   if (data?.ready)
-    return html`<${Whole} title=${title} answer=${data} file="${job.id}-step-${step.number}-${part}.json" />`;
+    return html`<${Whole} part=${part} title=${title} answer=${data} file="${job.id}-step-${step.number}-${part}.json" />`;
   const waiting = `Loading the whole value${data ? `: ${printable(data.waiting)}` : ""}…`;
   return html`<div class=${isWanted ? "part whole" : "part"}>
     <div class="head"><h2>${title}</h2><${Copy} text=${step[part]} name="the ${title.toLowerCase()}" /></div>
