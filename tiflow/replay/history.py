@@ -283,8 +283,8 @@ class WorkflowHistory:
             advice = f"{_NEW_RULES}. Otherwise, {advice}"
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {advice}")
 
-    def show_arguments(self, spec: StepSpec, function: object, args: Any, kwargs: Any) -> None:
-        """Receive the arguments of `shown_step`."""
+    def show_arguments(self, parameters: tuple[str, ...], args: Any, kwargs: Any) -> None:
+        """Receive the arguments of `shown_step`, which may be wrapped in `Unchecked`."""
 
     def fail(self, error: str) -> None:
         """Fail the job without a step, and without an exception that the function could catch."""

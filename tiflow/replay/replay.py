@@ -344,6 +344,7 @@ class Replay:
         """Return the next step, and the args and kwargs that its task receives."""
         history = self.history
         known = history.steps.get(history.count + 1)
+        written = args, kwargs
         values, digest = [len(args), *args, kwargs or None], 0
         if not traits.binds_nothing:
             values += bound_values(traits.function)
@@ -359,7 +360,7 @@ class Replay:
                 args, kwargs = workflows.unwrapped(args, kwargs)
             spec = self._next_with_objects(kind, traits.name, compared, (args, kwargs))
         if spec.number == history.shown_step:
-            history.show_arguments(spec, traits.function, args, kwargs)
+            history.show_arguments(traits.parameters, *written)
         show_values = traits.show_values
         if show_values is None:
             show_values = self._attempt.spec.show_values

@@ -10,12 +10,15 @@ from tiflow.python import previews
 from tiflow.python.encoding import NoJson
 from tiflow.python.raised import Raised
 from tiflow.python.running import WorkflowHost
+from tiflow.python.workflows import Unchecked, unwrapped
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.history import WorkflowHistory, ask
 from tiflow.replay.perform import value_of
 from tiflow.replay.upgrade_check import CheckedHistory
 from tiflow.spec.model import StepPart
-from tiflow.spec.steps import StepOutcome, StepRequest, StepSpec, Verdict, WholeValue
+from tiflow.spec.steps import StepOutcome, StepRequest, Verdict, WholeValue
+
+UNCHECKED_NAMES_MAX = 20
 
 
 class ReadingHistory(CheckedHistory):
@@ -47,12 +50,12 @@ class ReadingHistory(CheckedHistory):
             self._give_up(error)
         self._show(value)
 
-    def show_arguments(self, spec: StepSpec, function: object, args: Any, kwargs: Any) -> Never:
-        names = previews.parameter_names(function)
-        named = dict(zip(names, args, strict=False))
-        if len(args) > len(names):
-            named["*args"] = args[len(names) :]
-        self._show(named | kwargs)
+    def show_arguments(self, parameters: tuple[str, ...], args: Any, kwargs: Any) -> Never:
+        unnamed = (f"args[{at}]" for at in range(len(parameters), len(args)))
+        named = dict(zip((*parameters, *unnamed), args, strict=False)) | kwargs
+        unchecked = [name for name, value in named.items() if type(value) is Unchecked]
+        _, values = unwrapped((), named)
+        self._show(values, unchecked[:UNCHECKED_NAMES_MAX])
 
     def _show(self, value: object, unchecked: Sequence[str] = ()) -> Never:
         """Report a value as a blob, which users cannot read as the result of this job. They do see its digest, so a

@@ -184,6 +184,8 @@ class CheckedRun(Record, frozen=True):
     #: if set, the check converts this value for a user, and reports a `steps.Verdict` only if that is impossible
     reads: Annotated[StepPart | None, Since(4)] = None
 
+    __added_fields__ = ("reads",)  # see `digests._record_values`
+
 
 RULES_0_1 = 1  #: see `Python.rules`
 RULES_0_2 = 2  #: the `unique` keys of decorators have placeholders, and steps must not lose `inputs` or `outputs`

@@ -20,11 +20,11 @@ class Hits:
 
 @tiflow.task
 def search(prompt):
-    return Hits(2**63 - 1, [{"title": f"<b>hit {number}</b>"} for number in range(50_000)])
+    return Hits(2**63 - 1, [{"title": f"<b>hit {number}</b>"} for number in range(5_000)])
 
 @tiflow.workflow
 def research():
-    search("word " * 100 + "the end")
+    search(tiflow.unchecked("word " * 100 + "the end"))
 """
 
 
@@ -36,15 +36,16 @@ def test_a_large_value_is_a_tree_for_the_keyboard_with_a_download(
     job = client.function("shop/research").start()
     job.result()
 
-    person.opens(f"jobs/{job.id}?step=1", "Input*word the end", "Result*Hits*id: 9223372036854775807*50,000 items")
+    person.opens(f"jobs/{job.id}?step=1", "Input*word the end", "Result*Hits*id: 9223372036854775807*5,000 items")
+    person.sees("An unchecked argument may differ from what was sent: prompt")
+    person.finds_it_accessible()
     rows = person.main.get_by_role("tree", name="Result").get_by_role("treeitem")
     person.tabs_to(rows.first)
     person.presses("ArrowDown", "ArrowRight", "ArrowRight", "Enter")
-    person.sees('title: "<b>hit 0</b>"', "Show more (49,900 left)")
+    person.sees('title: "<b>hit 0</b>"', "Show more (4,900 left)")
     expect(rows).to_have_count(104)
     person.presses("End", "Enter")
-    person.sees("Show more (49,800 left)")
-    person.finds_it_accessible()
+    person.sees("Show more (4,800 left)")
     person.presses("ArrowLeft", "ArrowLeft")
     expect(rows).to_have_count(2)
 

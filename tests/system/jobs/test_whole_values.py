@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -61,7 +60,7 @@ def chat(question):
     history.append(ask(history, 100_000))  # step 1
     history.append("thanks")
     plain.submit(0).result()  # step 2
-    ask(history[2:], count=1)  # step 3
+    ask(tiflow.unchecked(history[2:]), count=1)  # step 3
     plain(60_000)  # step 4
     plain(600_000)  # step 5
     leak()  # step 6
@@ -116,8 +115,9 @@ def test_the_values_of_an_archived_run_are_whole_and_reading_them_runs_no_step(c
     assert chat.step_arguments(9) == {"reason": {"why": "!" * 300}}
     assert chat.step_result(5) == "a" * 600_000
     assert chat.step_result(8) == "approved"
-    printed = cluster.cli("job", "step", chat.id, "3", "--arguments", check=True).stdout
-    assert json.loads(printed) == {"history": ["thanks"], "count": 1}
+    printed = cluster.cli("job", "step", chat.id, "3", "--arguments", check=True)
+    assert json.loads(printed.stdout) == {"history": ["thanks"], "count": 1}
+    assert printed.stderr.endswith("may differ from what was sent: history\n")
     assert json.loads(cluster.cli("job", "step", chat.id, "2", "--json", check=True).stdout)["value"] == ""
     answer = with_role(cluster, "caller")("GET", f"jobs/{chat.id}/steps/5/result")
     assert answer == {"ready": True, "value": "a" * 600_000, "unchecked": [], "waiting": ""}
@@ -210,10 +210,10 @@ def test_a_result_needs_no_replay_and_a_replay_that_differs_is_explained(cluster
         job.step_arguments(1)
 
 
-def test_a_conversion_that_crashes_is_an_error_for_its_reader(cluster: Cluster):
+def test_a_result_that_cannot_be_loaded_is_explained(cluster: Cluster):
     class Fatal:
         def __reduce__(self):
-            return os._exit, (3,)
+            return int, ("no number",)
 
     @tiflow.workflow
     def unread():
@@ -222,5 +222,5 @@ def test_a_conversion_that_crashes_is_an_error_for_its_reader(cluster: Cluster):
     client = cluster.client()
     job = start_workflow(client, unread, (), {})
     job.result()
-    with pytest.raises(FailedPrecondition, match="result of step 1 cannot be shown"):
+    with pytest.raises(FailedPrecondition, match="result of step 1 cannot be shown: ValueError"):
         job.step_result(1, pickles=False)

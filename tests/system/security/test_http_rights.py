@@ -84,7 +84,8 @@ class Web:
         statuses, query = {}, "" if rows else "?invalid=1"
         with closing(self.connect(proof)) as connection:
             for row in rows or self.rows:
-                with begin(connection, proof, re.sub(r"{\w+}", name, row.replace("{index}", "0")) + query) as answer:
+                path = re.sub(r"{\w+}", name, re.sub("{(index|number)}", "0", row))
+                with begin(connection, proof, path + query) as answer:
                     statuses[row] = answer.status
                     answer.read()
         return statuses

@@ -99,9 +99,7 @@ function Outcome({ job, step }) {
     return html`<${Part} title="Skipped"><p>${capital(step.error)}, and this step needs its result.</p><//>`;
   if (step.due_at_ms) return html`<${Part} title="Ends"><p><${Time} ms=${step.due_at_ms} /></p><//>`;
   if (step.kind === "publish") return html`<${Command} text="tiflow job values ${job.id} ${quoted(step.name)}" />`;
-  return (
-    step.result && html`<${Value} job=${job} step=${step} part="result" title="Result" preview=${step.result} />`
-  );
+  return step.result && html`<${Value} job=${job} step=${step} part="result" preview=${step.result} />`;
 }
 
 const describeAttempt = ({ executor, duration_ms, reason }) =>
@@ -159,7 +157,7 @@ function Details({ job, step, query }) {
       <${RetryFrom} job=${job} step=${step} />
     </p>
     <div class="parts">
-      ${step.arguments && html`<${Value} job=${job} step=${step} part="arguments" title="Input" preview=${withLinks(step)} />`}
+      ${step.arguments && html`<${Value} job=${job} step=${step} part="arguments" preview=${withLinks(step)} />`}
       <${Outcome} job=${job} step=${step} />
     </div>
     ${hasLog && html`<${Output} job=${job} step=${step} query=${query} />`}`;

@@ -52,7 +52,8 @@ function Whole({ part, title, file, answer: { value, unchecked } }) {
 }
 
 /** `part` is "arguments" or "result". */
-export function Value({ job, step, part, title, preview }) {
+export function Value({ job, step, part, preview }) {
+  const title = part === "result" ? "Result" : "Input";
   const isRecorded = step.task !== 0 || Boolean(step.ended_at_ms);
   const isWanted = KINDS[part].includes(step.kind) && isRecorded && needsTree(step[part]);
   const path = withQuery(pathOf("jobs", job.id, `steps/${step.number}/${part}`), { wait: "2s" });
@@ -61,12 +62,13 @@ export function Value({ job, step, part, title, preview }) {
     isComplete: (answer) => answer.ready,
   };
   const { data, error } = useData(isWanted && path, options);
-  if (data?.ready)
-    return html`<${Whole} part=${part} title=${title} answer=${data} file="${job.id}-step-${step.number}-${part}.json" />`;
+  const file = `${job.id}-step-${step.number}-${part}.json`;
+  if (data?.ready) return html`<${Whole} part=${part} title=${title} answer=${data} file=${file} />`;
   const waiting = `Loading the whole value${data ? `: ${printable(data.waiting)}` : ""}…`;
+  const status = error ? `${capital(error.message)}.` : waiting;
   return html`<div class=${isWanted ? "part whole" : "part"}>
     <div class="head"><h2>${title}</h2><${Copy} text=${step[part]} name="the ${title.toLowerCase()}" /></div>
     <pre tabindex="0">${preview}</pre>
-    ${isWanted && html`<p class="muted" aria-busy=${!error || null}>${error ? `${capital(error.message)}.` : waiting}</p>`}
+    ${isWanted && html`<p class="muted" aria-busy=${!error || null}>${status}</p>`}
   </div>`;
 }
