@@ -1,7 +1,7 @@
 """Runs a pydantic-ai agent in an async workflow. Each request to the model and each call of a tool is a step.
 
 This module implements pydantic-ai's interface for durable engines, and uses only the public API of tiflow. It needs
-the extra ``tiflow[pydantic-ai]``. See docs/guides/agents.md, and decisions/agents.md.
+the extra ``pydantic-ai``. See docs/guides/agents.md, and decisions/agents.md.
 
 Example::
 

@@ -363,7 +363,7 @@ class _WholeWriter:
         if type(name) is bytes:
             name = name[:TEXT_CHARS_MAX].decode("latin-1")
         if type(name) is str and _is_secret_name(name[:TEXT_CHARS_MAX]):
-            return self.convert(value) if _is_no_secret(name, self._preview(value)) else MASK
+            return self.convert(value) if is_harmless_value(name, self._preview(value)) else MASK
         if kind is str:
             return self._string(value)
         if value is None or kind is bool or (kind is int and value.bit_length() < 500):

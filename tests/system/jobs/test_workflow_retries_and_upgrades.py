@@ -505,7 +505,7 @@ def test_a_retry_that_would_differ_again_is_refused(app: App):
     wait_for_steps(job, 2)
     job.signal("go")
     job.wait()
-    with pytest.raises(FailedPrecondition, match=r"with other arguments.*--from STEP"):
+    with pytest.raises(FailedPrecondition, match=r"with another value of `value`.*--from STEP"):
         job.retry()
 
 

@@ -9,12 +9,12 @@ import tiflow
 import tiflow.types
 
 ROOT = Path(__file__).parents[3]
-PUBLIC = {"tiflow", "tiflow.joblib", "tiflow.opentelemetry", "tiflow.testing"}
+PUBLIC = {"tiflow", "tiflow.joblib", "tiflow.opentelemetry", "tiflow.pydantic_ai", "tiflow.testing"}
 PUBLIC |= {"tiflow.django", "tiflow.errors", "tiflow.sqlalchemy", "tiflow.types"}
 
 
 def test_all_contains_exactly_the_names_that_can_be_imported():
-    assert len(tiflow.__all__) <= 39
+    assert len(tiflow.__all__) <= 40
     for module in (tiflow, tiflow.types):
         assert [name for name in module.__all__ if not hasattr(module, name)] == []
 
