@@ -102,6 +102,11 @@ def options_page() -> Iterator[str]:
             yield f"*Applies to:* {places(name)}."
             if Steps.INHERIT in KINDS[name].steps:
                 yield "The steps and children of a workflow inherit this option."
+    yield "## Batches"
+    yield markdown(inspect.getdoc(options.BatchOptions) or "")
+    for name, description in attribute_docs(options.BatchOptions).items():
+        yield f"### {name}"
+        yield markdown(description)
 
 
 def places(option: str) -> str:

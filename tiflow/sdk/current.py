@@ -1,12 +1,13 @@
 """`tiflow.current`, which describes the running attempt."""
 
 import os
-from collections.abc import Callable, Coroutine
-from contextvars import ContextVar
+from collections.abc import Callable, Coroutine, Sequence
+from contextvars import ContextVar, copy_context
 from types import CoroutineType
-from typing import Any
+from typing import Any, Never
 
 from tiflow.base.task_variables import task_variables
+from tiflow.errors import FailedPrecondition
 from tiflow.python import running
 from tiflow.python.middleware import own_headers
 from tiflow.python.running import AttemptRecord
@@ -58,6 +59,38 @@ class CurrentAttempt(AttemptRecord):
         await asyncio.to_thread(self.save, value)
 
 
+class BatchAttempt(CurrentAttempt):
+    """What `current` returns while a function with `batch_size` runs. Its fields describe the batch's first call."""
+
+    calls: Sequence[tuple[int, int]]  #: see `running_batch`
+
+    def _refuse(self, *_: object) -> Never:
+        raise FailedPrecondition(
+            "a batch has no idempotency key, fence, checkpoint or published values, because it belongs to several "
+            "calls, and a retry may group them differently; put an id into each item"
+        )
+
+    key = fence = checkpoint = property(_refuse)  # type: ignore[assignment]
+    save = _refuse  # type: ignore[assignment]
+
+    @property
+    def stop_reason(self) -> str | None:
+        """Why the batch is being stopped, or None while any of its calls still needs a result."""
+        reasons = [attempt.stop_reason for attempt in self._attempts()]
+        return reasons[0] if all(reasons) else None
+
+    def report(self, done: float, total: float | None = None, message: str = "") -> None:
+        """Report the progress of the batch for each of its calls."""
+        for attempt in self._attempts():
+            attempt.report(done, total, message)
+
+    def _attempts(self) -> list[AttemptRecord]:
+        first = AttemptRecord._make(self)
+        return [first._replace(fence=fence, task_index=index) for fence, index in self.calls] or [first]
+
+
+#: while a function with `batch_size` runs: the fence and the index of each of its calls, or () for a batch of one
+running_batch: ContextVar[Sequence[tuple[int, int]] | None] = ContextVar("running_batch", default=None)
 #: describes a plain call of a task outside the cluster; created when the task first calls `current`
 _local_call: ContextVar[list[CurrentAttempt] | None] = ContextVar("local_call", default=None)
 
@@ -69,6 +102,8 @@ def current() -> CurrentAttempt:
     task is part of the outer attempt, and so has the same `key`. Outside the cluster, each outermost call of a task
     counts as a first attempt with a new key.
     """
+    if (calls := running_batch.get()) is not None:
+        return _current_batch(calls)
     if (record := running.current()) is not None:
         return CurrentAttempt._make(record)
     env = task_variables()
@@ -95,6 +130,14 @@ def current() -> CurrentAttempt:
     if not call:
         call.append(new)
     return call[0]
+
+
+def _current_batch(calls: Sequence[tuple[int, int]]) -> BatchAttempt:
+    context = copy_context()
+    context.run(running_batch.set, None)
+    attempt = BatchAttempt._make(context.run(current))
+    attempt.calls = calls
+    return attempt
 
 
 def stop_reason() -> str | None:

@@ -5,6 +5,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
+from tiflow.errors import InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call
 from tiflow.python.many import rows_of
@@ -20,9 +21,10 @@ from tiflow.python.runner import (
     start_in_thread,
     wraps_workflow,
 )
+from tiflow.sdk.batches import Batched, check_conflicts, conflict_with
 from tiflow.sdk.current import call_locally
 from tiflow.sdk.runners import current_starter, current_submitter
-from tiflow.spec.options import NEED_RETRIES, TASK, Options, check_options
+from tiflow.spec.options import NEED_RETRIES, TASK, Duration, Options, check_options
 
 if TYPE_CHECKING:
     from tiflow.client.jobs.job import Job
@@ -31,6 +33,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 #: covariant, because pyright types an `async def` function with a subclass of the `Coroutine` in the overloads
 R_co = TypeVar("R_co", covariant=True)
+Item = TypeVar("Item")
 V = TypeVar("V")  #: the value of an `async def` function, whose calls return a coroutine
 
 _CONTAINERS = (list, tuple, range, dict, set, frozenset)  #: iterating over these runs no user code
@@ -49,6 +52,8 @@ class Task(Function, Generic[P, R_co]):
     def __init__(self, function: Callable[P, R_co] | str, options: Options) -> None:
         super().__init__(function, options)
         given = check_options({**self._explicit_options, **options}, self._place)
+        if type(self.function) is Batched:
+            check_conflicts(given, self.function.size)
         KeyReader(self, given)  # check now, so that errors point to the line with the mistake
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
@@ -236,13 +241,24 @@ class _Decorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
 
 
+class _BatchDecorator(Protocol):
+    @overload
+    def __call__(
+        self, function: Callable[[list[Item]], Coroutine[Any, Any, Iterable[R | Exception]]], /
+    ) -> Task[[Item], Coroutine[Any, Any, R]]: ...
+    @overload
+    def __call__(self, function: Callable[[list[Item]], Iterable[R | Exception]], /) -> Task[[Item], R]: ...
+
+
+@overload
+def task(*, batch_size: int, batch_wait: Duration = ..., **options: Unpack[Options]) -> _BatchDecorator: ...
 @overload
 def task(function: str, /, **options: Unpack[Options]) -> Task[..., Any]: ...
 @overload
 def task(function: Callable[P, R], /, **options: Unpack[Options]) -> Task[P, R]: ...
 @overload
 def task(**options: Unpack[Options]) -> _Decorator: ...
-def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[Options]) -> Any:
+def task(function: Callable[..., Any] | str | None = None, /, **options: Any) -> Any:
     """Turn a function into a `Task`, which can run on the cluster. Calling it still runs it in this process.
 
     Example::
@@ -257,7 +273,7 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
         function: A regular or `async def` function, or a ``"module:function"`` string that only the workers
             import. Put other decorators below this one. If `function` is already a task, it keeps the options
             that are not overridden.
-        options: See `Options`.
+        options: See `Options`. With `batch_size`, the function takes a list of items, and the task takes one item.
 
     Raises:
         TypeError: There is no such option.
@@ -273,10 +289,16 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
     if wraps_workflow(function):
         name = name_of(function)
         raise TypeError(f"{name} is a workflow, so it cannot be a task; write {name}.start()")
+    size, wait = options.pop("batch_size", None), options.pop("batch_wait", None)
+    if size is not None or wait is not None:
+        function = Batched(function, size, wait)
+        if "calls_per_worker" in options:
+            raise InvalidArgument(conflict_with("calls_per_worker"))
+        options["calls_per_worker"] = 2 * function.size  # one batch runs while the next one is collected
     if isinstance(function, Task) and function.is_command:
         decorated = function.options(**options)
     else:
-        decorated = Task(function, options)
+        decorated = Task(function, options)  # type: ignore[arg-type]
     if options.get("unique"):  # the key can have placeholders, even if this decorator wraps another task
         decorated._caller_options.pop("unique", None)
     return decorated

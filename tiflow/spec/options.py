@@ -273,6 +273,18 @@ class Options(TypedDict, total=False):
     name: str | None
 
 
+class BatchOptions(TypedDict, total=False):
+    """The options that only the decorator `tiflow.task` takes, because they change what its function receives."""
+
+    #: Joins up to this many calls into one call of the function, which takes a list of items, and returns a list with
+    #: one result for each item. Callers pass one item, and each call has its own result. The maximum is 2,000. See
+    #: [Process items in batches](../guides/batches.md).
+    batch_size: int
+    #: How long a call waits for further calls before a batch begins that is not full, as a duration. The default is
+    #: 100 ms.
+    batch_wait: Duration
+
+
 # ---- where they apply
 
 
@@ -338,7 +350,7 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
     given = {}
     for name, value in options.items():
         if name not in KINDS:
-            remedy = _CELERY_OPTIONS.get(name) or suggest(name, sorted(place.options))
+            remedy = _OTHER_NAMES.get(name) or suggest(name, sorted(place.options))
             raise TypeError(f"unexpected keyword argument {name!r}; {remedy}")
         if value is None:
             continue
@@ -383,7 +395,11 @@ def without_retry_functions(retry_on: Any) -> Any:
     return [RETRY_FUNCTION, *(entry for entry in retry_on if entry not in functions)]
 
 
-_CELERY_OPTIONS = {
+_IN_DECORATOR = "it changes what the function receives, so only @tiflow.task(...) takes it"
+#: the remedies for `BatchOptions`, and for the options of Celery
+_OTHER_NAMES = {
+    "batch_size": _IN_DECORATOR,
+    "batch_wait": _IN_DECORATOR,
     "acks_late": "remove it, because a call runs again if its executor is lost, unless it has at_most_once=True",
     "autoretry_for": "use retry_on together with retries",
     "bind": "remove it and the parameter self; tiflow.current() describes the running attempt",

@@ -35,7 +35,19 @@ def flow(number: int) -> bytes:
 async def async_flow(number: int) -> str:
     return await text.submit(number)
 
+@tiflow.task(batch_size=10, batch_wait="2s", retries=1)
+{prefix}def embed(texts: list[str]) -> list[list[float]]:
+    return [[1.0] for _ in texts]
+
+@tiflow.task(batch_size=10)
+{prefix}def parse(texts: list[str]) -> list[int | Exception]:
+    return [ValueError(text) for text in texts]
+
 async def main() -> None:
+    assert_type(embed.start("one"), Job[list[float]])
+    assert_type(embed.options(priority=1).map(["one"]), list[Future[list[float]]])
+    assert_type({wait}parse("1"), int)
+    embed.start(["one"])  # type: ignore
     assert_type(await async_flow(1), str)
     assert_type(async_flow.submit(1), Future[str])
     assert_type(async_flow.options(id="a").start(1), Job[str])

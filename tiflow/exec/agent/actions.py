@@ -166,6 +166,7 @@ class Run(Struct, frozen=True):
     #: Batches of other leases that the same process runs next, with consecutive numbers. If there are any, this
     #: batch and each prefetched call have one task.
     prefetched: tuple["Run", ...] = ()
+    batch_sizes: dict[int, int] | None = None  #: see `Lease.batch_sizes`
 
 
 class Skip(Struct, frozen=True):

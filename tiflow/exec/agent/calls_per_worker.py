@@ -12,6 +12,9 @@ whether the thread has noticed the stop.
 The agent cannot tell which call has crashed a process. So its calls are released too, but each of them runs alone
 from then on, where any further failure is its own. A timeout always counts, even if another call has blocked the
 event loop: the call may have done its work, so only its retry policy may repeat it.
+
+With `batch_size`, the worker says which calls run. Only those are suspects after a crash, and only the last stop among
+them begins their grace period. See `batch_size_after`, and decisions/batches.md.
 """
 
 import math
@@ -55,6 +58,7 @@ class SentCall(Struct):
     silent_at: float = math.inf  #: when it exceeds its `heartbeat`, unless it has sent a newer one
     is_stalled: bool = False  #: whether it waits for storage space, and so has no time limits
     is_transferring: bool = False  #: see `Stage.TRANSFERRING`
+    is_collected: bool = False  #: whether it waits to be part of a batch, and so has no time limits
     is_reported: bool = False  #: whether the leader was told that it has started
     reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its lease; "" if it is not
     may_finish: bool = False  #: whether all its stops were CLEARING_STOPS, so that its own outcome may still count
@@ -74,6 +78,8 @@ class SentCall(Struct):
     def start_clocks(self, at: float) -> None:
         """Let `timeout` and `heartbeat` count from this time."""
         spec = self.assignment.spec
+        if self.is_collected:
+            at = math.inf
         if spec.timeout_ms:
             self.timeout_at = at + spec.timeout_ms / 1_000
         if spec.heartbeat_ms:
@@ -111,6 +117,8 @@ class SharedProcess:
         self._is_killed = False
         self._was_loading = False
         self._calls_total = 0
+        self._has_batches = False
+        self._batch: dict[int, SentCall] = {}  #: the calls for which a function with `batch_size` runs, by id
 
     @property
     def is_stopping(self) -> bool:
@@ -138,6 +146,7 @@ class SharedProcess:
         self._deadlines.times.pop(id, None)
         self._ending.pop(id, None)
         self._hung.pop(id, None)
+        self._batch.pop(id, None)
         fence = call.assignment.fence
         del self.by_fence[fence][id]
         if not self.by_fence[fence]:
@@ -149,6 +158,42 @@ class SharedProcess:
         due_at = call.due_at
         self._deadlines.set(call.id, due_at)
         self.tick_at = min(self.tick_at, due_at)
+
+    def collect(self, id: int) -> None:
+        """Stop the clocks of a call that waits to be part of a batch."""
+        call = self.calls.get(id)
+        if call is not None:
+            self._has_batches = call.is_collected = True
+            call.start_clocks(math.inf)
+            self._schedule(call)
+
+    def begin_batch(self, ids: Iterable[int], now: float) -> None:
+        self._batch = {id: self.calls[id] for id in ids if id in self.calls}
+        for call in self._batch.values():
+            call.is_collected = False
+            if not call.reason:
+                call.start_clocks(now)
+            elif any(not other.reason for other in self._batch.values()):  # its stop has arrived too late
+                call.kill_at = math.inf
+                self._ending.pop(call.id, None)
+            self._schedule(call)
+
+    def batch_size_after(self, call: SentCall) -> int | None:
+        """Decide whether a call waits here again after its process has died. Return its new limit on the size of a
+        batch, or 0 if the limit stays. Return None if `verdict_after` decides.
+
+        Each crash halves the batch. A call that has crashed in a batch of one gets a process of its own, where the
+        next crash is certainly its own failure."""
+        if not self._has_batches or call.reason or call.failure is not None:
+            return None
+        if self._is_killed:
+            return None if call.id in self._batch else 0
+        suspects = self._batch or self.calls  # without a batch, loading any argument may have crashed
+        if call.id not in suspects:
+            return 0
+        if len(suspects) == 1:
+            return None
+        return math.ceil(len(suspects) / 2)
 
     def calls_of(self, fence: int) -> list[SentCall]:
         return list(self.by_fence.get(fence, {}).values())
@@ -165,7 +210,8 @@ class SharedProcess:
             if not call.reason:
                 call.reason = reason
                 call.may_finish = is_clearing
-                self._begin_grace(call, now)
+                for stopped in self._stopped_with(call):
+                    self._begin_grace(stopped, now)
                 actions.append(Cancel(self.slot, call.id, why))
             elif call.may_finish and not is_clearing:
                 call.may_finish = False
@@ -173,6 +219,14 @@ class SharedProcess:
             if at_once:
                 actions += self._kill()
         return actions
+
+    def _stopped_with(self, call: SentCall) -> Iterable[SentCall]:
+        """Return the calls that must end now that this one is stopped. A batch continues for its other calls."""
+        if call.id not in self._batch:
+            return (call,)
+        if all(other.reason for other in reversed(self._batch.values())):
+            return self._batch.values()
+        return ()
 
     def note_failures(self, failures: Iterable[tuple[int, TaskEnd]], now: float) -> None:
         """Record that the functions of these calls have failed. Their threads get the grace period to finish."""
@@ -252,7 +306,7 @@ class SharedProcess:
         """Return until when `call` may keep running, although its process must be killed because another call has
         hung since `hung_at`."""
         at_most_once = call.assignment.spec.at_most_once
-        if not (self.has_threads or at_most_once):
+        if call.is_collected or not (self.has_threads or at_most_once):
             return hung_at
         if at_most_once or call.timeout_at < math.inf:
             return call.kill_at  # infinite until the call is stopped too

@@ -300,6 +300,18 @@ class Agent:
         if process is not None:
             process.has_threads = True
 
+    def mark_collected(self, slot: int, call: int) -> None:
+        """Record that a call in a shared process waits to be part of a batch, and so cannot time out."""
+        process = self.slots.shared.get(slot)
+        if process is not None:
+            process.collect(call)
+
+    def begin_batch(self, slot: int, calls: Iterable[int], now: float) -> None:
+        """Record that the function of a shared process has begun for these collected calls."""
+        process = self.slots.shared.get(slot)
+        if process is not None:
+            process.begin_batch(calls, now)
+
     def end_start_up(self, slot: int, call: int, now: float) -> None:
         """Restart the time limits of a call in a shared process, to exclude its app's one-time start-up."""
         self.mark_transfer(slot, call, is_active=False)

@@ -38,6 +38,8 @@ class Lease(Struct):
     is_outdated: bool = False  #: whether it was recalled or has expired, so that only its running tasks stay here
     awaits_trial: bool = False  #: whether its waiting tasks get no slot until `Leases.end_trial`
     trials: int = 0
+    #: for a function with `batch_size`, by index: the smaller size for each call whose batch has crashed its process
+    batch_sizes: dict[int, int] = {}
 
     @property
     def waiting_indexes(self) -> list[int]:

@@ -200,7 +200,8 @@ class _Channel:
         self._renew_token()
         own = own | {CALL_TOKEN: sandbox.token_of(run)}
         template = template_of(run.assignment, common | sandbox.variables)
-        self.send(protocol.Begin(tasks_of(run, {}).batch(template, is_shared=True), own, boot_ns()))
+        batch = tasks_of(run, {}).batch(template, is_shared=True)
+        self.send(protocol.Begin(batch, own, boot_ns(), run.batch_sizes))
 
     def runs(self) -> list[Run]:
         return list({call.run.number: call.run for call in self.calls.values()}.values())
@@ -268,6 +269,10 @@ class _Channel:
                 self._context.agent.mark_transfer(call.run.slot, message.call, is_active=message.is_active)
             case protocol.InThread():
                 self._context.agent.mark_threads(call.run.slot)
+            case protocol.Collected():
+                self._context.agent.mark_collected(call.run.slot, message.call)
+            case protocol.BatchBegins():
+                self._context.agent.begin_batch(call.run.slot, message.calls, now())
             case protocol.StartUp():
                 self._ask_about_start_up(call, message.call)
             case protocol.Failed():

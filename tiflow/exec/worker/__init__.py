@@ -15,7 +15,7 @@ exchange. A call takes this path:
    interpreter writes to an object store through `uploader`.
 
 If calls run side by side (`calls_per_worker`), `shared_worker.SharedWorker` takes the place of both runners.
-It runs plain functions in a `thread_pool`.
+It runs plain functions in a `thread_pool`, and its `collector` joins calls into one call with a list (`batch_size`).
 
 `forking/` decides whether a program can use a fork server, `breakpoints` opens the debugger of `tiflow dev`, and
 `webhook` is the built-in task that delivers notifications. `discovery` is the built-in task that checks a new version

@@ -34,6 +34,7 @@ from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
 from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
+from tiflow.exec.worker.collector import Collector, check_spec
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.outcomes import end_of_leaving
 from tiflow.exec.worker.process import Worker
@@ -45,6 +46,7 @@ from tiflow.python.exiting import exit_process, is_successful_exit
 from tiflow.python.pickling import script
 from tiflow.python.raised import is_failed_cleanup
 from tiflow.python.runner import is_async, resolved
+from tiflow.sdk.batches import Batched, batched_in
 from tiflow.spec.failures import CLEARING_STOPS, CannotRun, cut
 from tiflow.spec.idempotency_keys import item_key
 from tiflow.spec.model import CALLS_PER_WORKER_MAX, COLLECTED_INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX
@@ -56,6 +58,7 @@ COLLECT_S = 2.0  #: garbage is collected once no further thread has ended for th
 MEASURE_NS = 50_000_000  #: the usage of calls that end within this interval is measured once
 RECEIVE_BYTES = 1 << 18
 WAITS = "tiflow: this call waits for the work that it has left running in asyncio.to_thread"
+RUNS_AGAIN = "tiflow: the worker process has died, so this call runs again, in a batch of at most {}"
 
 _decode = msgpack.Decoder(protocol.ToWorker).decode
 _NONE = msgpack.encode(None)
@@ -77,6 +80,7 @@ class SharedWorker:
         if not (isinstance(self.loop, Loop) and self.loop.has_executor):  # `setup` may have chosen a pool
             self.loop.set_default_executor(self.threads)
         self.calls: dict[int, _WorkerCall] = {}  #: by id
+        self.collector = Collector(self.loop, self.send)
         self.stop_reasons: dict[tuple[int, int], str] = {}  #: of the stopped calls, by fence and index
         self._received = bytearray(worker.connection.take_unread())
         self.sending = threading.RLock()  # a finalizer may print
@@ -137,6 +141,7 @@ class SharedWorker:
             return
         elif isinstance(message, protocol.StopCall):
             call.stop(message.reason)
+            self.collector.stop(call)
         else:
             call.replies.put(message.data)
 
@@ -184,6 +189,8 @@ class SharedWorker:
             self._measure_ns = boot_ns() + MEASURE_NS
             end = self.worker.meter.add_usage(end)
         self.send(protocol.Ended(call.id, end))  # type: ignore[arg-type]
+        if call.batched is not None:
+            self.collector.end(call)
 
 
 class _WorkerCall:
@@ -203,7 +210,7 @@ class _WorkerCall:
         self.is_leaving = False
         self.unwinds = True
         self._shared, self._worker, self.batch, self._index = shared, shared.worker, batch, index
-        self._key = batch.fence, index  #: how `running` and `progress` identify the call
+        self.key = batch.fence, index  #: how `running` and `progress` identify the call
         self._variables = begin.variables | {"TIFLOW_INDEX": str(index)}
         if batch.spec.keys_by_item and batch.items:
             self._variables["TIFLOW_ITEM_KEY"] = item_key(batch.items[index - batch.start])
@@ -216,6 +223,9 @@ class _WorkerCall:
         self._needs_thread = False
         self._is_plain = False  #: whether the user's function runs in the thread
         self._sent_ns = begin.sent_ns
+        self.batched: Batched | None = None  #: the function, if it has `batch_size`
+        self.batch_size = begin.batch_sizes.get(index, 0) if begin.batch_sizes else 0
+        self.copies_output_to: list[_WorkerCall] = []
 
     def load(self) -> Context:
         """Load the function and the arguments, and return the context of the call."""
@@ -237,7 +247,11 @@ class _WorkerCall:
         else:
             function = arguments[0]
             self._arguments = arguments
-        if is_async(resolved(function)):
+        function = resolved(function)
+        self.batched = batched_in(function)
+        if self.batched is not None:
+            check_spec(self.task_spec)
+        if is_async(function):
             # A step waits for the leader and for blobs, so only its coroutine runs in the event loop.
             self._needs_thread = self.task_spec.is_workflow_or_step
             return
@@ -250,6 +264,10 @@ class _WorkerCall:
     async def run(self) -> None:
         _thread_work.set(self.thread_work)
         decimal.setcontext(decimal.getcontext().copy())  # otherwise, all calls could change the one from the imports
+        if self.batched is not None:
+            self._shared.collector.expect(self, self.batched)
+        if self.batch_size:
+            print(RUNS_AGAIN.format(self.batch_size), file=sys.stderr)
         if self._needs_thread:
             end = await self._outcome_of_thread()
         else:
@@ -258,9 +276,9 @@ class _WorkerCall:
         unfinished = [future for future in self.thread_work.copy() if not future.done()]
         if unfinished:
             await self._wait_for_threads(unfinished, end)
-        progress.writer.free(self._key)
-        running.unseen_stops.pop(self._key, None)
-        self._shared.stop_reasons.pop(self._key, None)
+        progress.writer.free(self.key)
+        running.unseen_stops.pop(self.key, None)
+        self._shared.stop_reasons.pop(self.key, None)
         self.flush()
         self._has_ended = True
         self._variables.pop(CALL_TOKEN, None)
@@ -304,7 +322,7 @@ class _WorkerCall:
             exit_process(error)
         if self.is_leaving:
             return self._left
-        reason = self._shared.stop_reasons.get(self._key)
+        reason = self._shared.stop_reasons.get(self.key)
         task = self.batch, self._index, self._arguments
         return self._worker.outcomes.failure(*task, error, self._run_us(), is_calling=is_calling, stop_reason=reason)
 
@@ -339,7 +357,7 @@ class _WorkerCall:
     async def _await(self, function: Coroutine[Any, Any, Any]) -> Any:
         """Run the user's coroutine, which `stop` cancels."""
         if self._is_plain:  # it has returned a coroutine
-            running.notice_stop(self._key)
+            running.notice_stop(self.key)
         if self.stopped:
             function.close()
             raise TaskStopped
@@ -354,16 +372,16 @@ class _WorkerCall:
 
     def stop(self, reason: str) -> None:
         """Ask the call to stop. In a drain or a shutdown, a thread's outcome counts unless it notices the stop."""
-        running.notice_stop(self._key)  # a second stop lets the first one take effect
+        running.notice_stop(self.key)  # a second stop lets the first one take effect
         if self.stopped:
             return
         if reason in CLEARING_STOPS and self._is_plain and self._cancelable is None:
-            running.unseen_stops[self._key] = partial(self._interrupt, reason)
+            running.unseen_stops[self.key] = partial(self._interrupt, reason)
         else:
             self._interrupt(reason)
 
     def _interrupt(self, reason: str) -> None:
-        self._shared.stop_reasons[self._key] = reason
+        self._shared.stop_reasons[self.key] = reason
         self.stopped = True
         self.replies.put(None)
         if self._cancelable is not None:
@@ -393,7 +411,7 @@ class _WorkerCall:
 
     def _call_in_thread(self) -> bytes:
         entry, arguments = self._take_loaded()
-        running.notice_stop(self._key)  # a stopped call must not begin
+        running.notice_stop(self.key)  # a stopped call must not begin
         if self.stopped:
             raise TaskStopped
         try:
@@ -408,7 +426,7 @@ class _WorkerCall:
         """Call `start_up` in only one call of this version on this executor. The other calls wait for it."""
         ask = partial(self._exchange, protocol.StartUp(self.id))
         self._worker.start_up_if_first(start_up, ask)
-        running.notice_stop(self._key)  # the task has not begun yet
+        running.notice_stop(self.key)  # the task has not begun yet
 
     def _exchange(self, question: protocol.Ask | protocol.StartUp) -> bytes:
         if not self.stopped:
@@ -424,6 +442,8 @@ class _WorkerCall:
         """Write to stdout (0) or stderr (1). Return False if the call's log is already closed."""
         if self._has_ended or self._worker.connection.is_in_child:
             return False
+        for other in self.copies_output_to:
+            other.write(number, data)
         self._unsent[number] += data
         if b"\n" in data or len(self._unsent[number]) > protocol.OUTPUT_BYTES_MAX:
             self.flush()
@@ -449,7 +469,7 @@ class _WorkerCall:
                 return None, error
 
         value, error = asyncio.run_coroutine_threadsafe(outcome(), self._shared.loop).result()
-        reason = self._shared.stop_reasons.get(self._key)
+        reason = self._shared.stop_reasons.get(self.key)
         if self.stopped and not is_failed_cleanup(error, reason):
             raise TaskStopped from error
         if error is not None:

@@ -8,6 +8,7 @@ process all start at once in the process that the leader has named, and that pro
 from operator import attrgetter
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.exec.agent.actions import Action, Assignment, Run
 from tiflow.exec.agent.batch_size import TaskSpeeds, speed_key
@@ -178,6 +179,8 @@ class Dispatch:
         while lease.waiting:
             start, stop = self._leases.take_waiting(lease, assignment.stop - assignment.start)
             run = self._slots.new_run(process.slot, assignment, start, stop, process.devices)
+            if lease.batch_sizes:
+                run = replace(run, batch_sizes=lease.batch_sizes)
             process.add(run, now)
             lease.calls += stop - start
             runs.append(run)

@@ -48,10 +48,16 @@ class SharedOutcomes:
             return []
         self._slots.remove_process(process)
         actions: list[Action] = []
+        repeated = []
         for call in process.calls.values():
+            if (batch_size := process.batch_size_after(call)) is not None:
+                repeated.append((call, batch_size))
+                continue
             run_us = int((now - call.since) * 1e6)
             end = call.failure or TaskEnd(Cause.FAILED, run_us, is_unloaded=not death.has_loaded)
             actions += self._end(process, call, end, process.verdict_after(death, call, end))
+        for call, batch_size in reversed(repeated):
+            self._put_back(process, call, batch_size)
         return actions
 
     def _end(self, process: SharedProcess, call: SentCall, end: TaskEnd, verdict: TaskEnd | None) -> list[Action]:
@@ -72,9 +78,11 @@ class SharedOutcomes:
         self._leases.drop_if_done(batch.lease.fence)
         return actions
 
-    def _put_back(self, process: SharedProcess, call: SentCall) -> None:
+    def _put_back(self, process: SharedProcess, call: SentCall, batch_size: int = 0) -> None:
         batch = self._take(process, call)
         if batch is not None:
+            if batch_size:
+                batch.lease.batch_sizes[call.index] = batch_size
             self._requeue.put_back(batch, call.index)
             self._leases.drop_if_done(batch.lease.fence)
 

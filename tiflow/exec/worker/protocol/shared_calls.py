@@ -27,6 +27,7 @@ class Begin(WorkerMessage):
     batch: WorkerBatch
     variables: dict[str, str]  #: the variables that differ between batches; see `tiflow.base.task_variables`
     sent_ns: int  #: CLOCK_BOOTTIME; the time limits count from here
+    batch_sizes: dict[int, int] | None = None  #: see `Lease.batch_sizes`
 
 
 class StopCall(WorkerMessage):
@@ -91,8 +92,21 @@ class StartUp(WorkerMessage):
     call: int
 
 
+class Collected(WorkerMessage):
+    """Tells the agent that a call waits to be part of a batch (`batch_size`), during which no time limit expires."""
+
+    call: int
+
+
+class BatchBegins(WorkerMessage):
+    """Tells the agent that the function is about to run for these collected calls, of which `call` is the first."""
+
+    call: int
+    calls: list[int]
+
+
 ToWorker: TypeAlias = Begin | StopCall | LeaderReply
-ToAgent: TypeAlias = Ended | Failed | Refused | Output | Ask | Transfer | InThread | StartUp
+ToAgent: TypeAlias = Ended | Failed | Refused | Output | Ask | Transfer | InThread | StartUp | Collected | BatchBegins
 
 
 def frame(message: WorkerMessage) -> bytes:

@@ -1,0 +1,163 @@
+"""Turns a function that takes a list into a function that takes one item (`batch_size`). See decisions/batches.md.
+
+The rest of tiflow sees an ordinary task with `calls_per_worker`. In a worker process, `tiflow.exec.worker.collector`
+joins its calls into batches. Everywhere else, each call is a batch of one.
+"""
+
+import functools
+import inspect
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, get_args
+
+from tiflow.base.annotations import signature_of
+from tiflow.base.arguments import check_type
+from tiflow.base.values import duration_ms
+from tiflow.errors import InvalidArgument
+from tiflow.python.runner import Function, is_async, layers, name_of
+from tiflow.sdk.current import running_batch
+from tiflow.spec.limit_option import parse_limits
+from tiflow.spec.model import CALLS_PER_WORKER_MAX
+from tiflow.spec.options import Duration, plain
+from tiflow.spec.rules import Between
+
+BATCH_SIZE_MAX = CALLS_PER_WORKER_MAX // 2
+WAIT = "100ms"  #: the default of `batch_wait`
+WAIT_MS_MAX = 3_600_000
+
+#: the options that a batched function cannot have, each with the reason
+CONFLICTS = {
+    "at_most_once": "the calls of a batch run again if one of them crashes the process",
+    "heartbeat": "a batch sends no heartbeats, so use timeout",
+    "calls_per_worker": "a process already holds twice batch_size calls",
+    "recycle_after = 1": "the calls of a batch share a process",
+    "outputs": "the calls of a batch share a directory",
+    "an ordered limit": "the calls of a batch run together",
+}
+
+#: Set by a worker process for its own call of a batched function. Takes the function and the item, and returns the
+#: result, or a coroutine for it.
+join_batch: ContextVar[Callable[["Batched", Any], Any] | None] = ContextVar("join_batch", default=None)
+
+
+class Batched:
+    """Takes one item, and returns its result.
+
+    Raises:
+        InvalidArgument: An option is invalid, or the function does not take exactly one argument.
+    """
+
+    __wrapped__: Callable[..., Any]
+
+    def __init__(self, function: Any, size: object, wait: Duration | None) -> None:
+        if size is None:
+            raise InvalidArgument("batch_wait: has no effect without batch_size; add batch_size = 100, for example")
+        check_type("batch_size", size, int)
+        Between(1, BATCH_SIZE_MAX).check("batch_size", size)
+        if isinstance(function, str | Function) or not _takes_one_list(function):
+            raise InvalidArgument(
+                f"batch_size: needs a function with one parameter, as in def {name_of(function)}(items); put "
+                "further arguments into each item"
+            )
+        functools.update_wrapper(self, function, updated=())
+        self.size: int = size  # type: ignore[assignment]
+        self.wait_s = (
+            duration_ms(plain(WAIT if wait is None else wait, "batch_wait"), "batch_wait", 0, WAIT_MS_MAX) / 1e3
+        )
+        self.is_async = is_async(function)
+
+    @property
+    def __signature__(self) -> inspect.Signature:
+        """The signature of one call. For ``list[str]``, callers pass a string, and JSON is converted to one."""
+        (parameter,) = signature_of(self.__wrapped__).parameters.values()
+        hint = parameter.annotation
+        if isinstance(hint, str):
+            with suppress(Exception):  # the hint may name a type that is not imported at run time
+                hint = eval(hint, inspect.unwrap(self.__wrapped__).__globals__)  # as `typing.get_type_hints` does
+        (item,) = get_args(hint) if len(get_args(hint)) == 1 else (parameter.empty,)
+        return inspect.Signature([parameter.replace(annotation=item, default=parameter.empty)])
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if len(args) != 1 or kwargs:
+            args = self.__signature__.bind(*args, **kwargs).args
+        join = join_batch.get()
+        if join is not None:
+            return join(self, args[0])
+        return self.call_alone(args[0])
+
+    def call_alone(self, item: object) -> Any:
+        """Run a batch of one. For an async function, return a coroutine."""
+        if not self.is_async:
+            return result_of(self.run([item])[0])
+
+        async def call() -> Any:
+            return result_of((await self.run_async([item]))[0])
+
+        return call()
+
+    def run(self, items: list[Any], calls: Sequence[tuple[int, int]] = ()) -> list[Any]:
+        """Call a plain function, and return one outcome for each item. `calls`: see `running_batch`."""
+        count = len(items)  # the function may change the list
+        with _in_batch(calls):
+            return self._checked(self.__wrapped__(items), count)
+
+    async def run_async(self, items: list[Any], calls: Sequence[tuple[int, int]] = ()) -> list[Any]:
+        """Like `run`, for an async function."""
+        count = len(items)
+        with _in_batch(calls):
+            return self._checked(await self.__wrapped__(items), count)
+
+    def _checked(self, results: Any, count: int) -> list[Any]:
+        remedy = "return a list with one result for each item, in the same order"
+        if not isinstance(results, Sized) or isinstance(results, str | bytes | Mapping | set | frozenset):
+            raise TypeError(f"{name_of(self)} has returned a value of type {type(results).__name__}; {remedy}")
+        if hasattr(results, "columns"):  # a table has the length of its rows, but yields its columns
+            raise TypeError(f"{name_of(self)} has returned a table; {remedy}")
+        outcomes = list(results)  # type: ignore[call-overload]
+        if len(outcomes) != count:
+            raise ValueError(f"{name_of(self)} has returned {len(outcomes)} results for {count} items; {remedy}")
+        return outcomes  # type: ignore[no-any-return]
+
+
+def result_of(outcome: object) -> Any:
+    """Return the result of one item, or raise the exception that the function has returned in its place."""
+    if isinstance(outcome, BaseException):
+        raise outcome
+    return outcome
+
+
+def batched_in(function: object) -> Batched | None:
+    """Return the `Batched` that a task wraps, or None."""
+    return next((layer for layer in layers(function) if type(layer) is Batched), None)
+
+
+def check_conflicts(options: Mapping[str, Any], size: int) -> None:
+    """Raise InvalidArgument if the checked options of a batched function conflict with batches."""
+    limits = parse_limits(options["limit"], "limit") if "limit" in options else ()
+    found = options | {  # type: ignore[operator]
+        "calls_per_worker": options.get("calls_per_worker") != 2 * size,
+        "recycle_after = 1": options.get("recycle_after") == 1,
+        "an ordered limit": any(limit.ordered for limit in limits),
+    }
+    for name in CONFLICTS:
+        if found.get(name):
+            raise InvalidArgument(conflict_with(name))
+
+
+def conflict_with(name: str) -> str:
+    return f"batch_size: conflicts with {name}, because {CONFLICTS[name]}; remove one of them"
+
+
+def _takes_one_list(function: Callable[..., Any]) -> bool:
+    parameters = list(signature_of(function).parameters.values())
+    return len(parameters) == 1 and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD
+
+
+@contextmanager
+def _in_batch(calls: Sequence[tuple[int, int]]) -> Iterator[None]:
+    outer = running_batch.set(calls)
+    try:
+        yield
+    finally:
+        running_batch.reset(outer)
