@@ -19,8 +19,9 @@ def load_model():
     return tokenizer, onnxruntime.InferenceSession("model/model.onnx")
 
 
-def encode(texts):
-    """Return one vector of length 1 for each text."""
+@tiflow.task(batch_size=32, batch_wait="2s")
+def embed(texts):
+    """Return one vector of length 1 for each text. Callers pass a single text."""
     tokenizer, model = load_model()
     batch = tokenizer.encode_batch(texts)
     ids = np.array([text.ids for text in batch])
@@ -36,12 +37,6 @@ def fetch(url):
         return response.read().decode()
 
 
-@tiflow.task(concurrency=2)
-def embed(page):
-    """Return one vector for each section of a page."""
-    return encode(page.split("\n## "))
-
-
 @tiflow.task
 def publish(path, urls, vectors):
     section_urls = np.repeat(urls, [len(page) for page in vectors])
@@ -53,8 +48,9 @@ def publish(path, urls, vectors):
 def build_index(home, path):
     links = re.findall(r"\]\(([\w/-]+\.md)\)", fetch(home))
     urls = sorted({urljoin(home, link) for link in links})
-    pages = fetch.map(urls)
-    vectors = tiflow.gather(embed.map(pages))  # each page is embedded as soon as it has been fetched
+    # The sections of a page are embedded while the later pages are still being fetched.
+    sections = [embed.map(page.result().split("\n## ")) for page in fetch.map(urls)]
+    vectors = [tiflow.gather(futures) for futures in sections]
     tiflow.signal("approve").result(timeout="7d")
     publish(path, urls, vectors)
     return f"published {len(urls)} pages"
@@ -64,5 +60,5 @@ def build_index(home, path):
 def ask(path, question):
     """Return the URL of the page that best answers a question."""
     index = np.load(path)
-    similarities = index["vectors"] @ encode([question])[0]
+    similarities = index["vectors"] @ embed(question)
     return str(index["urls"][similarities.argmax()])

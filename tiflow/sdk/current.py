@@ -70,7 +70,7 @@ class BatchAttempt(CurrentAttempt):
             "calls, and a retry may group them differently; put an id into each item"
         )
 
-    key = fence = checkpoint = property(_refuse)  # type: ignore[assignment]
+    key = fence = checkpoint = property(_refuse)
     save = _refuse  # type: ignore[assignment]
 
     @property

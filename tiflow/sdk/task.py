@@ -251,14 +251,21 @@ class _BatchDecorator(Protocol):
 
 
 @overload
-def task(*, batch_size: int, batch_wait: Duration = ..., **options: Unpack[Options]) -> _BatchDecorator: ...
+def task(*, batch_size: int, batch_wait: Duration | None = None, **options: Unpack[Options]) -> _BatchDecorator: ...
 @overload
 def task(function: str, /, **options: Unpack[Options]) -> Task[..., Any]: ...
 @overload
 def task(function: Callable[P, R], /, **options: Unpack[Options]) -> Task[P, R]: ...
 @overload
 def task(**options: Unpack[Options]) -> _Decorator: ...
-def task(function: Callable[..., Any] | str | None = None, /, **options: Any) -> Any:
+def task(
+    function: Callable[..., Any] | str | None = None,
+    /,
+    *,
+    batch_size: int | None = None,
+    batch_wait: Duration | None = None,
+    **options: Unpack[Options],
+) -> Any:
     """Turn a function into a `Task`, which can run on the cluster. Calling it still runs it in this process.
 
     Example::
@@ -273,14 +280,17 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Any) ->
         function: A regular or `async def` function, or a ``"module:function"`` string that only the workers
             import. Put other decorators below this one. If `function` is already a task, it keeps the options
             that are not overridden.
-        options: See `Options`. With `batch_size`, the function takes a list of items, and the task takes one item.
+        batch_size: Join up to this many calls into one call of the function. The function then takes a list of
+            items, and returns a list of results, while the task takes one item.
+        batch_wait: How long a call waits for its batch to fill. Default: 100 ms.
+        options: See `Options`.
 
     Raises:
         TypeError: There is no such option.
         InvalidArgument: An option is invalid.
     """
     if function is None:
-        return functools.partial(task, **options)
+        return functools.partial(task, batch_size=batch_size, batch_wait=batch_wait, **options)
     if inspect.isclass(function) or not (callable(function) or isinstance(function, str)):
         raise TypeError(
             f"tiflow.task needs a function, got {function!r:.80}; pass options by name, as in @tiflow.task(retries=3)"
@@ -289,16 +299,15 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Any) ->
     if wraps_workflow(function):
         name = name_of(function)
         raise TypeError(f"{name} is a workflow, so it cannot be a task; write {name}.start()")
-    size, wait = options.pop("batch_size", None), options.pop("batch_wait", None)
-    if size is not None or wait is not None:
-        function = Batched(function, size, wait)
+    if batch_size is not None or batch_wait is not None:
+        function = Batched(function, batch_size, batch_wait)
         if "calls_per_worker" in options:
             raise InvalidArgument(conflict_with("calls_per_worker"))
         options["calls_per_worker"] = 2 * function.size  # one batch runs while the next one is collected
     if isinstance(function, Task) and function.is_command:
         decorated = function.options(**options)
     else:
-        decorated = Task(function, options)  # type: ignore[arg-type]
+        decorated = Task(function, options)
     if options.get("unique"):  # the key can have placeholders, even if this decorator wraps another task
         decorated._caller_options.pop("unique", None)
     return decorated

@@ -33,16 +33,18 @@ def test_the_example_has_fewer_than_80_lines():
 
 
 def test_no_finished_step_runs_twice(reader: Reader, tmp_path: Path):
-    """Each task appends its idempotency key to a ledger, which is a record that does not depend on tiflow."""
+    """Each task appends its idempotency key or its texts to a ledger, which does not depend on tiflow."""
     ledger = tmp_path / "ledger"
     ledger.touch()
     program = reader.directory / "examples/search/search.py"
     record = f"    with open({str(ledger)!r}, 'a') as ledger: print('\\2', tiflow.current().key, file=ledger)\n"
-    fixed = re.sub(r"(def (fetch|embed|publish)\(.*\n)", rf"\1{record}", program.read_text())
+    fixed = re.sub(r"(def (fetch|publish)\(.*\n)", rf"\1{record}", program.read_text())
     # The first attempt to embed the install page hangs, so the workflow is certain to be running during the kills.
     gate = tmp_path / "gate"
-    hang = f"    while page.startswith('# Install') and not os.path.exists({str(gate)!r}): os.system('sleep 0.1')\n"
-    fixed = fixed.replace("    return encode(page", f"{hang}    return encode(page")
+    hang = f"'# Install' in ''.join(texts) and not os.path.exists({str(gate)!r})"
+    texts = f"    with open({str(ledger)!r}, 'a') as file: file.writelines(f'embed {{t!a}}\\n' for t in texts)\n"
+    first_line = "    tokenizer, model = load_model()\n"
+    fixed = fixed.replace(first_line, f"    while {hang}: os.system('sleep 0.1')\n{texts}{first_line}")
     program.write_text(fixed.replace("np.repeat", "np.repaet"))
 
     def runs() -> Counter[str]:
@@ -67,8 +69,10 @@ def test_no_finished_step_runs_twice(reader: Reader, tmp_path: Path):
     program.write_text(fixed)
     reader.type("tiflow deploy && tiflow job retry index && tiflow job wait index")
 
-    pages = len(set(re.findall(r"\]\((\S+\.md)\)", (REPOSITORY / "docs/index.md").read_text())))
-    assert len(before_retry) == 1 + 2 * pages
-    assert before_retry.total() - len(before_retry) <= 2, "only the steps in the two slots of e0 were interrupted"
+    pages = set(re.findall(r"\]\((\S+\.md)\)", (REPOSITORY / "docs/index.md").read_text()))
+    sections = [one for page in pages for one in (REPOSITORY / "docs" / page).read_text().split("\n## ")]
+    assert len(before_retry) == 1 + len(pages) + len(set(sections))
+    repeats = before_retry.total() - (1 + len(pages) + len(sections))
+    assert repeats <= 2 * 32, "only the batches in the two slots of e0 were interrupted"
     assert [line.split()[0] for line in (runs() - before_retry).elements()] == ["publish", "publish"]
     reader.type('tiflow job run search/ask $PWD/index.npz "Background tasks in Django"', '".../guides/django.md"')

@@ -262,10 +262,12 @@ def plan(day: datetime.date):
 
 def test_a_deployed_function_takes_one_item_of_its_type(client, cluster: Cluster, tmp_path: Path):
     client.apps.deploy(write_app(tmp_path, APP))
-    run = client.function("shop/plan").start(datetime.date(2030, 5, 1))
+    days = [datetime.date(2030, 5, 1), datetime.date(2030, 5, 2)]
+    job = client.function("shop/weekday").start(days[0])
 
     assert cluster.cli("job", "run", "shop/weekday", "2030-05-02", check=True).stdout == "4\n"
-    assert run.result(WAIT_S) == 3
+    assert job.result(WAIT_S) == 3
+    assert outcomes(client.function("shop/plan").start_many(days)) == [3, 4], "the steps of two runs share a batch"
     with pytest.raises(tiflow.TaskFailed, match="batch_size: conflicts with at_most_once"):
         client.function("shop/weekday").options(at_most_once=True).start("2030-05-02").result(WAIT_S)
 

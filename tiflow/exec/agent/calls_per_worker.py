@@ -13,8 +13,8 @@ The agent cannot tell which call has crashed a process. So its calls are release
 from then on, where any further failure is its own. A timeout always counts, even if another call has blocked the
 event loop: the call may have done its work, so only its retry policy may repeat it.
 
-With `batch_size`, the worker says which calls run. Only those are suspects after a crash, and only the last stop among
-them begins their grace period. See `batch_size_after`, and decisions/batches.md.
+With `batch_size`, the worker says which calls run. Only those are suspects after a crash, and only the last stop
+among them begins their grace period. See `batch_size_after`, and decisions/batches.md.
 """
 
 import math
