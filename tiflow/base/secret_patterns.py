@@ -19,7 +19,7 @@ SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked wi
 _WORDS = ("pass", "pwd", "secret", "token", "key", "credential", "auth", "dsn", "cookie")
 #: one of `_WORDS`, unless it is part of an ordinary word or of a harmless name
 _WORD = (
-    r"(?:pass(?!e[ds]\b|enger|age|ive)(?<!\bbypass)(?<!\bcompass)|pwd|secret(?!ar[yi])|credential|dsn|cookie"
+    r"(?:pass(?!e[ds]\b|enger|age|ive)(?<!(?<!\w-)\bbypass)(?<!\bcompass)|pwd|secret(?!ar[yi])|credential|dsn|cookie"
     r"|token(?!i[sz][ea]|s[_-]details)(?<!max[_-]token)(?<!num[_-]token)|auth(?!or(?!i[sz]))"
     r"|key(?!word|board)(?<!\b(?:mon|tur|hoc|don)key)(?<!partition[_-]key)(?<!sort[_-]key))"
 )
@@ -40,7 +40,7 @@ _IDENTIFYING_KEY = (
 )
 _NO_PLACE = r"(?<![_-]file)(?<![_-]path)(?<![_-]dir)(?<![_-]stdin)"  #: `token-file` says only where the secret is
 _NAME = rf"{_NO_COUNT}{_WORD}[\w-]{{0,20}}{_NO_PLACE}"
-_SIGNATURE = r"sig(?:nature)?(?![a-z])[\w-]{0,20}"
+_SIGNATURE = r"sig(?:nature|ning|(?![a-z]))[\w-]{0,20}"
 _OPTION, _USER_OPTION = rf"--?[\w-]{{0,40}}?{_NAME}", r"(?:-u|--user|--proxy-user)"
 _QUOTED = r"""\\"[^"\n]*"|'[^'\n]*'|"(?:[^"\\\n]|\\.){0,4096}\""""
 _VALUE = rf"(?:{_QUOTED}|(?:[^\s&;]|[&;](?![\w-]{{1,40}}=|[\s&]|$))+)"
@@ -62,11 +62,16 @@ _PATTERNS = (
     rf"(?i)((?<![\w-]){_OPTION} +)(?!--){_VALUE}",
     rf"""((?<![\w-]){_USER_OPTION}[ =]?["']?[^\s:]{{1,100}}:)[^\s'"]+""",
 )
-#: a frame of a traceback, and the first line of its source
-_FRAME = r"""(?m)^([ |]{2,40}File "[^"\n]{1,500}", line \d+.{0,200}\n[ |]{4})(.{0,500})$"""
+#: a frame of a traceback, and the first line of its source; a frame without source may be followed by the exception
+_FRAME = (
+    r"""(?m)^([ |]{2,40}File "[^"\n]{1,500}", line \d+.{0,200}\n[ |]{4})"""
+    r"(?![ |]{0,40}[\w.]{1,200}: )(.{0,500})$"
+)
+#: what may stand between a name and its literal: a class, or in a keyword argument a list or a call that is no lookup
+_WRAPPER = r"(?:[A-Z]\w{0,40}\(|(?<==)(?:\[|[\w.]{0,80}(?<!\.get)(?<!getenv)\())"
 #: in a line of source code: a comment, or a literal with the name to which it is assigned
 _LITERAL = (
-    r"""#.*|(?:(?<![\w-])["']?[\w-]{1,60}(?:["']|: str)? ?(?:==?|:) ?(?:[A-Z]\w{0,40}\()?[bfr]{0,2})?"""
+    rf"""#.*|(?:(?<![\w-])["']?[\w-]{{1,60}}(?:["']|: str)? ?(?:==?|:) ?{_WRAPPER}?[bfru]{{0,2}})?"""
     r"""(?:"(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|\b\d{4}\w*+)"""
 )
 

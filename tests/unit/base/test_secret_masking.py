@@ -24,6 +24,8 @@ from tiflow.python.previews import value_text
         "commonKey=planted bypass_secret=planted X-Amz-Signature=planted authorization=planted",
         "password = planted(1)x token=None-planted password=planted(1)",
         'password: str = "planted"; token == "planted"',
+        '    |   File "driver.pyx", line 1, in connect\n    | OperationalError: host=db password=planted',
+        "x-vercel-protection-bypass=planted signatureValue=planted signing_salt=planted",
     ],
 )
 def test_secrets_are_masked(text: str):
@@ -46,6 +48,7 @@ def traceback_with(source: str) -> str:
         'token = get_token()\nkey = os.environ["KEY"]\nsecret = os.getenv("SECRET")\nif token == other:',
         "def log_in(token: str, password=None): return sorted(rows, key=lambda row: row.id)",
         traceback_with("token = get_token()"),
+        traceback_with('ask(api_key=os.environ["KEY"], token=os.getenv("TOKEN"), secret=settings.get("secret"))'),
         traceback_with('token = get_token("ada", key=1)'),
         traceback_with('reply = ask(api_key=settings.key, tokens=len(text), headers={"token": token})'),
     ],
@@ -63,6 +66,9 @@ def test_code_counts_and_ordinary_words_are_not_masked(text: str):
         'token = SecretStr("4711")',
         "connect()  # password=4711",
         'connect("""password=4711',
+        'connect(password=base64.b64decode("4711"))',
+        'connect(api_keys=["4711"])',
+        'connect(password=u"4711")',
     ],
 )
 def test_the_literals_in_source_code_are_masked(source: str):
