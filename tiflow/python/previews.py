@@ -381,7 +381,10 @@ class _WholeWriter:
         kind = type(value)
         if issubclass(kind, Summarized | Enum | SplitResult | ParseResult):
             return self.convert(self._preview(value))
-        if fields := _fields(value, WHOLE_BYTES_MAX):  # libraries such as pydantic-ai give records their own `repr`
+        # A custom `__repr__` may exist to hide a secret. Those of pydantic-ai only leave out defaults.
+        if _has_own_repr(kind) and not kind.__module__.startswith("pydantic_ai."):
+            return self.convert(self._preview(value))
+        if fields := _fields(value, WHOLE_BYTES_MAX):
             extra = _attribute(value, "__pydantic_extra__")
             if type(extra) is dict:
                 fields += extra.items()
@@ -389,13 +392,12 @@ class _WholeWriter:
         if kind.__module__ == "numpy" and hasattr(kind, "tolist"):
             self.check(self._bytes + 2 * value.size)
             return self.convert(value.tolist())
-        if not _has_own_repr(kind):
-            if issubclass(kind, dict):
-                return self._object(dict.items(value))
-            if issubclass(kind, list | tuple | set | frozenset | deque):
-                return [self.convert(part, name) for name, part in _with_names(value, len(value))]
-            if issubclass(kind, str) and kind.__str__ is str.__str__:
-                return self.convert(str.__str__(value))
+        if issubclass(kind, dict):
+            return self._object(dict.items(value))
+        if issubclass(kind, list | tuple | set | frozenset | deque):
+            return [self.convert(part, name) for name, part in _with_names(value, len(value))]
+        if issubclass(kind, str) and kind.__str__ is str.__str__:
+            return self.convert(str.__str__(value))
         return self.convert(self._preview(value))
 
     def _object(self, parts: Iterable[tuple[Any, Any]]) -> dict[str, Any]:

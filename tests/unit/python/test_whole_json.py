@@ -30,6 +30,14 @@ class Login:
     phrase: str = dataclasses.field(repr=False)
 
 
+@dataclasses.dataclass
+class Hidden:
+    value: str
+
+    def __repr__(self) -> str:
+        return "Hidden(***)"
+
+
 class Vault(dict[str, str]):
     def __repr__(self) -> str:
         raise AssertionError("a repr may hang")
@@ -51,6 +59,7 @@ def shown(value: object) -> Any:
         ),
         (Login("ada", "hunter2"), {"$type": "Login", "user": "ada"}),
         (Vault(db="hunter2"), "<Vault>"),
+        ([Hidden("hunter2")], ["<Hidden>"]),
         ({"password": ["hunter2"], "token": None}, {"password": "******", "token": None}),
         ([("Authorization", "hunter2")], [["Authorization", "******"]]),
         ("." * 70_000 + " password=hunter2 sesame", "." * 70_000 + " password=****** [own]"),
