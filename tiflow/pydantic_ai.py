@@ -219,7 +219,8 @@ class _Step:
         payload = self.operation.parameter_transport.dump(params)
         request = tiflow.unchecked(_Request(agent, self.capability._module, self.name, payload))
         options = self.options if config is None else config
-        options = options | {"name": _NOT_IN_NAMES.sub("-", f"{agent}.{self._label(params)}")[-NAME_CHARS_MAX:]}
+        name = _NOT_IN_NAMES.sub("-", f"{agent}.{self._label(params)}")[-NAME_CHARS_MAX:]
+        options = options | {"name": name.lstrip(".-") or "tool"}
 
         # These three arguments tell concurrent steps apart. The others contain timestamps, or parts of the code.
         prompt = deps = position = None

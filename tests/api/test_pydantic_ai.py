@@ -127,6 +127,14 @@ def test_tools_have_their_own_options_and_a_limit_gets_an_estimate(new_agent):
     assert "tokens=2323" in second  # 321 that the server has counted, 1,002 for the tools' results, and the answer
 
 
+def test_any_name_of_a_tool_gives_a_valid_name_of_a_step(new_agent):
+    name = "x" * 59  # the name of the step is cut in front of the dot
+    agent, _ = new_agent(lambda messages: [ToolCall(name, {})] if len(messages) == 1 else words(ANSWER))
+    agent.tool_plain(name=name)(lambda: "done")
+
+    assert assistant.start("May I?").result() == [ANSWER]
+
+
 def test_a_failed_tool_is_not_repeated_unless_it_has_retries(new_agent):
     agent, _ = new_agent(lambda _: [ToolCall("refund", {})])
     calls = []
