@@ -14,6 +14,7 @@ from tests.support.apps import write_app
 from tests.support.calls import steps_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.work.durable import replay
+from tiflow.client.jobs.step_values import whole_value
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc.api.workflows import ListSteps
 from tiflow.testing import EagerClient, eager
@@ -207,3 +208,20 @@ def test_an_edited_prompt_is_named_and_can_be_marked_afterwards(
     for job in new, old:
         job.signal("message")
         assert job.result(timeout=60) == ("Be brief.", "Be polite.")
+    assert uncompared(client, new) == ("instructions",)
+    assert uncompared(client, old) == ("history", "instructions", "temperature")
+
+
+@pytest.mark.tier(2)
+def test_an_argument_that_was_recorded_as_unchecked_is_never_shown_as_certain(client: tiflow.Client, tmp_path: Path):
+    client.apps.deploy(write_app(tmp_path, CHAT.replace('"Be brief."', 'tiflow.unchecked("Be polite.")')))
+    job = client.function("shop/chat").start(False)
+    eventually(lambda: "signal" in "".join(job.info().waiting) and not job.info().running)
+    client.apps.deploy(write_app(tmp_path, CHAT))
+    job.upgrade()
+
+    assert uncompared(client, job) == ("instructions",)
+
+
+def uncompared(client: tiflow.Client, job: tiflow.Job) -> tuple[str, ...]:
+    return whole_value(client, job.id, job.uid, 1, 60, is_arguments=True).unchecked

@@ -6,7 +6,7 @@ version has added or removed `tiflow.unchecked`.
 """
 
 import marshal
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import product
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -43,6 +43,17 @@ def _short_digest(named: tuple[str, Any]) -> bytes:
     if type(named[1]) is bytes and named[1] == _UNCHECKED:
         return _SKIPPED
     return (1 + crc32(marshal.dumps(named, MARSHAL_VERSION)) % 0xFFFF).to_bytes(2)
+
+
+def uncompared_names(recorded: StepSpec, arguments: Mapping[str, object]) -> list[str]:
+    """Return the arguments of a replayed call that may differ from those of its recorded step."""
+    marked = [name for name, value in arguments.items() if type(value) is Unchecked]
+    digests = recorded.argument_digests
+    if digests:
+        return [name for at, name in enumerate(arguments) if name in marked or digests.startswith(_SKIPPED, 2 * at)]
+    if recorded.has_unchecked != bool(marked):  # see `StepArguments._compare_as_whole`
+        return list(arguments)
+    return marked
 
 
 class StepArguments:

@@ -10,7 +10,8 @@ from tiflow.python import previews
 from tiflow.python.encoding import NoJson
 from tiflow.python.raised import Raised
 from tiflow.python.running import WorkflowHost
-from tiflow.python.workflows import Unchecked, unwrapped
+from tiflow.python.workflows import unwrapped
+from tiflow.replay.arguments import uncompared_names
 from tiflow.replay.data import WorkerStore
 from tiflow.replay.history import WorkflowHistory, ask
 from tiflow.replay.perform import value_of
@@ -53,7 +54,7 @@ class ReadingHistory(CheckedHistory):
     def show_arguments(self, parameters: tuple[str, ...], args: Any, kwargs: Any) -> Never:
         unnamed = (f"args[{at}]" for at in range(len(parameters), len(args)))
         named = dict(zip((*parameters, *unnamed), args, strict=False)) | kwargs
-        unchecked = [name for name, value in named.items() if type(value) is Unchecked]
+        unchecked = uncompared_names(self._step.spec, named)
         _, values = unwrapped((), named)
         self._show(values, unchecked[:UNCHECKED_NAMES_MAX])
 
