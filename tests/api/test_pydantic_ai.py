@@ -197,7 +197,7 @@ from pydantic_ai.models.test import TestModel
 from tiflow.pydantic_ai import TiflowDurability
 
 SERVER = "import fastmcp; s = fastmcp.FastMCP(); s.tool(lambda: 'sunny', name='weather'); s.run(show_banner=False)"
-server = MCPToolset(StdioTransport(sys.executable, ["-c", SERVER]), id="forecasts")
+server = MCPToolset(StdioTransport(sys.executable, ["-c", SERVER]), id="forecasts", init_timeout=60)
 agent = Agent(TestModel(), name="helper", toolsets=[server], capabilities=[TiflowDurability()])
 
 @tiflow.workflow
