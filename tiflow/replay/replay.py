@@ -7,7 +7,7 @@ import time
 from _thread import _count as _count_threads  # of the threads other than the main thread
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Never
 
 from msgspec import Raw
@@ -22,6 +22,7 @@ from tiflow.python.many import start_each
 from tiflow.python.pickling import culprits
 from tiflow.python.pickling.closures import SCALARS, bound_values
 from tiflow.python.pickling.digests import Digest, scalars_digest
+from tiflow.python.pickling.exact_digests import earlier_digests, exact_digest
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, user_traceback
 from tiflow.python.runner import (
     Arguments,
@@ -46,7 +47,7 @@ from tiflow.replay.requests import RequestFuture
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import TIMEOUT_NOTE, describe
-from tiflow.spec.model import Blob, Millis, TaskSpec, Ulimits, encoded_bytes
+from tiflow.spec.model import Blob, JobSpec, Millis, TaskSpec, Ulimits, encoded_bytes
 from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options, retry_policy
 from tiflow.spec.steps import (
     ANY,
@@ -352,7 +353,7 @@ class Replay:
             digest = scalars_digest(values)
         if digest and (known is None or known.spec.digest == digest):
             spec = history.next(kind, traits.name, digest)
-            if len(values) > 3 and known is None and self._records_each_argument:
+            if len(values) > 3 and known is None and self._has_format_4:
                 spec = replace(spec, argument_digests=short_digests(values))
         else:
             compared = StepArguments(traits.parameters, values)
@@ -380,15 +381,15 @@ class Replay:
         digest = Digest.reliable(compared.values) if known is None else Digest(compared.values, known.spec.uncompared)
         spec = history.next(kind, name, compared.number_of(digest), compare=compared.compare)
         waiter.add_receiver(spec.number, inputs)
-        if known is None and self._records_each_argument:
+        if known is None and self._has_format_4:
             spec = replace(spec, argument_digests=compared.short_digests(digest))
         if digest.uncompared:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
         return spec
 
     @cached_property
-    def _records_each_argument(self) -> bool:
-        """Whether all masters accept `StepSpec.argument_digests`."""
+    def _has_format_4(self) -> bool:
+        """Whether all masters accept `StepSpec.argument_digests` and `StepRequest.digest`."""
         return int(task_variables().get(CLUSTER_FORMAT, "0")) >= 4
 
     def _dump(self, spec: StepSpec, function: Any, given: tuple[Any, ...]) -> tuple[bytes, tuple[int, ...]] | None:
@@ -539,8 +540,16 @@ class Replay:
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:
-            if taken := self.history.send(begin=spec, child=child, linger_ms=self.history.linger_ms):
-                self._fail(spec, AlreadyExists(taken))
+            is_comparable = spec.kind == START and child.id != id and self._has_format_4
+            self._send_child(spec, child, (tuple(args), dict(kwargs)) if is_comparable else None)
+
+    def _send_child(self, spec: StepSpec, child: JobSpec, arguments: Arguments | None) -> None:
+        """Begin a step that starts a job. With `arguments`, it joins a job with the same id and equal arguments."""
+        send = partial(self.history.send, begin=spec, child=child, linger_ms=self.history.linger_ms)
+        digest = 0 if arguments is None else exact_digest(arguments)
+        taken = send(digest=digest)
+        if taken and all(send(digest=earlier) for earlier in earlier_digests(arguments, digest)):
+            self._fail(spec, AlreadyExists(taken))
 
     def start(self, function: Function, args: Any, kwargs: Any) -> StartedJob:
         """Start a job that does not end with the workflow."""

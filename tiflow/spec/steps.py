@@ -425,6 +425,9 @@ class StepRequest(Record, frozen=True):
     #: nothing from it but the outcomes of these steps.
     abandons: Annotated[tuple[Number, ...], Meta(max_length=BEGIN_MAX)] = ()
     abandoned_at: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: the number of steps that it had taken by then
+    #: For a START with the option `id`, the `EncodedArguments.digest` that the same start has outside a workflow. It
+    #: is 0 until the upgrade from 0.3 is finalized, because the masters of 0.3 refuse this field.
+    digest: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
 
 
 class StepReply(Record, frozen=True):

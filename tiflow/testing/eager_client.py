@@ -429,6 +429,8 @@ def _digest_of(pickles: Sequence[bytes], *, has_inputs: bool) -> int:
     digests: Sequence[int | bytes] = pickles
     if not has_inputs:  # loading would wait for them
         digests = [exact_digest(pickle.loads(data)) or data for data in pickles]
+    if len(digests) == 1 and isinstance(digests[0], int):  # a workflow computes the same digest
+        return digests[0]
     return int.from_bytes(blake2b(repr(digests).encode(), digest_size=7).digest()) + 1
 
 

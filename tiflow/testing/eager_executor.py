@@ -300,18 +300,25 @@ class _Process:
 
     def _take_steps(self, request: StepRequest) -> CheckedSteps:
         """Commit a request. Its calls are granted only when the function waits, so it can still cancel them."""
-        child = request.child and plain_job(request.child)
+        child = request.child and plain_job(request.child, self._function_of(request.child.task))
         plain = replace(request, task_specs=tuple(map(plain_task_spec, request.task_specs)), child=child, linger_ms=0)
         undelayed = (call if call.is_snooze else replace(call, retry_after_ms=0) for call in request.calls)
         plain = replace(plain, calls=tuple(undelayed))
         with self._scheduler.lock:
             admitted = step_requests.admit_steps(self._scheduler.state, self._call, plain)
+            if admitted.child is not None and request.digest:  # here, all functions count as deployed
+                admitted = replace(admitted, child=step_requests.with_digest(admitted.child, request.digest))
             if admitted.has_changes or request.awaits:
                 granted = self._granted if request.awaits or request.report else None
                 with self._executor.forgetting_outdated_work(child.unique if child else ""):
                     self._scheduler.commit(partial(step_requests.take_steps, admitted=admitted), granted)
                 self._note_work(self._scheduler.state, request)
         return admitted
+
+    def _function_of(self, task: TaskSpec) -> Callable[..., Any] | None:
+        if not isinstance(task.work, Python):
+            return None
+        return self._work.functions[task.work.function, task.work.functions]
 
     def _note_work(self, state: State, request: StepRequest) -> None:
         """Tell the executor what the new calls of a request run."""

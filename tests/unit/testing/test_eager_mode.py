@@ -74,6 +74,20 @@ def test_calls_return_ordinary_jobs_and_futures(tiflow_eager):
         start_command(tiflow_eager, ["true"])
 
 
+def test_a_workflow_joins_the_job_that_has_the_same_id_and_arguments(tiflow_eager):
+    @tiflow.workflow
+    def cached(id, value):
+        job = echo.options(id=id).start(value)
+        return job.is_new, job.result()
+
+    echo.options(id="outside").start(1)
+    assert cached.start("outside", 1).result() == (False, 1)
+    assert [cached.start("inside", 2).result() for _ in range(2)] == [(True, 2), (False, 2)]
+    assert not echo.options(id="inside").start(2).is_new
+    with pytest.raises(AlreadyExists, match="different arguments"):
+        cached.start("inside", 3).result()
+
+
 async def test_calls_work_in_an_event_loop(tiflow_eager):
     assert await (await divide.astart(6, 2)) == await divide.submit(6, 2) == 3
 

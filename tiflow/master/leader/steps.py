@@ -39,7 +39,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.idempotency_keys import id_is_taken
 from tiflow.spec.model import CheckedRun
 from tiflow.spec.names import bare, new_key
-from tiflow.spec.steps import AWAIT, CANCEL, EXIT, FORCE, StepReply, StepRequest, StepSpec, for_release_0_3
+from tiflow.spec.steps import AWAIT, CANCEL, EXIT, FORCE, START, StepReply, StepRequest, StepSpec, for_release_0_3
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most three
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
@@ -266,14 +266,19 @@ class StepRequests:
             await self._proposer.propose_internal(take_steps)
             return
         if archived.request.key != step_requests.key_of_child(self._term.state, admitted):
-            raise id_is_taken(job_id)
+            if spec.kind != START:
+                raise id_is_taken(job_id)
+            admitted = replace(admitted, archived_holder=archived)  # the step may join it, and it stays archived
+            await self._proposer.propose_internal(take_steps)
+            return
         try:
             await self._archive.unarchive(job_id, archived.uid, take_steps)
         except FailedPrecondition as error:  # it has just expired, so the next try begins it again
             raise Unavailable(str(error)) from None
 
     async def _lost_job(self, admitted: CheckedSteps, job_id: str) -> Call | None:
-        """Return the job that the same step has started in a lost cluster, if that job has ended there.
+        """Return the job that the same step has started in a lost cluster, if that job has ended there. A START
+        may also join the job of another caller.
 
         Raises:
             AlreadyExists: The id belongs to another job of the lost cluster.
@@ -286,7 +291,7 @@ class StepRequests:
             return None  # the lost cluster cannot have had this id, so the workflow does not depend on the database
         key = step_requests.key_of_child(state, admitted)
         job = await self._archive.lost_with_id(job_id)
-        if job is not None and job.outcome is not None and job.request.key != key:
+        if job is not None and job.outcome is not None and job.request.key != key and spec.kind != START:
             raise id_is_taken(job_id)
         return job
 

@@ -606,10 +606,29 @@ def _callee_of(state: State, admitted: Admitted) -> Callee:
     return find_callee(state, function)
 
 
-def _earlier_job(state: State, admitted: Admitted, token: Token, holder: Call | None) -> Call | None:
+def job_joined_by_step(state: State, admitted: Admitted, starter: int, holder: Call | None) -> Call | None:
+    """Return the job that a workflow's `start` joins because its id is taken, or None if the scheduler must decide.
+
+    Args:
+        starter: The uid of the workflow. It joins neither itself nor its parents, because it could wait forever.
+        holder: The job with the id, which may be archived.
+
+    Raises:
+        AlreadyExists: The job with the id does other work.
+    """
+    job_id = admitted.request.id
+    if holder is None and job_id not in state.taken_ids:
+        return None
+    if holder is not None and unique_jobs.is_within(state, starter, holder):
+        raise id_is_taken(job_id)
+    return _earlier_job(state, admitted, None, holder)
+
+
+def _earlier_job(state: State, admitted: Admitted, token: Token | None, holder: Call | None) -> Call | None:
     """Return the job that answers a request whose id is taken, or None if the scheduler must decide.
 
     Args:
+        token: None for the step of a workflow, which is recorded and thus never repeated.
         holder: The job with the id; None if an earlier request with the id has joined another job.
 
     Raises:
@@ -625,18 +644,19 @@ def _earlier_job(state: State, admitted: Admitted, token: Token, holder: Call | 
         if calls.is_given_up(joined):
             raise id_was_canceled(request.id)
         return joined
-    if _has_started(state, token, holder):
+    if token is not None and _has_started(state, token, holder):
         return holder
-    if token.is_idempotency_key and token.client in state.receipts:
+    if token is not None and token.is_idempotency_key and token.client in state.receipts:
         return None
     has_key = request.unique and holder.request.unique == request.unique and holder.outcome is None
     if has_key and unique_jobs.if_exists_of(state, request) == "join":
         return None
-    if is_generated_id(request.id):  # after AlreadyExists, the client would start the same work with another id
+    # After AlreadyExists, the client would start the same work with another id.
+    if token is not None and is_generated_id(request.id):
         repeated_starts.check_not_forgotten(state, request, token, state.receipts.get(token.client))
     if not request.digest:
         raise id_is_taken(request.id)
-    if (holder.request.function, holder.request.digest) != (request.function, request.digest):
+    if not unique_jobs.is_same_call(holder.request, request):
         raise id_is_taken(request.id, " with a different function or different arguments")
     if calls.is_given_up(holder):
         raise id_was_canceled(request.id)

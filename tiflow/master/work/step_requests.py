@@ -89,6 +89,7 @@ class CheckedSteps(Struct, frozen=True):
     calls: tuple[Admitted, ...] = ()  #: one for each of `request.calls`
     child: Admitted | None = None
     archived: InputSource | None = None  #: for an AWAIT whose job has left the state; see `source_in_archive`
+    archived_holder: Call | None = None  #: for a START, the archived job that another caller has given the same id
     lost_job: Call | None = None  #: for a step whose job has already ended in a cluster that was lost
     is_lost_job_deleted: bool = False  #: for an AWAIT, whether a user has deleted such a job, so that it runs again
     releases_steps: bool = False  #: whether this is the first wait of a canceled function
@@ -147,6 +148,8 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
     try:
         if spec is not None and request.child is not None:
             child = children.admit_child(state, call, request.child, is_owned=spec.kind == JOB)
+            if spec.kind == START and payloads.is_deployed(child.request.function):
+                child = with_digest(child, request.digest)
         for remote in request.calls:
             spec = remote.spec
             task = request.task_specs[remote.task_spec]
@@ -158,6 +161,12 @@ def admit_steps(state: State, call: Call, request: StepRequest) -> CheckedSteps:
         raise _naming(spec, error) from None
     releases_steps = bool(request.awaits and call.cleanup_from) and state.workflows.get(call.uid, _NEW).holds_steps
     return CheckedSteps(holder, request, tuple(admitted_calls), child, releases_steps=releases_steps)
+
+
+def with_digest(child: Admitted, digest: int) -> Admitted:
+    """Let a job that a workflow starts be recognized by later starts with its id. See `StepRequest.digest`."""
+    request = child.request
+    return replace(child, request=replace(request, digest=digest or request.digest_of_bytes()))
 
 
 def _fits_into_job(outcome: StepOutcome) -> bool:
@@ -336,6 +345,8 @@ def _try_to_begin(
             _meet_lost_job(state, admitted, spec, admitted.lost_job)
         elif work is None:
             _begin_without_work(state, admitted, spec)
+        elif spec.kind == START:
+            _start_job(state, admitted, spec, work)
         else:
             _begin_work(state, holder, spec, remote, work)
     except QuotaExceeded as error:
@@ -367,7 +378,27 @@ def _meet_lost_job(state: State, admitted: CheckedSteps, spec: StepSpec, job: Ca
     elif spec.kind == AWAIT:
         workflows.await_job(state, holder, spec, InputSource(job.uid, outcome=job.outcome), job.request.id)
     else:
-        workflows.record_lost_job(state, holder, spec, job)
+        joins = spec.kind == START and _joined_job(state, admitted, job) is not None
+        workflows.record_lost_job(state, holder, spec, job, joins=joins)
+
+
+def _joined_job(state: State, admitted: CheckedSteps, archived: Call | None) -> Call | None:
+    """Return the job of another caller that a START joins because it has the same id. Raises AlreadyExists."""
+    assert admitted.child is not None
+    job = state.calls.get(state.index.jobs.get(admitted.child.request.id, 0), archived)
+    if job is not None and job.request.key == key_of_child(state, admitted):
+        return None  # an earlier attempt of this step has started it
+    return admission.job_joined_by_step(state, admitted.child, admitted.holder.uid, job)
+
+
+def _start_job(state: State, admitted: CheckedSteps, spec: StepSpec, work: Admitted) -> None:
+    joined = _joined_job(state, admitted, admitted.archived_holder)
+    if joined is None:
+        admission.store(state, work, Level.ADDED)
+    workflows.start_job(state, admitted.holder, spec, work.request, joined)
+    step = state.steps.get((admitted.holder.uid, spec.number))
+    if step is not None and work.signal is not None:
+        admission.send_signal(state, work.signal, joined or state.calls[step.call], work.request.id)
 
 
 def _begin_without_work(state: State, admitted: CheckedSteps, spec: StepSpec) -> None:
@@ -414,14 +445,7 @@ def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: Remot
         if remote.is_snooze:
             failure = outcomes.as_snooze(failure)
         run_us = remote.run_us
-    version = "" if spec.kind == START else state.calls[holder.uid].version
-    admission.store(state, work, Level.ADDED if failure is None else Level.DONE, version)
-    if spec.kind == START:
-        workflows.start_job(state, holder, spec, work.request)
-        step = state.steps.get((holder.uid, spec.number))
-        if step is not None and work.signal is not None:
-            admission.send_signal(state, work.signal, state.calls[step.call], work.request.id)
-        return
+    admission.store(state, work, Level.ADDED if failure is None else Level.DONE, state.calls[holder.uid].version)
     sources = _sources_of(state, holder.uid, spec)
     if failure is not None and sources:
         raise InvalidArgument("it has run before a step that it needs")

@@ -30,12 +30,11 @@ def join_or_make_way(
     """
     if request.digest and request.id in state.index.jobs:
         job = state.calls[state.index.jobs[request.id]]
-        is_same_call = (job.request.function, job.request.digest) == (request.function, request.digest)
-        if is_same_call and not calls.is_given_up(job):
+        if is_same_call(job.request, request) and not calls.is_given_up(job):
             return join(state, job, request)
     if not request.unique:
         return None
-    others = [job for job in duplicates_of(state, request) if not _is_within(state, starter, job)]
+    others = [job for job in duplicates_of(state, request) if not is_within(state, starter, job)]
     if_exists = if_exists_of(state, request)
     for job in reversed(others):
         if if_exists == "replace":
@@ -50,6 +49,14 @@ def join_or_make_way(
                 return None
             return join(state, updated, request)
     return None
+
+
+def is_same_call(old: CallRequest, new: CallRequest) -> bool:
+    """Whether a request that has a digest repeats the call of an existing job."""
+    if old.function != new.function:
+        return False
+    # Until the upgrade from 0.3 is finalized, workflows send no digests, so only their encodings can be compared.
+    return old.digest == new.digest or (old.is_replayed and old.arguments == new.arguments)
 
 
 def join(state: State, job: Call, request: CallRequest) -> Call:
@@ -71,7 +78,7 @@ def if_exists_of(state: State, request: CallRequest) -> IfExists:
     return template.options.if_exists
 
 
-def _is_within(state: State, uid: int, job: Call) -> bool:
+def is_within(state: State, uid: int, job: Call) -> bool:
     """Whether a call is a job, or one of its descendants."""
     while uid != job.uid and uid in state.calls:
         uid = state.calls[uid].owner

@@ -156,8 +156,15 @@ def resend_call(
         moved_calls.replace_code(state, call, spec, _request_of_step(state, workflow, spec, request), sources)
 
 
-def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest) -> None:
-    """Start a job that belongs to the cluster, and record the step in the same action. See also `begin_call`."""
+def start_job(
+    state: State, holder: LeaseHolder, spec: StepSpec, request: CallRequest, joined: Call | None = None
+) -> None:
+    """Start a job that belongs to the cluster, and record the step in the same action. See also `begin_call`.
+
+    Args:
+        joined: The job that already does this work under the same id. It may be archived. The workflow does not own
+            it, so the end of the workflow never stops it.
+    """
     workflow = _admit_step(state, holder, spec)
     if workflow is None:
         return
@@ -168,6 +175,8 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
     if job is not None and calls.is_given_up(job):
         raise id_was_canceled(request.id)
     level = level_of_start(state.workflows[workflow.uid].order)
+    if joined is not None:
+        job = unique_jobs.join(state, joined, request)
     if job is None:
         job = unique_jobs.join_or_make_way(state, request, workflow.uid, level)
     if job is None:
@@ -179,7 +188,7 @@ def start_job(state: State, holder: LeaseHolder, spec: StepSpec, request: CallRe
     add_step(state, step, Level.ADDED)
 
 
-def record_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, job: Call) -> None:
+def record_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, job: Call, *, joins: bool = False) -> None:
     """Record a step whose job has already run in a lost cluster, so that the job does not run again.
 
     The step of a child takes the outcome of that child, which must be complete. A signal counts as delivered.
@@ -189,7 +198,7 @@ def record_lost_job(state: State, holder: LeaseHolder, spec: StepSpec, job: Call
         return
     step = replace(new_step(state, workflow, spec), call=job.uid, job_id=job.request.id, has_lost_job=True)
     if spec.kind != JOB:
-        add_step(state, replace(step, outcome=Outcome()), Level.ADDED)
+        add_step(state, replace(step, outcome=JOINED if joins else Outcome()), Level.ADDED)
     else:
         assert job.outcome is not None
         end_step(state, add_step(state, step, Level.ADDED), job.outcome)
