@@ -9,8 +9,10 @@ from uuid import UUID
 import pytest
 
 import tiflow
+from tests.support.apps import write_app
 from tests.support.calls import start_command
 from tests.support.cluster import Cluster, eventually
+from tests.support.rest import Http
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.limit_option import key_of
@@ -45,6 +47,9 @@ def test_mistakes_are_reported_where_they_are_written():
         tiflow.Limit("mail", rate="fast")
     with pytest.raises(InvalidArgument, match=r"is not a parameter of .*: customer"):
         tiflow.task(lambda customer: None, limit=tiflow.Limit("mail", concurrency=1, key="client"))
+    for key in "{order}-{client}", "{order.customer}", "{order!r}", "{order", "{{order}}":
+        with pytest.raises(InvalidArgument, match=r"imit\.key = "):
+            tiflow.task(lambda order: None, limit=tiflow.Limit("mail", concurrency=1, key=key))
 
 
 def test_job_files_take_keys_from_their_items():
@@ -56,6 +61,47 @@ def test_job_files_take_keys_from_their_items():
     assert (use.keys, use.limit.rate) == (("a", "b"), Rate(5, 10_000))
     with pytest.raises(InvalidArgument, match=r"items\[0\]: has no field host"):
         parse_job(tree | {"items": ["a"]}, "job.toml", None)
+    combined = {"items": [{"host": "a", "port": 80}], "limit": limit | {"key": "{item.host}:{item.port}"}}
+    assert parse_job(tree | combined, "job.toml", None).task.limits[0].keys == ("a:80",)
+
+
+TENANTS = """
+tenants = tiflow.Limit("tenants", rate="1000/s", key="{customer}-{region}")
+
+@tiflow.task(limit=tenants)
+def sync(customer, region="eu"):
+    pass
+
+@tiflow.workflow
+def flow(method):
+    return getattr(sync, method)("a-b", "c").result()
+"""
+
+
+def test_a_key_of_several_arguments_is_the_same_in_all_ways_to_call(client, cluster: Cluster, tmp_path):
+    @tiflow.task(limit=tiflow.Limit("tenants", key="{first}-{second}"))
+    def local(first, second="c"):
+        pass
+
+    client.apps.deploy(write_app(tmp_path, TENANTS))
+    named = client.function("shop/sync")
+    for key in '"a-b"-c', "default-eu":
+        client.limits.set("tenants", key=key, paused=True)
+    cluster.cli("job", "run", "-d", "shop/sync", "a-b", "c", check=True)
+    Http.of(cluster)("POST", "apps/shop/functions/sync/start", {"args": ["a-b"], "kwargs": {"region": "c"}})
+    held = [local.start("a-b"), local.submit("a-b"), *local.map(["a-b"]), named.start(region="c", customer="a-b")]
+    held += [named.start("default"), *client.function("shop/flow").start_many(["submit", "start"])]
+    maps = [local.start_map(["a-b", "free"]), named.start_map(["free", "a-b"], region="c")]
+
+    tiflow.gather([local.start("a", "b-c"), named.start("a", "b-c")], timeout=60)
+    eventually(lambda: [job.info().succeeded for job in maps] == [1, 1], within_s=60)
+    eventually(lambda: client.limits.list("tenants")[0].waiting == 11, within_s=60)
+    with pytest.raises(InvalidArgument, match="argument region: is the key of the limit"):
+        named.start("a", {"not": "a key"})
+
+    for key in '"a-b"-c', "default-eu":
+        client.limits.set("tenants", key=key, paused=False)
+    tiflow.gather([*held, *maps], timeout=60)
 
 
 @pytest.mark.tier(2)

@@ -12,7 +12,7 @@ from tiflow.python import running
 from tiflow.python.runner import Function, layers, name_of, options_of
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import APP_VARIABLE, QUALIFIED_VARIABLE, qualified_name
-from tiflow.spec.limit_option import key_of, key_of_item, limit_parameters, parse_limits
+from tiflow.spec.limit_option import item_key_reader, key_of, limit_arguments, limit_parameters, parameter_values, parse_limits
 from tiflow.spec.limits import LimitSpec, not_a_cost, parse_cost
 from tiflow.spec.options import plain
 
@@ -64,14 +64,16 @@ class KeyReader:
     """
 
     _is_command = False
+    _limits: Sequence[LimitSpec] = ()
+    _arguments: Sequence[str] = ()  #: see `limit_arguments`
 
     def __init__(self, function: Callable[..., Any] | str, given: Mapping[str, Any]) -> None:
         self.names: list[str] = []  #: see `limit_parameters`
         self._costs: dict[str, str] = {}  #: for each parameter that is a cost, the name of its limit
         self._signature: inspect.Signature | None = None  #: None if only the name of the function is known
         if "limit" in given:
-            limits = parse_limits(given["limit"], "limit")
-            self.names = limit_parameters(limits)
+            self._limits = limits = parse_limits(given["limit"], "limit")
+            self.names, self._arguments = limit_parameters(limits), limit_arguments(limits)
             self._costs = {limit.cost: limit.name for limit in limits if limit.cost}
         if isinstance(function, Function):
             if function.is_command and self.names:
@@ -86,7 +88,7 @@ class KeyReader:
             return
         parameters = self._signature.parameters.values()
         known = [one.name for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
-        for name in self.names:
+        for name in self._arguments:
             if name not in known:
                 field = "cost" if name in self._costs else "key"
                 raise InvalidArgument(
@@ -99,7 +101,7 @@ class KeyReader:
         if not self.names:
             return ()
         if self._is_command:
-            return tuple(key_of_item(pattern, args[0]) for pattern in self.names)
+            return item_key_reader(self._limits)(args[0], 0)
         values = kwargs
         if self._signature is not None:
             try:
@@ -111,10 +113,11 @@ class KeyReader:
         for name in self._costs:
             if not _is_cost(values.get(name)):
                 raise InvalidArgument(not_a_cost(name, self._costs[name]))
-        for name in self.names:
+        for name in self._arguments:
             if name not in values:
                 raise InvalidArgument(f"argument {name}: is the key of a limit, but is missing; pass it by name")
-        return tuple(key_of(values[name], f"argument {name}") for name in self.names)
+        texts = {name: key_of(values[name], f"argument {name}") for name in self._arguments}
+        return parameter_values(self._limits, texts)
 
 
 def _is_cost(value: object) -> bool:

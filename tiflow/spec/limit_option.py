@@ -2,7 +2,7 @@
 
 import numbers
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass
 from datetime import UTC, date, datetime
 from decimal import MAX_PREC, Context, Decimal
@@ -44,8 +44,10 @@ class Limit:
         name: The name of the limit, which is unique in the project.
         concurrency: The number of attempts that may run at the same time.
         rate: The number of attempts that may start per time window, such as ``"10/s"``, ``"100/m"`` or ``"5/10s"``.
-        key: The name of one of the function's parameters. Each value of that argument is counted separately. In
-            commands and job files, the key is ``"{item}"`` or ``"{item.FIELD}"``.
+        key: The name of one of the function's parameters. Each value of that argument is counted separately. To
+            count each combination of several arguments, write placeholders as in the option `unique`, such as
+            ``"{customer}-{region}"``. A placeholder cannot name a field of an argument. In commands and job files,
+            the placeholders are ``{item}`` and ``{item.FIELD}``.
         ordered: Run the calls of each key one at a time, in the order in which the cluster has accepted them,
             whatever their functions and priorities are. A call holds back the later calls of its key until it has
             ended, so also while it is delayed or paused, or waits for its arguments or for a retry. After a final
@@ -56,7 +58,7 @@ class Limit:
         cost: The name of the parameter that each attempt counts as in `rate`, such as ``"tokens"``. The rate may then
             be as high as 10^12, but at most 100,000 attempts start in one window. The argument must be a number that
             is not negative, and is rounded up. A call that costs more than the whole rate is refused. In commands and
-            job files, write it like `key`.
+            job files, write ``"{item}"`` or ``"{item.FIELD}"``.
 
     Raises:
         InvalidArgument: An argument is invalid.
@@ -115,8 +117,16 @@ def _parse_limit(entry: str | Mapping[str, Any], key: str) -> LimitSpec:
     ordered = table.get("ordered", False)
     concurrency = table.get("concurrency", 1 if ordered else 0)
     limit = LimitSpec(table["name"], concurrency, rate, table.get("key", ""), ordered, table.get("cost", ""))
+    if "{" in limit.key and not _ITEM_KEY.fullmatch(limit.key):
+        limit = _with_placeholders(limit)
     check_limit(limit, f"{key}.")
     return limit
+
+
+def _with_placeholders(limit: LimitSpec) -> LimitSpec:
+    if lone := re.fullmatch(r"\{(\w+)\}", limit.key):  # "{customer}" and "customer" must give the same keys
+        return replace(limit, key=lone[1])
+    return replace(limit, key_has_placeholders=True)
 
 
 def with_limits(task: TaskSpec, given: Mapping[str, Any]) -> TaskSpec:
@@ -204,30 +214,57 @@ def _shortened(column: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def limit_parameters(limits: Iterable[LimitSpec]) -> list[str]:
-    """Return the arguments that these limits need from each call, in order and with repeats."""
+    """Return the keys and costs that these limits need from each call, in order and with repeats."""
     return [name for limit in limits for name in limit.parameters]
+
+
+def limit_arguments(limits: Iterable[LimitSpec]) -> list[str]:
+    """Return the names of the arguments that the keys and costs of these limits are made from."""
+    return [name for limit in limits for name in (*limit.key_parts, limit.cost) if name]
 
 
 def with_item_keys(task: TaskSpec) -> TaskSpec:
     """Derive the keys and costs of a command or a job file from its items. Raises InvalidArgument."""
-    patterns = limit_parameters(use.limit for use in task.limits)
-    if not patterns:
+    limits = [use.limit for use in task.limits if use.limit.parameters]
+    if not limits:
         return task
-    fields = [_field_of(pattern) for pattern in patterns]
+    keys_of_item = item_key_reader(limits)
     if task.items_from:  # the keys are added once the items have been read
         return task
     if task.count and not task.items:
-        raise InvalidArgument(f"limit: the key or cost {show(patterns[0])} needs items; add them, or remove it")
+        first = show(limits[0].parameters[0])
+        raise InvalidArgument(f"limit: the key or cost {first} needs items; add them, or remove it")
     if any(map(has_unsafe_keys, task.items)):
         raise InvalidArgument(f"items: an item {UNSAFE_KEYS}")
     items = (item for block in task.items for item in msgpack.decode(block))
-    rows = [tuple(_item_key(item, index, field) for field in fields) for index, item in enumerate(items)]
-    return with_keys(task, rows)
+    return with_keys(task, [keys_of_item(item, index) for index, item in enumerate(items)])
 
 
-def key_of_item(pattern: str, item: Any) -> str:
-    """Return a key or a cost of one call of a command. Raises InvalidArgument."""
-    return _item_key(item, 0, _field_of(pattern))
+def item_key_reader(limits: Sequence[LimitSpec]) -> Callable[[Any, int], tuple[str, ...]]:
+    """Return a function that finds the values of `limit_parameters` in a command's item, given the item and its
+    index. Both raise InvalidArgument."""
+    fields = {}
+    for limit in limits:
+        for name in limit.key_parts:
+            fields[name] = _field_of(f"{{{name}}}" if limit.key_has_placeholders else name)
+        if limit.cost:
+            fields[limit.cost] = _field_of(limit.cost)
+
+    def read(item: Any, index: int) -> tuple[str, ...]:
+        return parameter_values(limits, {name: _item_key(item, index, field) for name, field in fields.items()})
+
+    return read
+
+
+def parameter_values(limits: Iterable[LimitSpec], texts: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the values of `limit_parameters` for one call, given `key_of` each argument that the limits name."""
+    values = []
+    for limit in limits:
+        if limit.key:
+            values.append(limit.key_from([texts[name] for name in limit.key_parts]))
+        if limit.cost:
+            values.append(texts[limit.cost])
+    return tuple(values)
 
 
 def _field_of(pattern: str) -> str | None:

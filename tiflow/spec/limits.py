@@ -6,13 +6,18 @@ client computes the key of each task and sends it as text. The cost of a task tr
 
 import math
 import re
+from collections.abc import Sequence
+from functools import lru_cache
 from hashlib import blake2b
+from string import Formatter
 from typing import Annotated
+
+from msgspec import json
 
 from tiflow.base.values import show_duration
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 from tiflow.spec.rules import Between, Length, check_fields
 
 NAME_CHARS_MAX = 300
@@ -38,6 +43,49 @@ class Rate(Record, frozen=True):
 NO_RATE = Rate(0, 0)
 
 
+class Placeholders:
+    """A key that names arguments, such as "{customer}-{region}". The keys of limits and of `unique` share this form.
+
+    Args:
+        field: The option that has the key, for errors.
+
+    Raises:
+        InvalidField: A brace is unmatched, or a placeholder has a format.
+    """
+
+    def __init__(self, text: str, field: str) -> None:
+        self.names: list[str] = []
+        self._literals = [""]  #: the text before the first placeholder, and after each placeholder
+        try:
+            parts = list(Formatter().parse(text))
+        except ValueError:
+            raise InvalidField(field, "has an unmatched brace; write {{ or }} for a literal brace", text) from None
+        for literal, name, format, conversion in parts:
+            self._literals[-1] += literal
+            if format or conversion:
+                raise InvalidField(field, "each placeholder must be just the name of a parameter; correct it", text)
+            if name is not None:
+                self.names.append(name)
+                self._literals.append("")
+
+    def fill(self, values: Sequence[str]) -> str:
+        """Return the key, given the text of the argument for each of `names`. Different values give different keys."""
+        key = self._literals[0]
+        for number, value in enumerate(values, 1):
+            following = self._literals[number]
+            # Quotes show where a value ends. Otherwise "{a}-{b}" would give ("x-y", "z") the key of ("x", "y-z").
+            has_unclear_end = number < len(self.names) and following[:1] in value
+            if has_unclear_end or not value or value.startswith('"'):
+                value = json.encode(value).decode()
+            key += value + following
+        return key
+
+
+@lru_cache(maxsize=1_000)
+def _placeholders_of(key: str) -> Placeholders:
+    return Placeholders(key, "limit.key")
+
+
 class LimitSpec(Record, frozen=True):
     """The definition of a limit. With neither `concurrency` nor `rate`, it refers to an existing limit."""
 
@@ -46,14 +94,29 @@ class LimitSpec(Record, frozen=True):
     #: attempts that may run at the same time, per key; 0 means unlimited
     concurrency: Annotated[int, Between(1, CONCURRENCY_MAX, or_zero=True)] = 0
     rate: Rate | None = None  #: starts per window, per key; None means unlimited
-    #: where the keys come from, such as an argument name; "" if the limit has no keys. Masters only display this
-    #: field
+    #: where the keys come from, such as an argument name; "" if the limit has no keys
     key: Annotated[str, Length(0, NAME_CHARS_MAX)] = ""
     ordered: bool = False  #: whether the calls of each key run in the order in which the cluster has accepted them
     #: the argument that each start counts as in `rate`; "" if each start counts as 1
     cost: Annotated[str, Length(0, NAME_CHARS_MAX)] = ""
+    #: Whether `key` consists of `Placeholders`. Masters of 0.3 would take it for the name of one argument, and this
+    #: field makes them refuse the limit instead.
+    key_has_placeholders: Annotated[bool, Since(4)] = False
 
-    __added_fields__ = ("cost",)  # see `digests._record_values`
+    __added_fields__ = ("cost", "key_has_placeholders")  # see `digests._record_values`
+
+    @property
+    def key_parts(self) -> Sequence[str]:
+        """The names of the arguments that the key is made from."""
+        if self.key_has_placeholders:
+            return _placeholders_of(self.key).names
+        return (self.key,) if self.key else ()
+
+    def key_from(self, parts: Sequence[str]) -> str:
+        """Return the key of a call, given what `limit_option.key_of` returns for each of `key_parts`."""
+        if not self.key_has_placeholders:
+            return parts[0]
+        return short_key(_placeholders_of(self.key).fill(parts))
 
     @property
     def values(self) -> tuple[int, Rate | None, bool, bool]:
@@ -62,7 +125,7 @@ class LimitSpec(Record, frozen=True):
 
     @property
     def parameters(self) -> tuple[str, ...]:
-        """The arguments that the limit needs from each call: its key and then its cost, if it has them."""
+        """The values that the limit needs from each call: its key and then its cost, if it has them."""
         return tuple(filter(None, (self.key, self.cost)))
 
     @property
@@ -134,6 +197,8 @@ def check_limit(limit: LimitSpec, at: str = "limit.") -> None:
     check_fields(limit, at)
     if not limit.name.isprintable():
         raise InvalidField(f"{at}name", "must consist of printable characters", limit.name)
+    if limit.key_has_placeholders and not limit.key_parts:
+        raise InvalidField(f"{at}key", 'must name an argument, as in "{customer}-{region}"', limit.key)
     if limit.rate is not None:
         check_rate(limit.rate, limit.cost, at)
     elif limit.cost and limit.concurrency:

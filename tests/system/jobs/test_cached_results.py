@@ -10,6 +10,7 @@ from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.system.storage.archiving import ARCHIVE_ON_DEMAND, archive
 from tiflow.errors import AlreadyExists
+from tiflow.rpc.api.workflows import ListSteps
 
 APP = """
 @tiflow.task
@@ -95,7 +96,7 @@ def test_a_running_job_outlives_the_workflows_that_have_joined_it(cluster: Clust
     canceled, patient = inside(cluster, "slow", "shared", 1), inside(cluster, "slow", "shared", 1)
     with pytest.raises(ValueError, match="gave up"):
         inside(cluster, "slow", "shared", 1, waits=False).result(60)
-    eventually(lambda: len(canceled.history().steps) == 2)
+    eventually(lambda: len(cluster.client().services.masters.call(ListSteps(canceled.id)).steps) == 2)
     canceled.cancel()
     assert canceled.wait(60).state == "canceled"
 

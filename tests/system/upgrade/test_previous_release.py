@@ -170,6 +170,40 @@ def test_executors_convert_the_values_of_steps_only_when_all_processes_are_upgra
     assert job.step_arguments(1) == {"text": "a" * 300}
 
 
+def test_keys_of_several_arguments_wait_for_the_upgrade_and_workflows_join_jobs_of_the_previous_release(
+    new_cluster: Callable[..., Cluster], old: Path, tmp_path: Path
+):
+    cluster = new_cluster(masters=1, executors=1, patches={"m1": patch(old)})
+    client = cluster.client()
+    code = """
+@tiflow.task
+def add(left, right): return left + right
+
+@tiflow.workflow
+def total(id):
+    job = add.options(id=id).start(1, 2)
+    return job.is_new, job.result()
+"""
+    client.apps.deploy(write_app(tmp_path, code))
+    total = client.function("shop/total")
+    assert total.start("inside").result(120) == (True, 3)
+    client.function("shop/add").options(id="outside").start(1, 2)
+    limited = tiflow.task(lambda a, b: a + b, limit=tiflow.Limit("pairs", concurrency=1, key="{a}-{b}"))
+    with client:
+        with pytest.raises(InvalidArgument, match="key_has_placeholders"):
+            limited.start(1, 2)
+
+        restart(cluster, "m1", "")
+        assert total.start("inside").result(120) == (False, 3)
+        with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
+            limited.start(1, 2)
+
+        cluster.cli("cluster", "finalize-upgrade", check=True)
+        restart(cluster, "e1", "")  # a warm worker learns of the new format only later
+        assert [total.start(id).result(120) for id in ("inside", "outside")] == [(False, 3), (False, 3)]
+        assert limited.start(1, 2).result(120) == 3
+
+
 def check_large_values(cluster: Cluster) -> None:
     """An argument and a result of 100 KB each have two copies when their job has ended."""
 

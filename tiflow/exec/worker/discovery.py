@@ -48,7 +48,7 @@ from tiflow.spec.deployed.description import (
     Integration,
 )
 from tiflow.spec.deployed.signatures import DEFAULT_CHARS_MAX, Parameter
-from tiflow.spec.limit_option import limit_parameters, parse_limits
+from tiflow.spec.limit_option import limit_arguments, parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, TASK, plain, without_retry_functions
 
@@ -415,7 +415,7 @@ def _without_unused_defaults(parameters: Iterable[Parameter], options: dict[str,
     """Yield the parameters, keeping only the defaults that the options `limit` and `unique` need for their keys.
 
     Other defaults must not leave this process, because they may be secrets, as in ``password=settings.PASSWORD``."""
-    keys = limit_parameters(parse_limits(options.get("limit") or [], "limit"))
+    keys = limit_arguments(parse_limits(options.get("limit") or [], "limit"))
     for parameter in parameters:
         if parameter.name in keys or f"{{{parameter.name}}}" in options.get("unique", ""):
             yield parameter

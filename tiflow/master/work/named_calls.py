@@ -347,8 +347,9 @@ def _check_has_keys(limits: tuple[LimitSpec, ...], template: Template, arguments
     for limit in limits:
         if limit.cost and not has_key.get(limit.cost):
             raise InvalidArgument(f"{not_a_cost(limit.cost, limit.name)}; such a map can have at most 50,000 items")
-        if limit.key and not has_key.get(limit.key):
-            raise InvalidArgument(
-                f"argument {limit.key}: is the key of the limit {limit.name}, so the call must pass a string, a "
-                "number, a UUID, a date or a short tuple of these; a map with keys can have at most 50,000 items"
-            )
+        for name in limit.key_parts:
+            if not has_key.get(name):
+                raise InvalidArgument(
+                    f"argument {name}: is the key of the limit {limit.name}, so the call must pass a string, a "
+                    "number, a UUID, a date or a short tuple of these; a map with keys can have at most 50,000 items"
+                )

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tiflow.errors import InvalidArgument
-from tiflow.sched.actions.limits import columns_of, find_column, keys_of, limit_of
+from tiflow.sched.actions.limits import columns_of, find_column, find_keys, keys_of, limit_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import LimitRow, Template
 from tiflow.sched.state.index import Bucket
@@ -48,7 +48,7 @@ def _charges(state: State, call: Call, template: Template, options: CallOptions,
         return
     columns, first = columns_of(state, call)
     for spec in specs:
-        keys, costs = find_column(columns, template, spec.key), find_column(columns, template, spec.cost)
+        keys, costs = find_keys(columns, template, spec), find_column(columns, template, spec.cost)
         distinct = max(1 if column is None else column.count for column in (keys, costs))
         for index in range(first, first + min(items, distinct)):
             key, cost = "", None

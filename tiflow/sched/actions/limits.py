@@ -299,6 +299,20 @@ class _Column(Struct, array_like=True):
         return str(self.text[start:stop], "utf-8")
 
 
+class _CombinedColumn(Struct, frozen=True):
+    """The keys of a limit whose key names several arguments. Only the keys that are asked for are computed."""
+
+    limit: LimitSpec
+    parts: list[_Column]
+
+    @property
+    def count(self) -> int:
+        return max(part.count for part in self.parts)
+
+    def key(self, index: int) -> str:
+        return self.limit.key_from([part.key(index % part.count) for part in self.parts])
+
+
 _decode_columns = msgpack.Decoder(list[tuple[int | str, _Column]]).decode
 _NO_STARTS = memoryview(b"")
 
@@ -345,7 +359,7 @@ def keys_of(state: State, call: Call, template: Template, options: CallOptions) 
         if not limit.key:
             keys.append("")
             continue
-        column = find_column(columns, template, limit.key)
+        column = find_keys(columns, template, limit)
         if column is None:
             return None
         keys.append(column.key(index % column.count))
@@ -363,6 +377,17 @@ def columns_of(state: State, call: Call) -> tuple[dict[int | str, _Column], int]
     if not request.limit_keys:
         return {}, index
     return dict(_decode_columns(request.limit_keys)), index
+
+
+def find_keys(
+    columns: dict[int | str, _Column], template: Template, limit: LimitSpec
+) -> _Column | _CombinedColumn | None:
+    """Return the keys of a limit. A call by name brings a key for each argument, and any other call the whole key."""
+    if limit.key_has_placeholders:
+        parts = [find_column(columns, template, name) for name in limit.key_parts]
+        if all(parts):
+            return _CombinedColumn(limit, list(filter(None, parts)))
+    return find_column(columns, template, limit.key)
 
 
 def find_column(columns: dict[int | str, _Column], template: Template, name: str) -> _Column | None:
@@ -387,7 +412,7 @@ def buckets_of(options: CallOptions, keys: tuple[str, ...]) -> tuple[Bucket, ...
 
 def is_key_hidden(options: CallOptions, spec: LimitSpec) -> bool:
     """Whether a call with these options takes its key for one of its limits from an argument that is masked."""
-    return bool(spec.key) and (not options.show_values or is_secret_name(spec.key))
+    return bool(spec.key) and (not options.show_values or any(map(is_secret_name, spec.key_parts)))
 
 
 def note_hidden_keys(state: State, options: CallOptions) -> None:

@@ -6,9 +6,6 @@ of limits have (`limit_option.key_of`), so a call has the same key however it is
 
 from collections.abc import Sequence
 from itertools import takewhile
-from string import Formatter
-
-from msgspec import json
 
 from tiflow.spec.deployed.signatures import (
     POSITIONAL_ONLY,
@@ -19,6 +16,7 @@ from tiflow.spec.deployed.signatures import (
 )
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.idempotency_keys import derive_key
+from tiflow.spec.limits import Placeholders
 from tiflow.spec.model import UNIQUE_CHARS_MAX
 
 #: How positional arguments reach a function: as they are, through a decorator that may add arguments, or through a
@@ -35,35 +33,23 @@ class KeyPattern:
 
     def __init__(self, text: str, parameters: Sequence[Parameter], passing: int = DIRECT) -> None:
         self._text, self._parameters, self._passing = text, parameters, passing
-        self._names: list[str] = []
-        self._literals = [""]  #: the text before the first placeholder, and after each placeholder
         known = [one.name for one in parameters if one.kind not in (VAR_POSITIONAL, VAR_KEYWORD)]
         if text in known:
             reason = f'is the same key for all calls; write "{{{text}}}" to use the argument, or choose another key'
             raise InvalidField("unique", reason, text)
-        try:
-            parts = list(Formatter().parse(text))
-        except ValueError:
-            raise InvalidField("unique", "has an unmatched brace; write {{ or }} for a literal brace", text) from None
-
-        for literal, name, format, conversion in parts:
-            self._literals[-1] += literal
-            if name is None:
-                continue
-            if name not in known or format or conversion:
-                reason = (
-                    f"each placeholder must be just the name of a parameter ({', '.join(known)[:300] or 'none'}); "
-                    "correct it, or pass the finished key to .options(unique=...)"
-                )
-                raise InvalidField("unique", reason, text)
-            self._names.append(name)
-            self._literals.append("")
+        self._placeholders = Placeholders(text, "unique")
+        self._names = self._placeholders.names
+        if not set(known).issuperset(self._names):
+            reason = (
+                f"each placeholder must be just the name of a parameter ({', '.join(known)[:300] or 'none'}); "
+                "correct it, or pass the finished key to .options(unique=...)"
+            )
+            raise InvalidField("unique", reason, text)
 
     def fill(self, positional: int, keywords: Sequence[str], keys: Sequence[tuple[str, ...]], *, is_map: bool) -> str:
         """Return the key of a call. The arguments are fields of `CallDetails`. Raises InvalidArgument."""
-        key = self._literals[0]
         if not self._names:
-            return key
+            return self._placeholders.fill(())
         values = {}
         for index, parameter in enumerate(self._parameters):
             if parameter.name not in self._names:
@@ -80,20 +66,17 @@ class KeyPattern:
             elif number < len(keys) and keys[number]:
                 values[parameter.name] = keys[number][0]
 
-        for number, name in enumerate(self._names, 1):
-            value, following = values.get(name), self._literals[number]
+        texts = []
+        for name in self._names:
+            value = values.get(name)
             if value is None:
                 reason = (
                     f"the argument {name} must be a string, a number, a UUID, a date or a short tuple of these; pass "
                     "an id instead, or pass the finished key to .options(unique=...)"
                 )
                 raise InvalidField("unique", reason, self._text)
-            # Quotes show where a value ends. Otherwise "{a}-{b}" would give ("x-y", "z") the key of ("x", "y-z").
-            has_unclear_end = number < len(self._names) and following[:1] in value
-            if has_unclear_end or not value or value.startswith('"'):
-                value = json.encode(value).decode()
-            key += value + following
-        return _shortened(key)
+            texts.append(value)
+        return _shortened(self._placeholders.fill(texts))
 
     def _find_argument(self, index: int, positional: int, keywords: Sequence[str]) -> int | None:
         """Return the number of the argument for a parameter; None if the call omits it. Raises InvalidField."""
