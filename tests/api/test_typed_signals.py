@@ -180,3 +180,25 @@ def test_a_class_that_cannot_be_pickled_is_named(cluster: Cluster):
         [sys.executable, "-c", SCRIPT, cluster.master_addrs], capture_output=True, text=True, check=False
     )
     assert "the class Customer of the script cannot be pickled; move it" in done.stderr
+
+
+def test_a_signal_for_many_workflows_is_checked_and_has_one_key_in_every_interface(client, cluster, tmp_path):
+    client.apps.deploy(write_app(tmp_path, APP))
+    jobs = [client.function("shop/expense").options(labels={"team": team}).start() for team in "aab"]
+    ids, http = [job.id for job in jobs], Http.of(cluster)
+
+    refused = client.signal_jobs("decision", "yes", labels={"team": "a"})
+    assert (refused.jobs, [error.code for error in refused.errors]) == ((), ["INVALID_ARGUMENT"] * 2)
+
+    body = {"action": "signal", "filter": {"function": "shop/expense"}}
+    assert http.send("POST", "jobs/matching", body)[0] == 400
+    signal = {"name": "decision", "value": {"approved": True, "day": "2030-01-02"}, "key": "first"}
+    jobs[0].signal(signal["name"], signal["value"], key="first")
+    assert http.change_matching(body | {"signal": signal}) == ids[1:]
+    assert not client.signal_jobs(**signal, function="shop/expense").jobs
+
+    command = "job", "signal", "--all", "--label", "team=a", "version", "1.10"
+    assert "would signal 2 jobs" in cluster.cli(*command, "--dry-run", check=True).stdout
+    assert cluster.cli(*command, "--yes", check=True).stdout == "changed 2 of 2 jobs\n"
+    jobs[2].signal("version", "2")
+    assert tiflow.gather(jobs, timeout=60) == [(True, "1.10"), (True, "1.10"), (True, "2")]

@@ -36,12 +36,13 @@ FIELDS = {
     "RetryJob": "id token tasks uid same_version from_step dry_run confirm returns_check",
     "RunNowJob": "id token uid",
     "RerunLost": "id uid row index missing others_from is_retry",
-    "ChangeJobs": "action filter cutoff cursor dry_run reason force running same_version queued_for",
+    "ChangeJobs": "action filter cutoff cursor dry_run reason force running same_version queued_for signal",
+    "BulkSignal": "name data key",
 }
 #: The fields of the bodies of the REST routes, and of the public gRPC methods, that are not for viewers.
 BODIES = {
     "POST jobs/bulk": "action ids uids reason force running",
-    "POST jobs/matching": "action filter cutoff cursor reason force running same_version",
+    "POST jobs/matching": "action filter cutoff cursor reason force running same_version signal",
     "POST jobs/{id}/cancel": "reason force running",
     "POST jobs/{id}/run-now": "",
     "POST jobs/{id}/retry": "tasks same_version from_step dry_run confirm",

@@ -59,7 +59,7 @@ PLAIN = re.compile(
     r"|last|version|replaces|concurrency|arguments|options|filter|holder|blobs|client)"
     r"|(SendSignal|WatchValues|SetLimit|ListLimits|\w+Executor(Tasks)?)\.name|SendSignal\.data|StartCall\.target"
     r"|RetryJob\.(tasks|from_step|confirm)|WatchJob\.from_row|RerunLost\.others_from|ListJobs\.before_uid"
-    r"|ChangeJobs\.(action|cutoff|cursor)|MoveRuns\.cursor|ListMessages\.(stage|queue|celery_id)"
+    r"|ChangeJobs\.(action|cutoff|cursor|signal)|MoveRuns\.cursor|ListMessages\.(stage|queue|celery_id)"
     r"|CreateSchedule\.(cron|timezone|overlap|missed|paused)|GetSchedule\w*\.(times|columns)|StartBackfill\.(end|only)"
     r"|DeployApp\.(commit|files)|GetApp\.(deploy|against)|GetFunction\.function|SetProject\.weight"
     r"|SetLimit\.(rate|paused|key)|ReadExecutor\.(uid|method)|RaftTransfer\.to|HoldCluster\.new_masters"

@@ -29,12 +29,15 @@ if TYPE_CHECKING:
     from tiflow.client.admin.tokens import Tokens
     from tiflow.client.apps.manager import Apps
     from tiflow.client.futures.executor import ClusterExecutor
+    from tiflow.client.jobs import signals
     from tiflow.client.shipping.refs import Ref
     from tiflow.client.starting import new_jobs
     from tiflow.client.starting.by_name import NamedFunction
+    from tiflow.python.signals import Signal
 else:  # most commands do not need them
     bulk = Deferred("tiflow.client.admin.bulk")
     new_jobs = Deferred("tiflow.client.starting.new_jobs")
+    signals = Deferred("tiflow.client.jobs.signals")
 
 T = TypeVar("T")
 Spec: TypeAlias = JobSpec | Mapping[str, Any] | str | os.PathLike[str]
@@ -311,6 +314,35 @@ class Client(Connection):
             client.run_jobs_now(function="shop/mail", error="connection refused")
         """
         return bulk.change_jobs(self, ChangeJobs("run_now", cutoff=cutoff, dry_run=dry_run), filters, progress)
+
+    def signal_jobs(
+        self,
+        name: "str | Signal[Any]",
+        value: object = None,
+        *,
+        key: str | None = None,
+        dry_run: bool = False,
+        cutoff: int = 0,
+        progress: bool = False,
+        **filters: Unpack[Filters],
+    ) -> BulkResult:
+        """Send a signal to all unfinished workflows that match the filters. Workflows that start later miss it.
+
+        Other jobs are left alone. A workflow that refuses the signal, for example because the value does not fit the
+        type that its app declares, is listed in `BulkResult.errors`. See `Job.signal` for `name` and `value`, and
+        `cancel_jobs` for the other arguments and the errors.
+
+        Example::
+
+            client.signal_jobs("paid", invoice, labels={"customer": "42"}, key=event_id)
+
+        Args:
+            key: An idempotency key. A workflow that has already accepted a signal with this name and key ignores the
+                repeat, and is not listed in `BulkResult.jobs`. To continue an interrupted call, pass the same key.
+        """
+        signal = signals.bulk_signal(self, name, value, key)
+        request = ChangeJobs("signal", cutoff=cutoff, dry_run=dry_run, signal=signal)
+        return bulk.change_jobs(self, request, filters, progress)
 
     def delete_jobs(
         self, *, dry_run: bool = False, cutoff: int = 0, progress: bool = False, **filters: Unpack[Filters]

@@ -12,7 +12,14 @@ from tiflow.python import running
 from tiflow.python.runner import Function, layers, name_of, options_of
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import APP_VARIABLE, QUALIFIED_VARIABLE, qualified_name
-from tiflow.spec.limit_option import item_key_reader, key_of, limit_arguments, limit_parameters, parameter_values, parse_limits
+from tiflow.spec.limit_option import (
+    item_key_reader,
+    key_of,
+    limit_arguments,
+    limit_parameters,
+    parameter_values,
+    parse_limits,
+)
 from tiflow.spec.limits import LimitSpec, not_a_cost, parse_cost
 from tiflow.spec.options import plain
 

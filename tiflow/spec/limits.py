@@ -69,7 +69,7 @@ class Placeholders:
                 self._literals.append("")
 
     def fill(self, values: Sequence[str]) -> str:
-        """Return the key, given the text of the argument for each of `names`. Different values give different keys."""
+        """Return the key, given the text of the argument for each of `names`. Other values give another key."""
         key = self._literals[0]
         for number, value in enumerate(values, 1):
             following = self._literals[number]

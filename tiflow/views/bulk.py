@@ -7,7 +7,7 @@ from msgspec import Struct
 from tiflow.errors import InvalidArgument
 from tiflow.views.job_filter import State
 
-BulkAction: TypeAlias = Literal["cancel", "pause", "resume", "retry", "run_now", "delete"]
+BulkAction: TypeAlias = Literal["cancel", "pause", "resume", "retry", "run_now", "delete", "signal"]
 
 #: the states of the jobs that each action can change
 STATES_BY_ACTION: dict[BulkAction, tuple[State, ...]] = {
@@ -17,6 +17,7 @@ STATES_BY_ACTION: dict[BulkAction, tuple[State, ...]] = {
     "retry": ("failed", "canceled"),
     "run_now": ("waiting", "running", "retrying"),
     "delete": ("succeeded", "failed", "canceled"),
+    "signal": ("waiting", "running", "retrying", "pausing", "paused"),
 }
 
 

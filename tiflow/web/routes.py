@@ -117,7 +117,7 @@ ROUTES = (
               ignored=engine.TENANT_FIELDS),
     RestRoute("POST", "jobs/bulk", "Cancel, pause, resume, retry, upgrade or delete jobs by id",
               bulk.change_jobs, bulk.BulkResponse, jobs.DryRun, bulk.Bulk),
-    RestRoute("POST", "jobs/matching", "Cancel, pause, resume, retry, run now or delete a slice of matching jobs",
+    RestRoute("POST", "jobs/matching", "Cancel, pause, resume, retry, run now, signal or delete matching jobs",
               bulk.change_matching, BulkSlice, jobs.DryRun, bulk.Matching),
     RestRoute("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.JobResponse, jobs.JobQuery,
               ignored=engine.TENANT_FIELDS),

@@ -125,7 +125,7 @@ class Reader:
     def follow(self, page: Path) -> None:
         for block in blocks(page):
             try:
-                self._follow_block(block)
+                self.follow_block(block)
             except Exception as error:
                 error.add_note(f"in the block at {page}:{block.line}")
                 raise
@@ -175,7 +175,7 @@ class Reader:
         assert len(leaders) == 1, table
         return leaders[0]
 
-    def _follow_block(self, block: Block) -> None:
+    def follow_block(self, block: Block) -> None:
         text = self._with_free_ports(block.text)
         if saved := re.search(r"[Ss]ave (?:this|it) as `(\S+)`", block.introduction):
             file = self.directory / saved[1]

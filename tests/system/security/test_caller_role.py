@@ -28,10 +28,12 @@ from tiflow.errors import InvalidArgument
 from tiflow.outbox.rows import CELERY_TARGET, Row, StoredCall, signed
 from tiflow.python.encoding import plain_arguments
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
+from tiflow.rpc.api.bulk import BulkSignal, ChangeJobs
 from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.api.starts import StartCall, StartJobs, SubmitJob
 from tiflow.rpc.api.workflows import SendSignal
 from tiflow.spec.model import Command, JobSpec, TaskSpec
+from tiflow.views.job_filter import JobFilter
 
 DAY = date(2030, 1, 2)
 ORDER = "Order(day=datetime.date(2030, 1, 2), total=Decimal('1.10'))"
@@ -205,6 +207,10 @@ def test_no_request_gets_a_pickle_or_a_command_past_the_role(site: Site):
 
     answers = [foreign_objects.answer_to(masters, attack) for attack in attacks(payloads, workflow.id)]
     assert not [answer for answer in answers if "Internal" in answer]
+    everywhere = ChangeJobs("signal", JobFilter(q=workflow.id), workflow.uid + 1)
+    for number, data in enumerate(map(msgpack.encode, payloads.values())):
+        foreign_objects.answer_to(masters, replace(everywhere, signal=BulkSignal("show", data, str(number))))
+    assert [job.id for job in site.client.signal_jobs("show", DAY, search=workflow.id).jobs] == [workflow.id]
     assert workflow.ask("show", "done", timeout=60) == "'done'"
 
     scene = foreign_objects.Scene("default", workflow.id)

@@ -142,6 +142,12 @@ class JobSelection(NamedTuple):
 
 def selection_options(function: F) -> F:
     """Add the arguments and options that choose jobs. Pass their values to `select`."""
+    ids = click.argument("ids", metavar="[ID...|-]", nargs=-1, type=JOB)
+    return ids(all_options(function))
+
+
+def all_options(function: F) -> F:
+    """Add --all, and the options that go with it."""
     for option in (
         dry_run_option,
         click.option(
@@ -154,7 +160,6 @@ def selection_options(function: F) -> F:
         click.option(
             "--all", "by_filter", is_flag=True, help="Select all jobs that match the filters, after confirmation."
         ),
-        click.argument("ids", metavar="[ID...|-]", nargs=-1, type=JOB),
     ):
         function = option(function)
     return function

@@ -9,41 +9,76 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.output import print_outcome
+from tiflow.cli.job.bulk import change_all, is_bulk, print_result
 from tiflow.cli.job.records import AnsweredRequest, SentSignal
+from tiflow.cli.job.selection import Action, all_options, select, wanted_jobs
+from tiflow.client.jobs.signals import bulk_signal
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.encoding import NoJson, decode_plain
+from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.workflows import GetSignalTypes
 from tiflow.rpc.pending import finish
 from tiflow.spec.steps import declared_signal
 from tiflow.views.apps import ParameterInfo
+from tiflow.views.bulk import STATES_BY_ACTION
 
+SIGNAL = Action("signal", STATES_BY_ACTION["signal"], applies=lambda job: job.is_workflow)
 _PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
 
 
 @command()
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.argument("name")
-@click.argument("text", required=False, metavar="[VALUE]")
+@click.argument("words", metavar="[ID] NAME [VALUE]", nargs=-1, type=JOB)
+@all_options
 @click.option("--key", metavar="KEY", help="Idempotency key: a workflow ignores repeats with the same NAME and KEY.")
 @click.option("--ask", is_flag=True, help="Wait for the reply of tiflow.request(NAME), and print it as JSON.")
-def signal(job_id: str, name: str, text: str | None, key: str | None, ask: bool) -> None:
-    """Send a signal to a workflow.
+def signal(words: tuple[str, ...], key: str | None, ask: bool, **options: Any) -> int:
+    """Send a signal to a workflow, or to all workflows that match filters.
 
     A workflow receives VALUE from tiflow.signal(NAME), now or later. VALUE is parsed as JSON, or else taken as a
     string. It defaults to null. If the app declares NAME with tiflow.Signal, VALUE must fit that type.
+
+    --all takes the place of ID. Workflows that start later miss the signal.
 
     \b
     Examples:
       tiflow job signal order-42 approved '{"by": "ada"}'
       tiflow job signal order-42 paid 1999 --key payment-7
       tiflow job signal order-42 coupon XMAS --ask
+      tiflow job signal --all --label customer=42 paid 1999 --key payment-7
     """
+    ids = () if options["by_filter"] else words[:1]
+    rest = words[len(ids) :]
+    if len(rest) not in (1, 2):
+        raise click.UsageError("specify either a job id or --all, then NAME, and optionally VALUE")
+    if ask and not ids:
+        raise click.UsageError("--ask: waits for the reply of one workflow, so it conflicts with --all")
+    name, text = rest[0], rest[1] if len(rest) == 2 else None
+    if is_bulk(options):
+        return _signal_all(name, text, key, options)
+    select(SIGNAL, ids, **options)  # this refuses filters without --all, and ends a dry run
+    _signal_one(ids[0], name, text, key, ask)
+    return 0
+
+
+def _signal_all(name: str, text: str | None, key: str | None, options: dict[str, Any]) -> int:
     client = connect()
-    job = client.job(job_id)
-    value = None
-    if text is not None:
-        types = client.services.masters.call(GetSignalTypes(job.id, job.uid))
-        value = parse_value(text, declared_signal(name, {one.name: one.value for one in types.signals}))
+    newest = client.jobs(**wanted_jobs(SIGNAL, options))
+    example = next((job.id for job in newest if job.is_workflow), "")
+    request = ChangeJobs("signal", signal=bulk_signal(client, name, _value_of(text, name, example), key))
+    return print_result(change_all(SIGNAL, request, (), cutoff=0, **options))
+
+
+def _value_of(text: str | None, name: str, job_id: str) -> Any:
+    """Parse VALUE, with the type that the workflow `job_id` declares for the signal, if there is one."""
+    if text is None:
+        return None
+    types = connect().services.masters.call(GetSignalTypes(job_id)).signals if job_id else ()
+    return parse_value(text, declared_signal(name, {one.name: one.value for one in types}))
+
+
+def _signal_one(job_id: str, name: str, text: str | None, key: str | None, ask: bool) -> None:
+    job = connect().job(job_id)
+    value = _value_of(text, name, job.id)
     if not ask:
         job.signal(name, value, key=key)
         print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")

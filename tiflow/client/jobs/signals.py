@@ -12,11 +12,32 @@ from tiflow.client.cluster.services import AnyClient
 from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.python.encoding import is_pickled
 from tiflow.python.signals import Signal, checked_name
+from tiflow.rpc.api.bulk import BulkSignal
 from tiflow.rpc.api.workflows import SendSignal, WatchReply
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.pending import Waiting, take
+from tiflow.rpc.pending import Waiting, finish, take
 from tiflow.rpc.request_timeouts import Wait
 from tiflow.spec.steps import WAIT_MS_MAX, signal_token
+
+
+def bulk_signal(client: AnyClient, name: str | Signal[Any], value: object, key: str | None) -> BulkSignal:
+    """Return a signal for all workflows that match a filter. Raises InvalidArgument."""
+    from tiflow.python.calls import encode_small  # most commands do not need it
+
+    name = checked_name(name, value)
+    if key is None:
+        key = ids.new_uid(client.services.rng)
+    signal_token(name, key)  # this checks the key
+    return BulkSignal(name, finish(_allowed_data(client, encode_small(value, "value"))), key)
+
+
+def _allowed_data(client: AnyClient, data: bytes, wait: Wait | None = None) -> Waiting[bytes]:
+    """Return the encoded value of a signal in a form that the client's role may send."""
+    if is_pickled(data) and (yield from client.services.sends_only_data(wait)):
+        from tiflow.client.shipping.data import signal_as_data  # only the role `caller` needs it
+
+        return signal_as_data(data)
+    return data
 
 
 class Message:
@@ -44,17 +65,14 @@ class Message:
             key = ids.new_uid(client.services.rng)
         token = signal_token(name, key)
         self._pass_key = f"pass the key {key!r} (the argument `key`, or `--key`)"
-        self._services = client.services
+        self._client = client
         self._masters = client.services.masters
         self._request = SendSignal(id, name, encode_small(value, "value"), token, uid)
         self._timeout_s, self._deadline_s = timeout_s, time.monotonic() + timeout_s
 
     def send(self, wait: Wait | None = None) -> Waiting[None]:
-        request = self._request
-        if is_pickled(request.data) and (yield from self._services.sends_only_data(wait)):
-            from tiflow.client.shipping.data import signal_as_data  # only the role `caller` needs it
-
-            request = replace(request, data=signal_as_data(request.data))
+        data = yield from _allowed_data(self._client, self._request.data, wait)
+        request = replace(self._request, data=data)
         try:
             yield from self._masters.calling(request, wait=wait)
         except OutcomeUnknown as error:

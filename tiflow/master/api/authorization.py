@@ -49,11 +49,18 @@ async def _as_caller(principal: Principal, request: Any) -> Any:
     callers.check_request(principal, request)
     if type(request) is StartCall:
         return replace(request, data_only=True)
-    if type(request) is SendSignal and len(request.data) > INLINE_SIGNAL_BYTES_MAX:
-        await offload(lambda: data_calls.check_signal(request.data))
-    elif type(request) is SendSignal:
-        data_calls.check_signal(request.data)
+    if type(request) is SendSignal:
+        await _check_is_data(request.data)
+    if type(request) is ChangeJobs and request.signal is not None:
+        await _check_is_data(request.signal.data)
     return request
+
+
+async def _check_is_data(signal: bytes) -> None:
+    if len(signal) > INLINE_SIGNAL_BYTES_MAX:
+        await offload(lambda: data_calls.check_signal(signal))
+    else:
+        data_calls.check_signal(signal)
 
 
 async def check_projects(context: Context, principal: Principal, right: Right, request: Any) -> None:

@@ -31,9 +31,9 @@ FIELDS: dict[type, str] = {
     RetryJob: "id uid token tasks same_version from_step dry_run confirm returns_check",
     RunNowJob: "id uid token",
     RerunLost: "id uid row index missing others_from is_retry",
-    ChangeJobs: "action filter cutoff cursor dry_run reason force running same_version queued_for",
+    ChangeJobs: "action filter cutoff cursor dry_run reason force running same_version queued_for signal",
 }
-BULK_ACTIONS = ("cancel", "retry", "run_now")
+BULK_ACTIONS = ("cancel", "retry", "run_now", "signal")
 
 
 def check_request(principal: Principal, request: Any) -> None:

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.bulk import BulkSignal, ChangeJobs
 from tiflow.rpc.api.jobs import CancelJob, DeleteJob, PauseJob, ResumeJob, RunNowJob
 from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.request import Count, Request, Text
@@ -18,6 +18,7 @@ from tiflow.spec.cron import runs_by_time
 from tiflow.views.bulk import BulkAction, BulkSlice
 from tiflow.views.job_filter import JobFilter
 from tiflow.web.engine import JobError, our_filter
+from tiflow.web.handlers.workflows import NewSignal, encode_value
 from tiflow.web.route import ANSWER_S_MAX, Parameters, RouteRequest
 
 JOBS_MAX, AT_ONCE = 1_000, 20
@@ -105,6 +106,10 @@ def _remedy(bulk: Bulk, uid: int) -> str:
     return "check that the job still exists before you repeat the deletion"
 
 
+class MatchingSignal(NewSignal, frozen=True, kw_only=True):
+    key: Annotated[Text, Meta(description="a workflow ignores a repeat with the same name and key")]
+
+
 class Matching(Parameters, frozen=True):
     """An action for one slice of the jobs that match `filter`. The first request has no `cutoff`, and changes
     nothing. Send it again with the `cutoff` and the `cursor` of each answer, until the cursor is empty. Every request
@@ -118,8 +123,12 @@ class Matching(Parameters, frozen=True):
     force: bool = False  #: for cancel: whether workflows end without cleaning up
     running: bool = True  #: for cancel: with false, jobs that have begun are not canceled
     same_version: bool = False  #: for retry: whether workflows keep their version
+    signal: MatchingSignal | None = None  #: for signal: what each workflow receives
 
 
 async def change_matching(call: RouteRequest) -> BulkSlice:
-    request = ChangeJobs(**asdict(call.body), dry_run=call.query.dry_run)
+    fields, signal = asdict(call.body), call.body.signal
+    if signal is not None:
+        fields["signal"] = BulkSignal(signal.name, encode_value("signal.value", signal.value), signal.key)
+    request = ChangeJobs(**fields, dry_run=call.query.dry_run)
     return await call.ask(replace(request, filter=our_filter(request.filter)))

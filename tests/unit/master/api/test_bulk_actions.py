@@ -10,6 +10,7 @@ from tests.unit.master.api.support import Master
 from tiflow.errors import InvalidArgument, NotLeader, PermissionDenied
 from tiflow.master.api.bulk import search, service
 from tiflow.master.api.jobs import JobService
+from tiflow.rpc.api.bulk import BulkSignal
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions import cancel_and_pause, jobs
 from tiflow.sched.actions.repairs import manual_retries
@@ -43,6 +44,30 @@ async def test_waiting_jobs_are_canceled_first_and_newer_jobs_are_spared(master:
     assert await master.finish(request) == ""
     records = [call.args[2:] for call in master.context.audit.record.call_args_list]
     assert records == [("CancelJob", "OK", id, "default") for id in "gfebd"]
+
+
+async def test_a_signal_reaches_each_unfinished_workflow_of_the_callers_projects_once(master: Master):
+    flow = master.function("flow", is_workflow=True)
+    uids = {id: master.start(flow, id=id) for id in ("ends", "a", "b", "paused")}
+    master.start(id="task")
+    master.run(cancel_and_pause.set_paused, "paused", is_paused=True)
+    signal = BulkSignal("paid", b"\x01", "event-1")
+    request = await master.begin("signal", signal=signal)
+    uids["later"] = master.start(flow, id="later")
+
+    def end_one() -> None:
+        master.before_action = lambda: None
+        master.run(cancel_and_pause.cancellation(force=True, running=True), "ends")
+
+    master.before_action = end_one
+    assert await master.finish(request) == "a b paused"
+    assert await master.finish(request) == ""
+    assert await master.finish(await master.begin("signal", signal=signal)) == "later"
+    assert [master.state.workflows[uid].signals for uid in uids.values()] == [0, 1, 1, 1, 1]
+
+    master.caller = Caller(Principal(USER, "eve", "submitter", projects=("other",)))
+    request = await master.begin("signal", JobFilter(function="flow"), signal=replace(signal, key="event-2"))
+    assert await master.finish(request) == ""
 
 
 async def test_a_waiting_job_does_not_escape_by_beginning(master: Master):

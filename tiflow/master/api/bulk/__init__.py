@@ -1,4 +1,6 @@
-"""Cancels, pauses, resumes, retries or deletes all jobs that match a filter. See `ChangeJobs` and decisions/jobs.md.
+"""Cancels, pauses, resumes, retries, signals or deletes the jobs that match a filter.
+
+See `ChangeJobs` and decisions/jobs.md.
 
 Each request handles one slice, and the masters remember nothing between two requests, so any leader can continue.
 

@@ -7,6 +7,7 @@ from tiflow.master.views.job_matcher import JobMatcher
 from tiflow.master.views.jobs import job_state
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.sched.actions.repairs.run_now import can_run_now
+from tiflow.sched.actions.workflows.signals import accepts_signals
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.idempotency_keys import first_fence
@@ -47,6 +48,8 @@ class Selection:
     def has_state(self, state: State, job: Call) -> bool:
         """Whether a job's state still qualifies it for the bulk action. It may have changed since the search."""
         if self._action == "run_now" and not can_run_now(state, job):
+            return False
+        if self._action == "signal" and not accepts_signals(state, job):
             return False
         if self._queued_for and (app_of(job) != self._queued_for or stage_of(job) != "queued"):
             return False

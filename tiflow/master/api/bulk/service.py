@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, Rejected, TiflowError
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Rejected, TiflowError
 from tiflow.master.api.bulk.search import RUNS, Found, Match, Search, first_cursor
 from tiflow.master.api.bulk.selection import Selection
 from tiflow.master.api.jobs import JobService
@@ -16,9 +16,10 @@ from tiflow.master.api.repairs import RepairService
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.auth.redaction import check_may_search
 from tiflow.master.context import Context
-from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.bulk import BulkSignal, ChangeJobs
 from tiflow.rpc.api.jobs import WaitJobs
 from tiflow.rpc.api.repairs import RetryJob
+from tiflow.rpc.api.workflows import SendSignal
 from tiflow.sched.actions import archive as archiving
 from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.repairs import run_now
@@ -27,6 +28,7 @@ from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
+from tiflow.spec.steps import signal_token
 from tiflow.views.bulk import BulkSlice, ChangedJob, RefusedJob
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo
@@ -35,7 +37,9 @@ SLICE_S = 0.5  #: after this time, a slice begins no more changes, so that it is
 CHECKS_WAIT_MS = 500
 #: Jobs that are changed together. They fill about one log entry, so other requests never wait behind a whole slice.
 GROUP_JOBS = REQUEST_WRITES_MAX
-ENDED_GROUP_JOBS = 50  #: the same for retries and deletions, which may have to read each job from the archive
+#: the same for retries and deletions, which may have to read each job from the archive, and for signals, which may be
+#: large
+SLOW_GROUP_JOBS = 50
 
 #: whether a job was changed, or the check for which its retry waits, or an error
 _Outcome: TypeAlias = bool | JobInfo | BaseException
@@ -88,9 +92,14 @@ def _check_options(request: ChangeJobs) -> None:
         ("running", not request.running, ("cancel",)),
         ("queued_for", bool(request.queued_for), ("cancel",)),
         ("same_version", request.same_version, ("retry",)),
+        ("signal", request.signal is not None, ("signal",)),
     ):
         if is_given and request.action not in actions:
             raise InvalidArgument(f"{name}: does not apply to the action {request.action}; remove it")
+    if request.signal is not None:
+        signal_token(request.signal.name, request.signal.key)  # this checks the key
+    elif request.action == "signal":
+        raise InvalidArgument("signal: is missing; pass the name, the value and the key of the signal")
     if request.filter == JobFilter():
         raise InvalidArgument(
             "filter: is empty, and would match all jobs; list their states if that is what you want"
@@ -108,7 +117,7 @@ def _within_projects(request: ChangeJobs, caller: Caller) -> ChangeJobs:
 
 
 def _action_of(request: ChangeJobs, by: str) -> Callable[..., None]:
-    """Return the action that applies a bulk request to one job in the state. Retries do not use it."""
+    """Return the action that applies a bulk request to one job in the state. Retries and signals do not use it."""
     if request.action == "delete":
         return archiving.delete_job
     if request.action == "run_now":
@@ -137,8 +146,8 @@ class _Slice:
         """Apply the bulk action to the found jobs, and return a reply with the cursor at which to continue. Stop
         early if the time is up, or at a job whose retry must wait for a test replay."""
         size = GROUP_JOBS
-        if self._request.action in ("retry", "delete"):
-            size = ENDED_GROUP_JOBS
+        if self._request.action in ("retry", "delete", "signal"):
+            size = SLOW_GROUP_JOBS
         if found.pass_name == RUNS:
             size = 1
         until_s = monotonic() + SLICE_S
@@ -184,6 +193,8 @@ class _Slice:
     def _audit(self, job: Match, outcome: str) -> None:
         """Audit the change of a job as if it had been requested alone, so that one search finds both kinds."""
         caller, method = self._caller, self._request.action.title().replace("_", "") + "Job"
+        if self._request.signal is not None:
+            method = SendSignal.__name__
         self._context.audit.record(caller.principal, caller.peer, method, outcome, job.id, names.project_in(job.id))
 
     def _change_job(self, job: Match) -> Awaitable[bool | JobInfo]:
@@ -191,7 +202,23 @@ class _Slice:
             return self._retry(job)
         if self._request.action == "delete":
             return self._delete(job)
+        if self._request.signal is not None:
+            return self._signal(job, self._request.signal)
         return self._propose(job)
+
+    async def _signal(self, match: Match, signal: BulkSignal) -> bool:
+        """Send a signal, and return whether it is new to the workflow. The workflow itself recognizes a repeat."""
+        token = signal_token(signal.name, signal.key)
+        is_new = (match.uid, token) not in self._context.state.signals
+        request = SendSignal(match.id, signal.name, signal.data, token, match.uid)
+        try:
+            await self._service.jobs.send_signal(request, self._caller)
+        except (FailedPrecondition, NotFound):
+            state = self._context.state
+            if match.uid in state.calls and self._selection.has_state(state, state.calls[match.uid]):
+                raise
+            return False  # it has ended since the search
+        return is_new
 
     def _propose(self, job: Match) -> asyncio.Future[bool]:
         return self._context.proposer.enqueue(partial(self._change_if_selected, job.uid), self._action)

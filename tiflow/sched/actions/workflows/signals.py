@@ -54,6 +54,13 @@ def send_signal(
         deliver(state, job.uid, name)
 
 
+def accepts_signals(state: State, job: Call) -> bool:
+    """Whether a job is a workflow whose function may still receive a signal."""
+    if job.kind is not Kind.WORKFLOW or job.stop is not None or job.outcome is not None:
+        return False
+    return not _has_recorded_end(state, job.uid)
+
+
 def _has_recorded_end(state: State, uid: int) -> bool:
     """Whether the function of a workflow has returned or raised for good, although its job may not have ended yet."""
     newest = newest_step(state, uid)
