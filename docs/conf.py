@@ -2,6 +2,7 @@
 
 import posixpath
 import re
+from pathlib import Path
 
 import tiflow
 
@@ -20,6 +21,7 @@ html_show_sphinx = False
 html_favicon = "../tiflow/web/static/icon.svg"
 html_static_path = ["site.css", html_favicon]
 html_css_files = ["site.css"]
+html_search_scorer = str(Path(__file__).with_name("search-ranking.js"))
 html_theme_options = {
     "light_css_variables": {"color-brand-primary": "#3560e0", "color-brand-content": "#2a52cc"},
     "dark_css_variables": {"color-brand-primary": "#8aa8ff", "color-brand-content": "#8aa8ff"},
@@ -34,7 +36,7 @@ copybutton_selector = "div:not(.highlight-diff) > div.highlight > pre"
 
 
 def _prepare_page(app: object, name: str, source: list[str]) -> None:
-    """Build the sidebar from the links on the index pages, and remove the links that leave the site."""
+    """Build the sidebar from the index pages, remove the links that leave the site, and limit the search."""
 
     def keep_inside(link: re.Match[str]) -> str:
         target = posixpath.normpath(posixpath.join(posixpath.dirname(name), link[2]))
@@ -51,6 +53,8 @@ def _prepare_page(app: object, name: str, source: list[str]) -> None:
         text = f"---\nhide-toc: true\n---\n{text}"
     if name in ("reference/api/README", "contributing/decisions/README"):
         text += _toctree(re.findall(r"\]\(([\w-]+)\.md\)", text))
+    if name.startswith("contributing/"):  # users who search should find the guides, and not the decision records
+        text = f"---\nno-search: true\n---\n{text}"
     source[0] = text
 
 

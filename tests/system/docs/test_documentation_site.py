@@ -6,6 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from playwright.sync_api import expect
+
+from tests.system.dashboard.browser import PROGRAM, chromium
 
 ROOT = Path(__file__).parents[3]
 
@@ -37,3 +40,23 @@ def test_the_site_builds_without_broken_links_and_loads_nothing_from_other_hosts
     assert "start_map" in (tmp_path / "searchindex.js").read_text()
     open_groups = re.findall(r"<details open><summary>([^<]+)", (tmp_path / "start/install.html").read_text())
     assert open_groups == ["Get started"]
+    if PROGRAM:
+        check_search(tmp_path)
+
+
+def check_search(site: Path) -> None:
+    first_hits = {
+        "event": "guides/events",
+        "cache": "guides/nightly-pipeline",
+        "debounce": "concepts/jobs",
+        "throttle": "guides/rate-limited-api",
+        "memoize": "reference/terms",
+    }
+    with chromium() as browser:
+        page = browser.new_page()
+        for word, expected in first_hits.items():
+            page.goto(f"{(site / 'search.html').as_uri()}?q={word}")
+            expect(page.locator(".search-summary")).to_contain_text("Search finished")
+            hits = [str(link.get_attribute("href")) for link in page.locator("ul.search > li > a").all()]
+            assert hits[0].startswith(expected), word
+            assert not [hit for hit in hits if hit.startswith("contributing/")]
