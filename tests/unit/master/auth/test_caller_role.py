@@ -15,6 +15,7 @@ from tiflow.master.auth import callers
 from tiflow.master.work import data_calls, payloads
 from tiflow.python.encoding import json_item
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
+from tiflow.rpc.api.bulk import BulkSignal
 from tiflow.rpc.api.jobs import CancelJob
 from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.api.starts import StartCall
@@ -35,7 +36,8 @@ def words(table: dict[str, str]) -> dict[str, set[str]]:
 
 def test_each_request_and_field_is_decided():
     reachable = [kind for kind in METHODS.values() if kind.right.role == CALLER or CALLER in kind.right.also]
-    fields = {kind.__name__: set(kind.__struct_fields__) for kind in (*reachable, EncodedArguments, JsonArguments)}
+    kinds = (*reachable, EncodedArguments, JsonArguments, BulkSignal)
+    fields = {kind.__name__: set(kind.__struct_fields__) for kind in kinds}
 
     assert fields == words(code_attacks.FIELDS), REMEDY
     assert all(kind.reads for kind in METHODS.values() if kind.right.role == VIEWER), REMEDY

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
-from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.errors import AlreadyExists, InvalidArgument, Unavailable
 from tiflow.exec.data.results import ResultWriter
 from tiflow.master.views.step_pages import capture, step_page
 from tiflow.master.work import admission, step_requests, steps
@@ -16,7 +16,7 @@ from tiflow.master.work.outcomes import encode_result
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.archive import delete_job
 from tiflow.sched.actions.duplicates.repeated_starts import Token
-from tiflow.sched.state.calls import Call, Phase
+from tiflow.sched.state.calls import Call, Outcome, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Blob, Command, JobSpec, Python, TaskSpec
@@ -157,6 +157,23 @@ def test_a_workflow_that_has_joined_a_map_gets_an_error_instead_of_none():
     (step,) = ask(cluster, workflow, after=1, begin=WAIT).steps
 
     assert step.outcome.error == "job map has no result: it is a map, whose results only a task can read"
+
+
+@pytest.mark.parametrize("digest", [7, 8])
+def test_a_start_joins_the_same_call_of_a_lost_cluster(digest: int):
+    cluster, workflow = start()
+    request = StepRequest(begin=StepSpec(1, START, "true"), child=JobSpec("child", COMMAND, is_call=True))
+    admitted = step_requests.admit_steps(cluster.state, workflow, request)
+    lost = Call(1, replace(admitted.child.request, digest=7), 0, outcome=Outcome(), phase=Phase.SUCCEEDED)
+    admitted = replace(admitted, child=step_requests.with_digest(admitted.child, digest), lost_job=lost)
+
+    if digest == lost.request.digest:
+        cluster.run(step_requests.take_steps, admitted)
+        assert step_requests.reply(cluster.state, admitted).steps[0].has_joined
+    else:
+        with pytest.raises(AlreadyExists, match="different arguments"):
+            cluster.run(step_requests.take_steps, admitted)
+    assert "child" not in cluster.state.index.jobs
 
 
 def test_a_refusal_names_its_step():
