@@ -159,7 +159,7 @@ def test_what_depends_on_timing_is_the_same_in_a_replay(tmp_path: Path):
     [
         (
             lambda: same("b"),
-            r"step 2 was call same at test_workflows.py:\d+, and now is call same at .* other arguments",
+            r"step 2 was call same at test_workflows.py:\d+, and now is call same at .* another value of `value`",
         ),
         (lambda: tiflow.sleep(1), r"step 2 was call same at .*, and now is sleep at test_workflows.py:\d+"),
         (lambda: sys.exit("early"), "step 2 was call same at .*, and now is SystemExit: early at test_workflows.py:"),

@@ -49,6 +49,7 @@ BODIES = {
     "POST jobs/{id}/signal": "name value",
     "POST jobs/{id}/ask": "name value",
     "GET jobs/{id}/checkpoints": "",
+    "GET jobs/{id}/steps/{number}/arguments": "",
     "POST apps/{app}/functions/{function}/start": "args kwargs options",
     "Jobs/StartJob": "call job_json idempotency_key function args_json kwargs_json options_json",
     "Jobs/CancelJob": "id reason",

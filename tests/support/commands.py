@@ -80,7 +80,7 @@ LINES = (
     Line("job upgrade asked", _Job),
     Line("job signal asked answer 42 --key first", SentSignal),
     Line("job values asked asks --follow", ValueRecord, is_stream=True),
-    Line("job step asked 2", StepValueRecord),
+    Line("job results asked --step 2", StepValueRecord),
     Line("job get asked long", list[attempts.JobDetails]),
     Line("status", overview.ClusterOverview),
     Line("acknowledge bad", list[overview.Problem]),

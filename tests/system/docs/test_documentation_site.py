@@ -46,6 +46,7 @@ def test_the_site_builds_without_broken_links_and_loads_nothing_from_other_hosts
 
 def check_search(site: Path) -> None:
     first_hits = {
+        "batch": "guides/batches",
         "event": "guides/events",
         "cache": "guides/nightly-pipeline",
         "debounce": "concepts/jobs",

@@ -115,10 +115,12 @@ def test_the_values_of_an_archived_run_are_whole_and_reading_them_runs_no_step(c
     assert chat.step_arguments(9) == {"reason": {"why": "!" * 300}}
     assert chat.step_result(5) == "a" * 600_000
     assert chat.step_result(8) == "approved"
-    printed = cluster.cli("job", "step", chat.id, "3", "--arguments", check=True)
+    printed = cluster.cli("job", "results", chat.id, "--step", "3", "--arguments", check=True)
     assert json.loads(printed.stdout) == {"history": ["thanks"], "count": 1}
     assert printed.stderr.endswith("may differ from what was sent: history\n")
-    assert json.loads(cluster.cli("job", "step", chat.id, "2", "--json", check=True).stdout)["value"] == ""
+    assert (
+        json.loads(cluster.cli("job", "results", chat.id, "--step", "2", "--json", check=True).stdout)["value"] == ""
+    )
     answer = with_role(cluster, "caller")("GET", f"jobs/{chat.id}/steps/5/result")
     assert answer == {"ready": True, "value": "a" * 600_000, "unchecked": [], "waiting": ""}
 

@@ -46,8 +46,14 @@ output_option = click.option(
 @output_option
 @click.option("--unordered", is_flag=True, help="Print results in the order in which tasks end.")
 @click.option("--rerun-lost", is_flag=True, help="Retry tasks whose results are lost, even if the job has ended.")
-def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) -> int:
-    """Print the results of a job.
+@click.option(
+    "--step", type=click.IntRange(1, 1 << 32), metavar="NUMBER", help="Print the whole result of this step."
+)
+@click.option("--arguments", is_flag=True, help="With --step, print its arguments, which come from a replay.")
+def results(
+    job_id: str, output: str | None, unordered: bool, rerun_lost: bool, step: int | None, arguments: bool
+) -> int:
+    """Print the results of a job, or the whole result of one step of a workflow.
 
     Each task's result is printed as one line of JSON as soon as it is available. `-o table` waits for all results
     instead, and shows the first 1,000 with their items. The exit code is 0 if all tasks succeeded and their results
@@ -57,12 +63,26 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
     objects, and dates, NaN and infinities become strings. Other objects, and values whose pickle exceeds 1 MiB, can
     only be read from Python. Their lines contain an error instead of a value.
 
+    `tiflow job get` shows the numbers of the steps. A step's value is printed as JSON, with secrets masked, and the
+    key "$type" names the class of an object. Python objects and arguments are converted by an executor, which needs
+    the role caller, and runs no step.
+
     \b
     Examples:
       tiflow job results nightly | jq .value
       tiflow job results nightly --output results.jsonl
       tiflow job results nightly -o table
+      tiflow job results chat-7 --step 3 --arguments | jq .messages
     """
+    if step is not None:
+        if output or unordered or rerun_lost:
+            raise InvalidArgument("--step: prints one value; remove --output, --unordered and --rerun-lost")
+        from tiflow.cli.job.step import print_step_value  # other results need no conversion
+
+        print_step_value(job_id, step, arguments=arguments)
+        return 0
+    if arguments:
+        raise InvalidArgument("--arguments: needs --step; `tiflow job get` shows the input of the job itself")
     with ExitStack() as stack:
         file = stack.enter_context(open_results(output or "-"))
         job = connect().job(job_id)

@@ -123,7 +123,7 @@ def test_a_replay_fails_if_a_step_would_see_a_difference(tiflow_eager, step):
 
     job = buy.start()
     job.signal("go")
-    with pytest.raises(tiflow.TaskFailed, match="other arguments"):
+    with pytest.raises(tiflow.TaskFailed, match="another value of"):
         job.result()
 
 
