@@ -173,7 +173,7 @@ def test_a_project_converts_few_values_at_once_and_nobody_reads_them_as_results(
     for reader in readers(cluster):
         assert client.job(reader.id).wait().state == "succeeded"
         status, answer = viewer.send("GET", f"jobs/{reader.id}/results")
-        assert (status, "tiflow job step" in answer["message"]) == (403, True)
+        assert (status, "tiflow job results --step" in answer["message"]) == (403, True)
         assert failure_of(replace(reader, state="failed")) is None  # it would need nobody's attention
     archive(cluster, client, READERS_MAX)
     assert "reason" in chat.step_arguments(9)  # it takes the id of a value that nobody has fetched

@@ -197,7 +197,7 @@ class BlobService:
         if outcome is None or not outcome.blobs:
             raise NotFound(f"result row {request.row} of job {request.id} has no result that other machines keep")
         if outcome.code is Code.SUCCEEDED and payloads.task_spec_of(state, job).checks is not None:
-            raise PermissionDenied(f"job {request.id} holds the value of a step; read it with `tiflow job step`")
+            raise PermissionDenied(f"job {request.id} holds the value of a step; use `tiflow job results --step`")
         if outcome.code is not Code.SUCCEEDED and not caller.principal.has_role(CALLER):
             raise PermissionDenied(f"{caller.principal} may not read exceptions; the role {CALLER} is required")
         with suppress(NotFound):
