@@ -8,8 +8,9 @@ full, a power cut of all masters, and harmful tasks: one hangs in the kernel, on
 process, one stops and kills the process that started it. Also: a leader that no executor reaches, a wrong clock, a
 copied executor, a crashed or frozen host, and a MariaDB that is killed or stopped. Every third time, two faults
 overlap. After every few faults, all masters are killed or frozen, for a shorter or a longer time than the leases.
-Masters and executors are also restarted by SIGTERM. The executors have the settings of production, and the cluster
-begins with a week of history (`past`). At the end all faults are healed. These are the checks:
+Masters and executors are also restarted by SIGTERM. The executors have the settings of production, all connections
+use TLS, and the cluster begins with a week of history (`past`). A second project runs batches, rollbacks and versions
+that an executor cannot load (`team`). At the end all faults are healed. These are the checks:
 
 - every accepted call has run and ended as expected, with the right results, and retries and upgrades have changed the
   version of a job;
@@ -29,6 +30,7 @@ begins with a week of history (`past`). At the end all faults are healed. These 
 """
 
 import logging
+import os
 import random
 import re
 import shutil
@@ -208,6 +210,8 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
     records = (directory / record.FILE).parent
     records.mkdir()
     production.share_new_files(records)
+    (directory / record.FILE).touch()
+    (directory / record.FILE).chmod(0o666)  # the second project has its own user
     Cluster.in_production = True
     with ExitStack() as stack:
         power = PowerCut(directory, masters, DISK_BYTES)
@@ -228,7 +232,9 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
             executor_config=EXECUTOR_CONFIG,
             env={"SOAK_RECORD": str(directory / record.FILE)},
             network=network,
+            tls=True,
         )
+        os.environ.update(cluster.client_environment())  # for Celery, and the clients that `Cluster` does not create
         stack.enter_context(cluster)
         console.print("making the cluster old")
         past = Past(cluster)

@@ -21,6 +21,7 @@ from tests.support.volumes import MIB
 from tests.system.chaos.deployed_app import NAME, SHOP
 from tests.system.chaos.past import Past
 from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, delete, patiently
+from tests.system.chaos.team import PROJECT
 from tiflow.daemon.interpreter import GROWTH_BYTES_MIN
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.sandboxes.pool import FREE_MAX
@@ -128,6 +129,7 @@ class Leaks:
         time.sleep(COOL_S)
         self._delete_app(NAME)
         self._delete_app(SHOP)
+        self._delete_app(f"{PROJECT}:{NAME}")
         self._fill_pools()
 
     def _fill_pools(self) -> None:

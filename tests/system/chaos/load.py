@@ -8,7 +8,7 @@ from pathlib import Path
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tests.system.chaos import api_calls, busy, integrations, outages, record, workloads
+from tests.system.chaos import api_calls, busy, integrations, outages, record, team, workloads
 from tests.system.chaos.deployed_app import DeployedApp
 from tests.system.chaos.patience import PATIENCE_S
 from tests.system.chaos.workloads import Schedule, Workload
@@ -46,6 +46,8 @@ class Load:
         self._client = client
         self._impatient = cluster.client(timeout=busy.IMPATIENT_S)
         self._app = app
+        self._team_client = team.new_client(cluster, client)
+        self._team_app = DeployedApp(cluster.directory / "team", team.FIRST_VERSION)
         self._random = random.Random(seed)
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
@@ -66,6 +68,9 @@ class Load:
             integrations.OutboxOrders(client, app, cluster),
             integrations.CeleryTasks(client, app, cluster),
             *self._busy,
+            team.Batches(self._team_client, self._team_app),
+            team.Rollbacks(self._team_client, self._team_app),
+            team.UnloadableVersions(self._team_client, self._team_app, cluster),
         ]
         self._current: set[str] = set()  #: the id of each thread's job
         self.problems: list[str] = []
@@ -75,6 +80,7 @@ class Load:
             workload.prepare()
         self._app.deploy(self._client)
         self._app.deploy_shop(self._client)
+        self._team_app.deploy(self._team_client)
         self._schedule.run()
         self._stopping.clear()
         for workload in self.workloads:
@@ -105,6 +111,7 @@ class Load:
         """Close the idle connections, of which each thread may have left one on each master."""
         self._client.close()
         self._impatient.close()
+        self._team_client.close()
 
     def busy_calls(self) -> int:
         return sum(workload.results for workload in self._busy)

@@ -137,7 +137,7 @@ class Nemesis:
             return {one.name for one in executors if one.state == "alive" and one.connected} == set(EXECUTORS)
 
         for address in self._cluster.addresses.values():
-            with MasterChannel([address], PATIENCE_S) as master:
+            with MasterChannel([address], PATIENCE_S, tls=self._cluster.tls) as master:
                 master.call(RaftStatus())
         eventually(are_executors_connected, PATIENCE_S, every_s=0.2, retry=UNANSWERED)
 

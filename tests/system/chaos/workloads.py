@@ -66,6 +66,10 @@ class Workload:
     def progress(self) -> str:
         return f"{len(self.completed)} {self.name}"
 
+    def own(self, attempts: Sequence[Attempt], kind: str) -> list[Attempt]:
+        """Return the attempts of a function that belong to this workload's jobs."""
+        return [attempt for attempt in record.of_kind(attempts, kind) if attempt.job.startswith(f"{self.name}-")]
+
     def number_in(self, id: str) -> int:
         return int(id.removeprefix(f"{self.name}-"))
 
@@ -214,8 +218,7 @@ class Workflows(Workload):
         return None
 
     def check(self, attempts: Sequence[Attempt]) -> list[str]:
-        steps = [step for step in record.of_kind(attempts, "step") if step.job.startswith(self.name)]
-        return record.repeated_steps(steps)
+        return record.repeated_steps(self.own(attempts, "step"))
 
 
 class UpgradedWorkflows(Workflows):
@@ -359,7 +362,7 @@ class OrderedCalls(Workload):
             delete(job)
 
     def check(self, attempts: Sequence[Attempt]) -> list[str]:
-        entries = record.of_kind(attempts, "entry")
+        entries = self.own(attempts, "entry")
         problems = []
         for key in range(self.KEYS):
             of_key = [entry for entry in entries if entry.detail % self.KEYS == key]

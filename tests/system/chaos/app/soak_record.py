@@ -4,6 +4,7 @@ import json
 import os
 import sys
 import time
+from contextlib import suppress
 
 import tiflow
 
@@ -18,7 +19,7 @@ def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0, suffi
     attempt = tiflow.current()
     fields = {
         "kind": kind,
-        "job": attempt.job_id,
+        "job": attempt.job_id.rpartition(":")[2],  # without the project
         "key": attempt.key,
         "number": attempt.attempt,
         "fence": attempt.fence,
@@ -42,6 +43,13 @@ def _write_lines(fields: dict[str, object], seconds: float, suffix: str = "") ->
             if now_s >= end_s:
                 return
             time.sleep(EVERY_S)
+
+
+def check_loadable(version: int) -> None:
+    """Fail while a file names this version and this host, like an app on a machine that lacks a library."""
+    with suppress(FileNotFoundError), open(os.environ.get("SOAK_RECORD", "") + "-unloadable") as file:
+        if file.read() == f"{version} {os.readlink('/proc/self/ns/net')}":
+            raise ImportError(f"this host cannot load version {version}")
 
 
 def square(workload: str, number: int) -> list[object]:

@@ -1,6 +1,7 @@
 """The functions that the workloads call by name. Most of them return a value, and the attempt that computed it."""
 
 import asyncio
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -13,6 +14,8 @@ from soak_version import VERSION
 
 import tiflow
 from tiflow import fake
+
+soak_record.check_loadable(VERSION)
 
 KEEP_WARM = "5s"
 #: With `retries=-1`, a task is never given up, however many executors it loses.
@@ -88,6 +91,21 @@ def entry(account, position, fails_once):
     if fails_once and tiflow.current().attempt == 1:
         raise ValueError("the first attempt fails")
     return position, attempt
+
+
+@tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, limit=IN_ORDER)
+def gate(account):
+    """Hold back the later calls for this account, until this call is canceled."""
+    time.sleep(3_600)
+
+
+@tiflow.task(keep_warm=KEEP_WARM, batch_size=8, batch_wait="500ms", retries=3, backoff="300ms")
+def squares(numbers):
+    """Each result also has the size of the batch, and the user. A negative number crashes the process."""
+    time.sleep(0.3)
+    if min(numbers) < 0:
+        os._exit(1)
+    return [(number * number, len(numbers), os.getuid()) for number in numbers]
 
 
 @task
@@ -183,6 +201,11 @@ def fixed(total, fixed_in):
         results.append(result)
         (total, _), _ = result
     return results
+
+
+@tiflow.workflow(keep_warm=KEEP_WARM)
+def in_line(account, position):
+    return step(1, 0), entry(account, position, False), step(2, 0)
 
 
 async def two_steps(total):
