@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, get_args
+from typing import Any, get_args, get_origin
 
 from tiflow.base.annotations import signature_of
 from tiflow.base.arguments import check_type
@@ -81,10 +81,24 @@ class Batched:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if len(args) != 1 or kwargs:
             args = self.__signature__.bind(*args, **kwargs).args
+        self._check_item(args[0])
         join = join_batch.get()
         if join is not None:
             return join(self, args[0])
         return self.call_alone(args[0])
+
+    def _check_item(self, item: object) -> None:
+        """Raise TypeError if the type hint shows that a caller has passed a list of items in place of one item."""
+        if not isinstance(item, list) or not item:
+            return
+        (parameter,) = self.__signature__.parameters.values()
+        kind = get_origin(parameter.annotation) or parameter.annotation
+        if kind in type(item[0]).__mro__ and kind not in type(item).__mro__:
+            name = name_of(self)
+            raise TypeError(
+                f"{name} has batch_size, so each call takes one item, not a list; for many items, write "
+                f"{name}.map(items) or {name}.start_many(items)"
+            )
 
     def call_alone(self, item: object) -> Any:
         """Run a batch of one. For an async function, return a coroutine."""

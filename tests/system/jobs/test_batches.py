@@ -312,3 +312,26 @@ def test_mistakes_in_the_options_of_batches_are_named():
         tiflow.task(batch_size=0)(answer)
     with pytest.raises(TypeError, match=r"only @tiflow\.task"):
         square.options(batch_size=10)
+
+
+@tiflow.task(batch_size=2, batch_wait=NEVER)
+def measure(texts: list[str]) -> list[int]:
+    return [len(text) for text in texts]
+
+
+def test_a_list_in_place_of_an_item_fails_only_its_call(client):
+    assert outcomes(measure.start_many([["a", "b"], "abc", "d"])) == [TypeError, 3, 1]
+
+
+@pytest.mark.tier(1)
+def test_a_list_is_refused_only_if_the_hint_names_its_items():
+    def vectors(items: list[list[object]]):
+        return items
+
+    def anything(items: list[object]):
+        return items
+
+    with pytest.raises(TypeError, match=r"one item, not a list; .* measure\.map\(items\)"):
+        measure(["a", "b"])
+    for function in (vectors, anything, lambda items: items):
+        assert tiflow.task(batch_size=2)(function)([["a"]]) == [["a"]]
