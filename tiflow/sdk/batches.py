@@ -100,6 +100,17 @@ class Batched:
                 f"{name}.map(items) or {name}.start_many(items)"
             )
 
+    def replaced_by(self, replacement: Callable[..., Any]) -> "Batched":
+        """Return a copy that passes its lists to another function, such as a mock."""
+
+        @functools.wraps(self.__wrapped__)  # a mock has no signature
+        def call(items: list[Any]) -> Any:
+            return replacement(items)
+
+        copy = Batched(call, self.size, self.wait_s)
+        copy.is_async = is_async(replacement)
+        return copy
+
     def call_alone(self, item: object) -> Any:
         """Run a batch of one. For an async function, return a coroutine."""
         if not self.is_async:

@@ -38,6 +38,7 @@ from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.rpc.pending import Waiting
 from tiflow.rpc.request_timeouts import Wait
+from tiflow.sdk.batches import Batched
 from tiflow.security.principal import CALLER, SUBMITTER
 from tiflow.spec.data.items import items_encode, job_text
 from tiflow.spec.failures import CannotRun, describe
@@ -142,9 +143,12 @@ class EagerClient(Client):
         """Call `replacement` instead of a task or a workflow until the block ends, wherever it was imported.
 
         The options of the task, such as `retries`, still apply. The replacement is not pickled, so it can be a mock.
+        If the task has `batch_size`, the replacement takes a list and returns a list, like the task's function.
         """
         if not isinstance(function, Function):
             raise TypeError(f"only a task or a workflow can be replaced, got {function!r:.80}")
+        if isinstance(function.function, Batched):
+            replacement = function.function.replaced_by(replacement)
         runner.replacements[function._origin] = replacement
 
     def close(self, *, cancel: bool = False) -> None:

@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -335,3 +336,13 @@ def test_a_list_is_refused_only_if_the_hint_names_its_items():
         measure(["a", "b"])
     for function in (vectors, anything, lambda items: items):
         assert tiflow.task(batch_size=2)(function)([["a"]]) == [["a"]]
+
+
+@pytest.mark.tier(1)
+@pytest.mark.parametrize(("task", "kind"), [(square, Mock), (asquare, Mock), (asquare, AsyncMock)])
+def test_a_replacement_takes_a_list_like_the_function(tiflow_eager: EagerClient, task, kind):
+    fake = kind(return_value=[7])
+    tiflow_eager.replace(task, fake)
+
+    assert task.start(items="abc").result() == 7
+    fake.assert_called_once_with(["abc"])
