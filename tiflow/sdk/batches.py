@@ -56,9 +56,9 @@ class Batched:
         check_type("batch_size", size, int)
         Between(1, BATCH_SIZE_MAX).check("batch_size", size)
         if isinstance(function, str | Function) or not _takes_one_list(function):
+            remedy = _remedy_for_parameters(function)
             raise InvalidArgument(
-                f"batch_size: needs a function with one parameter, as in def {name_of(function)}(items); put "
-                "further arguments into each item"
+                f"batch_size: needs a function with one parameter, as in def {name_of(function)}(items); {remedy}"
             )
         functools.update_wrapper(self, function, updated=())
         self.size: int = size  # type: ignore[assignment]
@@ -177,6 +177,15 @@ def conflict_with(name: str) -> str:
 def _takes_one_list(function: Callable[..., Any]) -> bool:
     parameters = list(signature_of(function).parameters.values())
     return len(parameters) == 1 and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD
+
+
+def _remedy_for_parameters(function: Any) -> str:
+    parameters = list(signature_of(function).parameters.values()) if callable(function) else []
+    if parameters and parameters[0].name in ("self", "cls"):
+        return "move the method out of its class, and create the object in a function with @functools.cache"
+    if parameters and parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
+        return "if another decorator wraps the function, that decorator must use functools.wraps"
+    return "put further arguments into each item"
 
 
 @contextmanager

@@ -350,8 +350,7 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
     given = {}
     for name, value in options.items():
         if name not in KINDS:
-            remedy = _OTHER_NAMES.get(name) or suggest(name, sorted(place.options))
-            raise TypeError(f"unexpected keyword argument {name!r}; {remedy}")
+            raise TypeError(f"unexpected keyword argument {name!r}; {_remedy_for_unknown(name, place)}")
         if value is None:
             continue
         key = key_of(name)
@@ -393,6 +392,14 @@ def without_retry_functions(retry_on: Any) -> Any:
     if callable(retry_on):
         return [RETRY_FUNCTION]
     return [RETRY_FUNCTION, *(entry for entry in retry_on if entry not in functions)]
+
+
+def _remedy_for_unknown(name: str, place: Place) -> str:
+    if name in _OTHER_NAMES:
+        return _OTHER_NAMES[name]
+    if "batch" in name or name == "wait_ms":  # Modal has max_batch_size and wait_ms
+        return 'for batches, write @tiflow.task(batch_size=100, batch_wait="2s")'
+    return suggest(name, sorted(place.options))
 
 
 _IN_DECORATOR = "it changes what the function receives, so only @tiflow.task(...) takes it"

@@ -346,3 +346,18 @@ def test_a_replacement_takes_a_list_like_the_function(tiflow_eager: EagerClient,
 
     assert task.start(items="abc").result() == 7
     fake.assert_called_once_with(["abc"])
+
+
+@pytest.mark.tier(1)
+@pytest.mark.parametrize("name", ["batchsize", "batch_timeout", "max_batch_size", "wait_ms"])
+def test_a_misspelled_option_of_batches_leads_to_the_right_names(name: str):
+    with pytest.raises(TypeError, match=r"batch_size=.*batch_wait="):
+        tiflow.task(**{name: 2})(answer)
+
+
+@pytest.mark.tier(1)
+def test_a_method_and_a_wrapper_have_their_own_remedies():
+    with pytest.raises(InvalidArgument, match="move the method out of its class"):
+        tiflow.task(batch_size=2)(lambda self, items: items)
+    with pytest.raises(InvalidArgument, match=r"must use functools\.wraps"):
+        tiflow.task(batch_size=2)(lambda *args, **kwargs: args)
