@@ -18,7 +18,7 @@ import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import cached_property
+from functools import cache, cached_property
 from importlib import import_module
 from typing import Any, Literal
 from weakref import WeakValueDictionary
@@ -37,7 +37,7 @@ from pydantic_ai import (
 )
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
-from pydantic_ai.models import Model
+from pydantic_ai.models import Model, ModelResolutionContext, infer_model
 
 import tiflow
 
@@ -69,6 +69,10 @@ _ENGINE = durable.DurabilityEngineSpec(
 
 #: The capability of each agent in this process, by the agent's name. A step finds its model and its tools here.
 _capabilities: "WeakValueDictionary[str, TiflowDurability]" = WeakValueDictionary()
+
+#: pydantic-ai would create a model from its name for each run, and loading its certificates takes most of a replay's
+#: time. A workflow sends no requests, so its runs can share a model, even across event loops.
+_shared_model = cache(infer_model)
 
 
 class TiflowDurability(durable.BaseDurabilityCapability[Any]):
@@ -132,6 +136,12 @@ class TiflowDurability(durable.BaseDurabilityCapability[Any]):
 
     def get_run_clock(self) -> Callable[[], datetime] | None:
         return tiflow.now if tiflow.in_workflow() else None
+
+    async def resolve_model_id(self, ctx: ModelResolutionContext[Any], *, model_id: str) -> Model | None:
+        model = await super().resolve_model_id(ctx, model_id=model_id)
+        if model is None and tiflow.in_workflow():
+            return _shared_model(model_id)
+        return model
 
     # The next two methods override hooks that the base class offers to engines.
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from pydantic_ai import Agent, RunContext
+from pydantic_ai.capabilities import ResolveModelId
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 from pydantic_ai.exceptions import ModelHTTPError, UserError
 from pydantic_ai.models.openai import OpenAIChatModel
@@ -168,6 +169,23 @@ def test_a_replay_tells_concurrent_runs_apart_but_ignores_the_instructions(new_a
     reordered.signal("go")
     with pytest.raises(tiflow.TaskFailed, match="another value of `prompt`"):
         reordered.result()
+
+
+def test_the_runs_of_a_workflow_share_a_model_that_is_given_by_name(tiflow_eager: EagerClient):
+    own = TestModel(custom_output_text=ANSWER)
+    resolver = ResolveModelId(lambda _, name: own if name == "own" else None)
+    agent = AGENTS["current"] = Agent("test", name="doctor", capabilities=[TiflowDurability(), resolver])
+    models = []
+
+    @agent.instructions
+    async def note_model(context: RunContext) -> str:
+        models.append(context.model)
+        return ""
+
+    assistant.start("One", "Two").result()
+
+    assert models[0] is models[1]
+    assert assistant.start("May I?", model="own").result() == [ANSWER]
 
 
 def test_mistakes_are_named(new_agent):
