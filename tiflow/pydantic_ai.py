@@ -16,6 +16,7 @@ import copy
 import re
 import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
+from concurrent.futures import Executor, Future
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cache, cached_property
@@ -24,6 +25,7 @@ from typing import Any, Literal
 from weakref import WeakValueDictionary
 
 from pydantic_ai import (
+    AgentRunResult,
     AgentStreamEvent,
     ModelResponse,
     PartDeltaEvent,
@@ -37,6 +39,7 @@ from pydantic_ai import (
 )
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
+from pydantic_ai.capabilities import WrapRunHandler
 from pydantic_ai.models import Model, ModelResolutionContext, infer_model
 
 import tiflow
@@ -143,6 +146,12 @@ class TiflowDurability(durable.BaseDurabilityCapability[Any]):
             return _shared_model(model_id)
         return model
 
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
+        if not tiflow.in_workflow():
+            return await super().wrap_run(ctx, handler=handler)
+        with AbstractAgent.using_thread_executor(_WithoutThreads()):
+            return await super().wrap_run(ctx, handler=handler)
+
     # The next two methods override hooks that the base class offers to engines.
 
     def _bind_to_agent(self, agent: AbstractAgent[Any, Any]) -> None:
@@ -194,6 +203,17 @@ class TiflowDurability(durable.BaseDurabilityCapability[Any]):
 
 
 # ---- in the workflow
+
+
+class _WithoutThreads(Executor):
+    """Calls plain functions, such as validators. pydantic-ai would use threads, which workflows refuse."""
+
+    is_inline = True
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        future.set_result(function(*args, **kwargs))
+        return future
 
 
 class _Backend(durable.RegisteredOperationBackend[_Options]):

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic_ai import Agent, RunContext
+from pydantic_ai import Agent, ModelRetry, RunContext
 from pydantic_ai.capabilities import ResolveModelId
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 from pydantic_ai.exceptions import ModelHTTPError, UserError
@@ -169,6 +169,29 @@ def test_a_replay_tells_concurrent_runs_apart_but_ignores_the_instructions(new_a
     reordered.signal("go")
     with pytest.raises(tiflow.TaskFailed, match="another value of `prompt`"):
         reordered.result()
+
+
+def test_instructions_and_validators_may_be_plain_functions_and_tools_keep_their_threads(new_agent):
+    agent, server = new_agent(lambda messages: [ToolCall("blocking", {})] if len(messages) == 2 else [ANSWER])
+
+    @agent.instructions
+    def today() -> str:
+        return f"The year is {tiflow.now().year}."
+
+    @agent.output_validator
+    def refuse_once(context: RunContext, output: str) -> str:
+        if not context.retry:
+            raise ModelRetry("Think again.")
+        return output.upper()
+
+    @agent.tool_plain
+    def blocking() -> str:
+        return asyncio.run(asyncio.sleep(0, "in a thread"))
+
+    assert assistant.start("May I?").result() == [ANSWER.upper()]
+    instructions, _, _, tool, *_ = (message.get("content") for message in server.requests[-1])
+    assert instructions.startswith("The year is 2")
+    assert tool == "in a thread"
 
 
 def test_the_runs_of_a_workflow_share_a_model_that_is_given_by_name(tiflow_eager: EagerClient):

@@ -337,6 +337,12 @@ class EventLoop(asyncio.AbstractEventLoop):
             raise _refused("call_soon_threadsafe")
         return self.call_soon(callback, *args, context=context)
 
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
+        """Accept only an executor that calls functions at once, with which a library can do without threads."""
+        if not getattr(executor, "is_inline", False):
+            raise _refused("run_in_executor")
+        return asyncio.wrap_future(executor.submit(func, *args), loop=self)
+
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
         timer = LoopTimer(callback, args, context)
         timer.delay_s, timer.time, timer.line = delay, self.read_clock, self.note_line()
