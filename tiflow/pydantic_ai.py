@@ -31,6 +31,7 @@ from pydantic_ai import (
     PartDeltaEvent,
     PartStartEvent,
     RunContext,
+    RunUsage,
     TextPart,
     TextPartDelta,
     ToolDefinition,
@@ -264,7 +265,10 @@ class _Step:
         else:
             arguments = tiflow.unchecked(getattr(params, "tool_args", {}))
             step = call_tool.options(**options)(arguments, prompt, deps, position, request)
-        return self.operation.result_codec.load((await step)["details"])
+        result = await step
+        if context is not None and "usage" in result:
+            context.usage.incr(result["usage"])
+        return self.operation.result_codec.load(result["details"])
 
     def _label(self, params: Any) -> str:
         match self.operation.operation_id:
@@ -417,9 +421,16 @@ def _step_of(request: _Request) -> _Step:
 
 async def _run(step: _Step, payload: _Payload, deps: object) -> dict[str, Any]:
     params = step.operation.parameter_transport.load(payload, runtime=(step.capability.agent, deps))
+    # A tool that passes `ctx.usage` to another agent changes only this copy, so the result carries the difference.
+    is_tool = isinstance(step.operation.operation_id, durable.ToolsetCallToolId)
+    usage = params.ctx.usage if is_tool else RunUsage()
+    usage_before = copy.deepcopy(usage)
     with durable.durable_unit_scope():
         result = await step.operation.handler(params)
-    return _summary_of(result) | {"details": step.operation.result_codec.dump(result)}
+    summary = _summary_of(result)
+    if usage != usage_before:
+        summary["usage"] = usage - usage_before
+    return summary | {"details": step.operation.result_codec.dump(result)}
 
 
 def _summary_of(result: Any) -> dict[str, Any]:

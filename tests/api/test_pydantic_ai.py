@@ -194,6 +194,27 @@ def test_instructions_and_validators_may_be_plain_functions_and_tools_keep_their
     assert tool == "in a thread"
 
 
+def test_a_run_counts_the_usage_of_an_agent_that_its_tool_has_called(new_agent):
+    agent, server = new_agent(lambda messages: [ToolCall("consult", {})] if len(messages) == 1 else [ANSWER])
+    colleague = Agent(agent.model, instructions="Give a second opinion.")
+
+    @agent.tool
+    async def consult(context: RunContext) -> str:
+        return (await colleague.run("May she?", usage=context.usage)).output
+
+    @tiflow.workflow
+    async def counted() -> tuple[int, int, int]:
+        usage = (await agent.run("May I?")).usage
+        await tiflow.signal("go")
+        return usage.requests, usage.total_tokens, usage.tool_calls
+
+    job = counted.start()
+    job.signal("go")
+
+    assert job.result() == (3, 3 * 321, 1)
+    assert len(server.requests) == 3
+
+
 def test_the_runs_of_a_workflow_share_a_model_that_is_given_by_name(tiflow_eager: EagerClient):
     own = TestModel(custom_output_text=ANSWER)
     resolver = ResolveModelId(lambda _, name: own if name == "own" else None)
