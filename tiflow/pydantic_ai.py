@@ -330,6 +330,14 @@ def _context_of(params: object) -> RunContext[Any] | None:
     return getattr(params, _context_field(params))  # type: ignore[no-any-return]
 
 
+class _StepContext(durable.DurableRunContext[Any]):
+    def unavailable_field_message(self, name: str) -> str:
+        return (
+            f"ctx.{name} is not sent to steps; pass what the tool needs in `deps`, or write the tool as an "
+            '`async def` with metadata={"tiflow": False}, which runs as the workflow\'s own code'
+        )
+
+
 class _Transport:
     """Converts between the parameters of any operation and a `_Payload`."""
 
@@ -353,7 +361,7 @@ class _Transport:
         if payload.context is None:
             return payload.params
         agent, deps = runtime
-        context = durable.DurableRunContext.restore(payload.context, deps=deps, agent=agent, engine_spec=_ENGINE)
+        context = _StepContext.restore(payload.context, deps=deps, agent=agent, engine_spec=_ENGINE)
         params = replace(payload.params, **{_context_field(payload.params): context})
         if payload.tool is None:
             return params

@@ -232,6 +232,17 @@ def test_the_runs_of_a_workflow_share_a_model_that_is_given_by_name(tiflow_eager
     assert assistant.start("May I?", model="own").result() == [ANSWER]
 
 
+def test_a_tool_that_reads_the_history_is_told_how_to_get_it(new_agent):
+    agent, _ = new_agent(lambda _: [ToolCall("count", {})])
+
+    @agent.tool
+    def count(context: RunContext) -> int:
+        return len(context.messages)
+
+    with pytest.raises(UserError, match=r"ctx\.messages is not sent to steps.*workflow's own code"):
+        assistant.start("How many?").result()
+
+
 def test_mistakes_are_named(new_agent):
     @tiflow.workflow
     async def creates_agent():
