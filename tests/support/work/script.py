@@ -160,7 +160,7 @@ large, running = bytes(5_000_000), (number for number in range(3))
 with client.executor() as pool:
     assert getattr(pool.submit(uses_globals).exception(60), "__notes__", None) == [
         "the global large of the script has 5000009 bytes",
-        "the global running of the script cannot be pickled",
+        "the global running of the script cannot be pickled; move it into a module, and use it as `module.running`",
     ]
 results = list(start_map(client, Point.scaled, [Point(1), Point(2)]).results())
 assert results == [100, 200], results

@@ -596,7 +596,8 @@ def describe_problem_globals(value: object) -> list[str]:
         except packing.NeedsPackage:
             continue
         except Exception:  # noqa: BLE001  whatever a __reduce__ raises
-            found.append(f"the global {name} of the script cannot be pickled{singletons.advice(name, used)}")
+            advice = singletons.advice(name, used) or f"; move it into a module, and use it as `module.{name}`"
+            found.append(f"the global {name} of the script cannot be pickled{advice}")
         else:
             if size > LARGE_GLOBAL_BYTES:
                 found.append(f"the global {name} of the script has {size} bytes{singletons.advice(name, used)}")
