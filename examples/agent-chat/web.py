@@ -5,13 +5,18 @@ import secrets
 from pathlib import Path
 from typing import Annotated
 
-from fastapi import Body, Depends, FastAPI, Header, HTTPException
+from fastapi import Body, Depends, FastAPI, Header, HTTPException, Response
 from fastapi.responses import FileResponse, RedirectResponse, StreamingResponse
 
 import tiflow
 
 app = FastAPI()
 client = tiflow.connect(local=False)
+
+
+@app.exception_handler(tiflow.errors.FailedPrecondition)
+async def refuse_ended_chat(request, error):
+    return Response(status_code=409)
 
 
 async def find_chat(key: str) -> tiflow.Job:
@@ -47,12 +52,14 @@ async def decide(chat: Chat, action: str, approved: Annotated[bool, Body()]):
 
 
 @app.get("/chats/{key}/events")
-async def events(chat: Chat, last_event_id: Annotated[int, Header(ge=-1)] = -1):
+async def events(chat: Chat, last_event_id: Annotated[int | None, Header(ge=0)] = None):
     """Send server-sent events. After a broken connection, the browser continues behind the last one."""
+    start = None if last_event_id is None else last_event_id + 1
 
     async def lines():
-        async for one in chat.follow("chat", start=last_event_id + 1, details=True):
+        async for one in chat.follow("chat", start=start, details=True):
             event = {"value": one.value, "step": one.task, "restarts": one.restarts}
             yield f"id: {one.position}\ndata: {json.dumps(event)}\n\n"
+        yield "event: end\ndata: ended\n\n"  # the chat has timed out, failed or been canceled
 
     return StreamingResponse(lines(), media_type="text/event-stream")

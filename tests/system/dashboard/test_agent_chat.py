@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Error, expect
+from playwright.sync_api import Browser, Error, Page, expect
 
+import tiflow
 from tests.support.calls import steps_of
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
-from tests.support.model_server import ToolCall, model_server, words
+from tests.support.model_server import ModelServer, Refusal, ToolCall, model_server, words
 from tests.support.ports import free_port
 from tests.support.rest import Http
 
@@ -42,25 +43,30 @@ class Shop:
             yield from words("Order 7 is refunded.")
 
 
+def open_chat(app: Path, model: ModelServer, cluster: Cluster, page: Page, popen) -> tiflow.Job[None]:
+    """Deploy the app, start its web server, and open a new chat in the page."""
+    client, port = cluster.client(), free_port()
+    with (app / "pyproject.toml").open("a") as settings:
+        settings.write(f'env = {{ OPENAI_BASE_URL = "{model.url}", SSL_CERT_FILE = "" }}\n')
+    client.secrets.put("default/openai", "sk-of-the-test")
+    client.apps.deploy(app)
+    variables = {
+        "TIFLOW_MASTER_ADDRS": cluster.master_addrs,
+        "TIFLOW_TOKEN": client.tokens.create("web", "caller"),
+    }
+    popen([sys.executable, "-m", "uvicorn", "web:app", "--port", str(port)], cwd=app, env=os.environ | variables)
+    page.set_default_timeout(1_000 * LONG_S)
+    eventually(lambda: page.goto(f"http://127.0.0.1:{port}/"), within_s=60, retry=(Error,))
+    return client.job(f"chat-{page.url.split('/')[-2]}")
+
+
 @pytest.mark.tier(2)
 @pytest.mark.production
 def test_a_chat_survives_a_kill_a_deploy_and_a_double_click(browser: Browser, visit, popen, tmp_path: Path):
-    shop, app, port = Shop(), tmp_path / "app", free_port()
+    shop, app = Shop(), tmp_path / "app"
     shutil.copytree(REPOSITORY / "examples/agent-chat", app)
     with model_server(shop) as model, Cluster(masters=1, executors=1, slots=2) as cluster, browser.new_page() as page:
-        client = cluster.client()
-        with (app / "pyproject.toml").open("a") as settings:
-            settings.write(f'env = {{ OPENAI_BASE_URL = "{model.url}", SSL_CERT_FILE = "" }}\n')
-        client.secrets.put("default/openai", "sk-of-the-test")
-        client.apps.deploy(app)
-        variables = {
-            "TIFLOW_MASTER_ADDRS": cluster.master_addrs,
-            "TIFLOW_TOKEN": client.tokens.create("web", "caller"),
-        }
-        popen([sys.executable, "-m", "uvicorn", "web:app", "--port", str(port)], cwd=app, env=os.environ | variables)
-        page.set_default_timeout(1_000 * LONG_S)
-        eventually(lambda: page.goto(f"http://127.0.0.1:{port}/"), within_s=60, retry=(Error,))
-        job = client.job(f"chat-{page.url.split('/')[-2]}")
+        job = open_chat(app, model, cluster, page, popen)
 
         def say(text: str) -> None:
             page.get_by_label("Message").fill(text)
@@ -80,7 +86,7 @@ def test_a_chat_survives_a_kill_a_deploy_and_a_double_click(browser: Browser, vi
         earlier = "Where is order 7?", GREETING, "Refund orders 7 and 8."
         sees(*earlier, "May I refund order 7?ApproveDecline")
         (app / "chat.py").write_text((app / "chat.py").read_text().replace("Be brief.", "Be polite."))
-        client.apps.deploy(app)
+        cluster.client().apps.deploy(app)
         eventually(lambda: job.info().state == "waiting")
         assert job.upgrade().warnings == ()
 
@@ -105,3 +111,40 @@ def test_a_chat_survives_a_kill_a_deploy_and_a_double_click(browser: Browser, vi
     # Only the second request was repeated.
     assert [len(messages) for messages in model.requests] == [2, 4, 4, 6, 8, 10]
     assert ["polite" in messages[0]["content"] for messages in model.requests] == [False] * 4 + [True] * 2
+
+
+@pytest.mark.tier(2)
+def test_the_page_shows_a_chat_that_continues_as_new_and_then_fails(browser: Browser, popen, tmp_path: Path):
+    app, refusals = tmp_path / "app", [Refusal(401)]
+    long = " ".join(["word"] * 1_100)  # more values than a new round keeps
+
+    def script(messages: list[dict[str, Any]]) -> list[str]:
+        question = messages[-1]["content"]
+        if question == "Three" and refusals:
+            raise refusals.pop()
+        return words(long if question == "Four" else question.upper())
+
+    shutil.copytree(REPOSITORY / "examples/agent-chat", app)
+    with (app / "chat.py").open("a") as code:
+        code.write("        tiflow.continue_as_new()\n")
+    with model_server(script) as model, Cluster(masters=1, executors=1) as cluster, browser.new_page() as page:
+        job = open_chat(app, model, cluster, page, popen)
+
+        def say(text: str) -> None:
+            page.get_by_label("Message").fill(text)
+            page.keyboard.press("Enter")
+            expect(page.get_by_label("Message")).to_be_empty()
+
+        for question in ("One", "Two", "Three"):
+            say(question)
+        expect(page.get_by_role("status")).to_have_text("This chat has ended.", timeout=1_000 * LONG_S)
+        job.retry()
+        texts = ["One", "ONE", "Two", "TWO", "Three", "THREE"]
+        expect(page.locator("main p")).to_have_text(texts, timeout=1_000 * LONG_S)
+        expect(page.get_by_role("status")).to_be_empty()
+
+        for question in ("Four", "Five"):
+            say(question)
+        expect(page.locator("main p").last).to_have_text("FIVE", timeout=1_000 * LONG_S)
+        page.reload()
+        expect(page.locator("main p").last).to_have_text("FIVE")
