@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import socket
 import sys
 import threading
 from collections import Counter
@@ -10,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Error, Page, expect
+from playwright.sync_api import Browser, Page, expect
 
 import tiflow
 from tests.support.calls import steps_of
@@ -56,7 +57,9 @@ def open_chat(app: Path, model: ModelServer, cluster: Cluster, page: Page, popen
     }
     popen([sys.executable, "-m", "uvicorn", "web:app", "--port", str(port)], cwd=app, env=os.environ | variables)
     page.set_default_timeout(1_000 * LONG_S)
-    eventually(lambda: page.goto(f"http://127.0.0.1:{port}/"), within_s=60, retry=(Error,))
+    # The browser does not poll, because each of its navigations could interrupt the next one.
+    eventually(lambda: socket.create_connection(("127.0.0.1", port)), within_s=60, retry=(OSError,)).close()
+    page.goto(f"http://127.0.0.1:{port}/")
     return client.job(f"chat-{page.url.split('/')[-2]}")
 
 
