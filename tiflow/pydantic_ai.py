@@ -5,7 +5,7 @@ the extra ``pydantic-ai``. See docs/guides/agents.md, and decisions/agents.md.
 
 Example::
 
-    agent = Agent("openai:gpt-6.1-sol", name="support", capabilities=[TiflowDurability()])
+    agent = Agent("openai:gpt-5.5", name="support", capabilities=[TiflowDurability()])
 
     @tiflow.workflow
     async def answer(question):

@@ -27,7 +27,7 @@ async def ask_customer(context: RunContext, requests: DeferredToolRequests) -> D
 
 
 agent = Agent(
-    "openai-chat:gpt-6.1-sol",
+    "openai-chat:gpt-5.5",
     name="support",
     instructions="You help the customers of a book shop. Be brief.",
     capabilities=[HandleDeferredToolCalls(ask_customer), TiflowDurability(model={"limit": TOKENS}, publish="chat")],
