@@ -63,7 +63,7 @@ class Session:
 
     def __init__(self, name: str) -> None:
         self.name = self.executor_uid = name
-        self.closed = self.draining = False
+        self.closed = self.draining = self.is_of_0_3 = False
         self.requests: deque[pb.StepCall] = deque()
         self.replies: deque[pb.StepAnswer] = deque()
 
