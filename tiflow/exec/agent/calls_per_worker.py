@@ -59,6 +59,7 @@ class SentCall(Struct):
     is_stalled: bool = False  #: whether it waits for storage space, and so has no time limits
     is_transferring: bool = False  #: see `Stage.TRANSFERRING`
     is_collected: bool = False  #: whether it waits to be part of a batch, and so has no time limits
+    batch_size: int = 0  #: see `Lease.batch_sizes`; 0 if no crash has limited its batches
     is_reported: bool = False  #: whether the leader was told that it has started
     reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its lease; "" if it is not
     may_finish: bool = False  #: whether all its stops were CLEARING_STOPS, so that its own outcome may still count
@@ -134,6 +135,8 @@ class SharedProcess:
         for index in range(run.start, run.stop):
             id = call_id(run.number, index)
             call = self.calls[id] = of_lease[id] = SentCall(id, run.assignment, index, now, now)
+            if run.batch_sizes:
+                call.batch_size = run.batch_sizes.get(index, 0)
             call.start_clocks(now)
             self._schedule(call)
         self._calls_total += run.stop - run.start
@@ -191,9 +194,12 @@ class SharedProcess:
         suspects = self._batch or self.calls  # without a batch, loading any argument may have crashed
         if call.id not in suspects:
             return 0
-        if len(suspects) == 1:
+        size = len(suspects)
+        if call.batch_size:  # crashes between batches would otherwise repeat forever
+            size = min(size, call.batch_size)
+        if size == 1:
             return None
-        return math.ceil(len(suspects) / 2)
+        return math.ceil(size / 2)
 
     def calls_of(self, fence: int) -> list[SentCall]:
         return list(self.by_fence.get(fence, {}).values())

@@ -60,6 +60,19 @@ def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at
     assert ends(agent)[1] == (kind, 0)
 
 
+def test_calls_whose_process_keeps_dying_before_any_batch_run_alone_in_the_end():
+    agent = leased(1)
+    runs = agent.assign([calls(1, 4)], now=0.0)
+
+    for _ in range(3):
+        run = runs[0]
+        agent.mark_collected(run.slot, call_id(run.number, 0))
+        runs = agent.shared_worker_died(run.slot, Death("out of memory"), now=0.0)
+
+    assert runs == []
+    assert ends(agent) == {1: ("released", RUN_ALONE)}
+
+
 def test_a_transfer_protects_only_its_own_call_and_only_while_it_lasts():
     agent = leased(1)
     runs = agent.assign([calls(1, 1, timeout_ms=500), calls(2, 1, timeout_ms=500)], now=0.0)
