@@ -15,6 +15,7 @@ import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import running
 from tiflow.testing import EagerClient
 
 pytestmark = pytest.mark.production
@@ -177,6 +178,36 @@ def test_a_canceled_call_does_not_stop_the_others(client, task, tmp_path: Path):
     assert pair[1].result(WAIT_S) == 1
     assert pair[0].wait(timeout=WAIT_S).state == "canceled"
     assert sizes(tmp_path) == [2]
+
+
+@tiflow.task(batch_size=2, batch_wait=NEVER)
+def start_follow_ups(directories):
+    attempt = tiflow.current()
+    tiflow.task(abs).start(0)  # this opens a stream with the token of the first call
+    (directories[0] / "first").write_text(attempt.job_id)
+    note(directories[0], directories)
+    while not running.stop_reason_of(attempt.calls[0]):
+        time.sleep(0.02)
+    (directories[0] / "stopped").touch()
+    while not (directories[0] / "gate").exists():
+        time.sleep(0.02)
+    return [tiflow.task(abs).start(-1).id] * 2
+
+
+def test_a_batch_can_start_jobs_after_its_first_call_was_canceled(client, tmp_path: Path):
+    pair = start_follow_ups.start_many([tmp_path] * 2)
+    eventually(lambda: sizes(tmp_path))
+    first, other = sorted(pair, key=lambda job: job.id != (tmp_path / "first").read_text())
+
+    first.cancel()
+    eventually((tmp_path / "stopped").exists)
+    later = start_follow_ups.start(tmp_path)
+    eventually(lambda: later.info().running)
+    later.cancel()
+    later.wait(timeout=WAIT_S)  # the process handles stops in order, so it is done with the first one
+    (tmp_path / "gate").touch()
+
+    assert client.job(other.result(WAIT_S)).result(WAIT_S) == 1
 
 
 @tiflow.task(batch_size=2, batch_wait=NEVER, timeout="2s", grace=0)

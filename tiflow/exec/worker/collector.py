@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Protocol
 
+from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.errors import TaskStopped
 from tiflow.exec.worker.protocol import shared_calls as protocol
 from tiflow.python import running
@@ -26,6 +27,7 @@ class Call(Protocol):
 
     id: int
     key: tuple[int, int]  #: its fence and index
+    variables: dict[str, str]  #: see `task_variables`
     stopped: bool
     batch_size: int  #: the limit that crashes have imposed on the call; 0 if there is none
     copies_output_to: list[Any]  #: the other calls of the batch that runs in this call's context
@@ -70,6 +72,13 @@ class _Batch:
     @property
     def is_stopped(self) -> bool:
         return all(member.is_stopped for member in self.members)
+
+    def renew_token(self) -> None:
+        """Use the token of a call that still needs its result, because a canceled call may not start jobs."""
+        for member in self.members:
+            if not (member.is_stopped or member.outcome.done()):
+                self.members[0].call.variables[CALL_TOKEN] = member.call.variables[CALL_TOKEN]
+                return
 
     def _begin(self) -> tuple[list[Any], list[tuple[int, int]]]:
         self.members[0].call.copies_output_to = [member.call for member in self.members[1:]]
@@ -150,6 +159,8 @@ class Collector:
             member.outcome.set_result(TaskStopped())
         elif batch.task is not None and batch.is_stopped:
             batch.task.cancel()
+        else:
+            batch.renew_token()
 
     def end(self, call: Call) -> None:
         """Forget a call whose end the agent has been sent."""

@@ -211,9 +211,9 @@ class _WorkerCall:
         self.unwinds = True
         self._shared, self._worker, self.batch, self._index = shared, shared.worker, batch, index
         self.key = batch.fence, index  #: how `running` and `progress` identify the call
-        self._variables = begin.variables | {"TIFLOW_INDEX": str(index)}
+        self.variables = begin.variables | {"TIFLOW_INDEX": str(index)}
         if batch.spec.keys_by_item and batch.items:
-            self._variables["TIFLOW_ITEM_KEY"] = item_key(batch.items[index - batch.start])
+            self.variables["TIFLOW_ITEM_KEY"] = item_key(batch.items[index - batch.start])
         self._loaded: tuple[Callable[..., bytes], tuple[Any, ...]] | BaseException
         self._arguments: tuple[Any, ...] = ()  #: from `Functions.find`, once a task is loaded
         self._cancelable: asyncio.Task[Any] | None = None  #: the task that runs the user's coroutine now
@@ -231,7 +231,7 @@ class _WorkerCall:
         """Load the function and the arguments, and return the context of the call."""
         with ExitStack() as stack:  # other variables stay as the imports set them, for all later calls
             stack.callback(running.shared_call.reset, running.shared_call.set(self))
-            stack.callback(call_variables.reset, call_variables.set(self._variables))
+            stack.callback(call_variables.reset, call_variables.set(self.variables))
             stack.enter_context(script.own_copy())
             try:
                 self._loaded = self._worker.load(self.batch, self._index, self)
@@ -281,7 +281,7 @@ class _WorkerCall:
         self._shared.stop_reasons.pop(self.key, None)
         self.flush()
         self._has_ended = True
-        self._variables.pop(CALL_TOKEN, None)
+        self.variables.pop(CALL_TOKEN, None)
         self._shared.end(self, end)
 
     async def _wait_for_threads(self, work: list[Future[Any]], end: End) -> None:
