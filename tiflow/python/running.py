@@ -3,7 +3,7 @@
 import operator
 import os
 import threading
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
@@ -11,6 +11,7 @@ from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
 from tiflow.base.startup import if_imported
+from tiflow.errors import FailedPrecondition
 from tiflow.python import progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
@@ -185,6 +186,8 @@ class SharedCall(Protocol):
 
 is_shared = False  #: whether this is a worker process whose calls run side by side
 shared_call: ContextVar[SharedCall | None] = ContextVar("shared_call", default=None)
+#: while a function with `batch_size` runs: the fence and the index of each of its calls, or () for a batch of one
+running_batch: ContextVar[Sequence[tuple[int, int]] | None] = ContextVar("running_batch", default=None)
 _current: AttemptRecord | None = None  #: see `current`
 _importer: SharedCall | None = None  #: the call for which modules are being imported
 #: the function that `run` called most recently, until that call has passed its limit check
@@ -259,6 +262,16 @@ def check_may_block() -> None:
         raise RuntimeError(
             "this wait would block all calls that share the process (calls_per_worker); write `await job`, "
             "`await future` or `async for`, or wait in asyncio.to_thread"
+        )
+
+
+def refuse_wait_in_batch() -> None:
+    """Raise FailedPrecondition in a function with `batch_size`. Its process keeps its slot for the other calls that
+    it holds, so the awaited work might never get a slot."""
+    if running_batch.get() is not None:
+        raise FailedPrecondition(
+            "a function with batch_size cannot submit calls or wait for jobs, because it would keep the slot that "
+            "they need; call the task directly, start it without waiting, or call both tasks from a workflow"
         )
 
 

@@ -90,7 +90,8 @@ def is_in_loop() -> Waiting[bool]:
 
 
 def check_may_wait() -> Waiting[None]:
-    """Like `running.check_may_block`, but a coroutine may always wait."""
+    """Like `running.check_may_block`, but a coroutine may wait, except in a batch."""
+    running.refuse_wait_in_batch()
     if running.is_shared and not (yield from is_in_loop()):
         running.check_may_block()
 

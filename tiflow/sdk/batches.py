@@ -16,7 +16,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms
 from tiflow.errors import InvalidArgument
 from tiflow.python.runner import Function, is_async, layers, name_of
-from tiflow.sdk.current import running_batch
+from tiflow.python.running import running_batch
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import CALLS_PER_WORKER_MAX
 from tiflow.spec.options import Duration, plain

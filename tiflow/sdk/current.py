@@ -10,7 +10,7 @@ from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
 from tiflow.python import running
 from tiflow.python.middleware import own_headers
-from tiflow.python.running import AttemptRecord
+from tiflow.python.running import AttemptRecord, running_batch
 from tiflow.python.scheduled import scheduled_at
 from tiflow.spec.idempotency_keys import derive_key
 
@@ -89,8 +89,6 @@ class BatchAttempt(CurrentAttempt):
         return [first._replace(fence=fence, task_index=index) for fence, index in self.calls] or [first]
 
 
-#: while a function with `batch_size` runs: the fence and the index of each of its calls, or () for a batch of one
-running_batch: ContextVar[Sequence[tuple[int, int]] | None] = ContextVar("running_batch", default=None)
 #: describes a plain call of a task outside the cluster; created when the task first calls `current`
 _local_call: ContextVar[list[CurrentAttempt] | None] = ContextVar("local_call", default=None)
 

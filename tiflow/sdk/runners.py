@@ -1,6 +1,7 @@
 """Chooses what runs a call: the current workflow's replay, or the client."""
 
 from tiflow.python.runner import Starter, Submitter, replay_runner
+from tiflow.python.running import refuse_wait_in_batch
 
 
 def current_submitter() -> Submitter:
@@ -10,6 +11,7 @@ def current_submitter() -> Submitter:
         return replay
     from tiflow.client.connect import current_client  # most worker processes never need the client
 
+    refuse_wait_in_batch()
     return current_client()._calls
 
 

@@ -120,6 +120,12 @@ def misbehave(ways):
             attempt.save(1)
         case "publishes":
             tiflow.publish("name", 1)
+        case "submits":
+            tiflow.task(abs).submit(1)
+        case "waits":
+            tiflow.task(abs).start(1).result()
+        case "gathers":
+            tiflow.gather([tiflow.task(abs).start(1)])
     return [attempt.attempt] * 2
 
 
@@ -130,6 +136,7 @@ def misbehave(ways):
         ("raises", LookupError),
         ("is short", ValueError),
         *((way, FailedPrecondition) for way in ("reads its key", "saves", "publishes")),
+        *((way, FailedPrecondition) for way in ("submits", "waits", "gathers")),
     ],
 )
 def test_what_a_batch_raises_applies_to_all_its_calls(client, way: str, outcome: object):

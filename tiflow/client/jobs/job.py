@@ -20,7 +20,7 @@ from tiflow.client.jobs.job_list import LIST_MAX, several
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, wait_ms
-from tiflow.python.running import check_may_block
+from tiflow.python.running import check_may_block, refuse_wait_in_batch
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import (
@@ -121,6 +121,7 @@ class Job(HasFuture[R_co]):
             TaskFailed: A task crashed, timed out or exited with an error code, or the job missed its deadline.
             Canceled: The job was canceled.
         """
+        refuse_wait_in_batch()
         starts, update = self._client.services.starts, None
         if starts is not None:
             refuse_in_workflow()
@@ -184,6 +185,7 @@ class Job(HasFuture[R_co]):
         Raises:
             TimeoutError: The job did not end in time, or the masters did not answer in time. The job keeps running.
         """
+        refuse_wait_in_batch()
         if timeout is None:
             check_may_block()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
@@ -228,6 +230,7 @@ class Job(HasFuture[R_co]):
 
     def _as_future(self) -> JobFuture:
         """Return a future for `result`. It needs no thread of its own, and canceling it does not cancel the job."""
+        refuse_wait_in_batch()
         return self._client.services.job_waiter.add(self.uid, self._read_result)
 
     def _read_result(self, encoded: bytes | None) -> Any:
@@ -799,6 +802,7 @@ class Job(HasFuture[R_co]):
 
     def _ask(self, name: "str | Signal[Any]", value: object, key: str | None, timeout: Any) -> Waiting[bytes]:
         refuse_in_workflow()
+        refuse_wait_in_batch()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
         return signals.Message(self._client, self.id, self.uid, name, value, key, timeout_s).ask()
 
