@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import tiflow
-from tiflow.spec.options import Options
+from tiflow.spec.options import BatchOptions, Options
 
 DOCS = Path(__file__).parents[3] / "docs"
 REFERENCE = DOCS / "reference"
@@ -36,7 +36,7 @@ def test_the_api_reference_shows_overloads_with_their_defaults():
 def test_the_reference_describes_every_option_once():
     described = re.findall(r"^### (\w+)$", PAGES[REFERENCE / "options.md"], re.MULTILINE)
 
-    assert sorted(described) == sorted(Options.__annotations__)
+    assert sorted(described) == sorted(Options.__annotations__ | BatchOptions.__annotations__)
 
 
 def test_the_readme_quotes_the_production_benchmark():
