@@ -23,7 +23,7 @@ engine: bin/tiflow  ## Install everything needed to run tiflow; creates bin/tifl
 	$(if $(filter engine,$(MAKECMDGOALS)),@echo "tiflow is installed. Next: . .venv/bin/activate && tiflow dev")
 
 .PHONY: demo
-demo: engine  ## Run a job on a local cluster and kill the leader while it runs
+demo: engine  ## Run a job on a local cluster, and kill the leader and an executor while it runs
 	$(PY) examples/demo.py
 
 .PHONY: dev

@@ -20,4 +20,6 @@ def test_the_demo_succeeds():
     assert "killed the leader" in done.stdout
     assert "killed executor" in done.stdout
     assert "WRONG" not in done.stdout
-    assert "count_words[" not in done.stdout + done.stderr, "single calls bury the timeline"
+    assert "The job survived both kills, and its result is correct." in done.stdout.splitlines()[-1]
+    assert "lost" not in done.stdout + done.stderr, "the masters store these results, so none can be lost"
+    assert "count_primes[" not in done.stdout + done.stderr, "single calls bury the timeline"
