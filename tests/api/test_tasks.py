@@ -46,7 +46,7 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
     assert inspect.iscoroutinefunction(fail)
     with pytest.raises(ConnectionError):
         asyncio.run(fail(tmp_path / "log", [ConnectionError()]))
-    with pytest.raises(tiflow.errors.FailedPrecondition, match=r"Only tiflow\.connect"):
+    with pytest.raises(tiflow.errors.FailedPrecondition, match=r"another port.* Only tiflow\.connect"):
         add.submit(1)
     with pytest.raises(tiflow.errors.InvalidArgument, match="local = 'no'"):
         tiflow.connect(local="no")
@@ -189,6 +189,16 @@ def test_the_stream_is_not_reopened_for_jobs_that_have_ended(client: tiflow.Clie
     stream = eventually(lambda: stays.queue.link._stream)  # there is none while the client moves to the leader
     stream.is_draining = True  # as if the master had asked for a new connection
     assert eventually(lambda: requests)[-1].follow == (stays.job.uid,)
+
+
+def test_a_long_name_is_cut_after_a_whole_word_in_the_id_of_its_job(client: tiflow.Client):
+    @tiflow.task
+    def send_the_monthly_statement_to_all_customers_by_mail():
+        return tiflow.current().job_id
+
+    job_id = send_the_monthly_statement_to_all_customers_by_mail.submit().result()
+
+    assert job_id.startswith("send_the_monthly_statement_to_all-")
 
 
 def test_a_method_is_submitted_through_its_class():

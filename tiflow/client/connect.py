@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any, TypeVar, cast
 
 from tiflow.base.arguments import check_type
+from tiflow.base.values import DEFAULT_ADDRESS
 from tiflow.client.client import Client
 from tiflow.client.connecting import cluster_choice
 from tiflow.client.connecting.local_cluster import LocalCluster
@@ -176,8 +177,9 @@ def current_client() -> Client:
             return cast("Client", connection)
         if not cluster_choice.is_dev_running():
             raise FailedPrecondition(
-                "no cluster is configured; run `tiflow dev`, set TIFLOW_MASTER_ADDRS or a context, or call "
-                "tiflow.connect() first. Only tiflow.connect() starts a local cluster. In unit tests, use "
+                f"no cluster is configured, and none answers at {DEFAULT_ADDRESS}; run `tiflow dev`, or if it already "
+                "runs on another port, run the `export` command that it has printed. For any other cluster, set "
+                "TIFLOW_MASTER_ADDRS or a context. Only tiflow.connect() starts a local cluster. In unit tests, use "
                 "tiflow.testing.eager"
             )
     for earlier in _automatic.copy():

@@ -468,8 +468,12 @@ def _is_decided(future: CallFuture) -> bool:
 
 
 def _identifier(name: str) -> str:
-    """Return the name of a function as the beginning of a job id."""
-    return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "call"
+    """Return the name of a function as the beginning of a job id. A long name is cut after a whole word if possible."""
+    identifier = re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")
+    if len(identifier) <= NAME_CHARS_MAX:
+        return identifier or "call"
+    whole_words, _, _ = identifier[: NAME_CHARS_MAX + 1].rpartition("_")
+    return whole_words or identifier[:NAME_CHARS_MAX]
 
 
 def _start(work: Callable[[], None]) -> None:
