@@ -144,7 +144,8 @@ class Task(Function, Generic[P, R_co]):
         Raises:
             FailedPrecondition: No cluster is configured or connected.
             InvalidArgument: An option is invalid, or the arguments do not match the function or cannot be pickled.
-            AlreadyExists: Another job has the same `id`.
+            AlreadyExists: Another job has the same `id`. If that job makes the same call of a deployed function, and
+                was not canceled, it is returned instead.
         """
         if (len(args), *kwargs) not in self._shapes:
             self._check_arguments(len(args), kwargs)

@@ -125,7 +125,8 @@ class Workflow(Function, Generic[P, T_co]):
         Raises:
             FailedPrecondition: No cluster is configured or connected.
             InvalidArgument: An option is invalid, or the arguments do not match the function or cannot be pickled.
-            AlreadyExists: Another job has the same `id`.
+            AlreadyExists: Another job has the same `id`. If that job makes the same call of a deployed function, and
+                was not canceled, it is returned instead.
         """
         runner = self._replay() or current_starter()
         if (len(args), *kwargs) not in self._shapes:

@@ -86,6 +86,10 @@ class Options(TypedDict, total=False):
     lease: Duration | None
     #: The number of CPU cores to reserve for each call, such as ``2``, ``0.5`` or ``"500m"`` (thousandths of a core).
     #: By default, a call takes one slot of an executor and reserves no cores.
+    #:
+    #: The option also limits the threads of numerical libraries: it sets ``OMP_NUM_THREADS``, ``MKL_NUM_THREADS`` and
+    #: similar variables to the number of whole cores, and at least to 1. The option ``env`` and the executor's
+    #: ``[env]`` override these variables.
     cpu: float | str | None
     #: The memory to reserve for each call, as a size such as ``"4GiB"``. By default, no memory is reserved. The
     #: reservation decides where the call fits, and a worker process that outgrows it is replaced between calls.
