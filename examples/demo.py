@@ -1,11 +1,11 @@
 """Demo: count the primes below two million, while the leader and an executor are killed.
 
-This program starts `tiflow dev` (three masters, two executors) and starts one task for each range of numbers. While the
-tasks run, it kills the leader and then an executor with SIGKILL. It exits with 0 only if the sum of the results is the
-known answer, and the cluster has recorded exactly one result for each task.
+This program starts `tiflow dev` (three masters, two executors), and one task for each range of numbers. While the
+tasks run, it kills the leader and then an executor with SIGKILL. It exits with 0 only if the sum of the results is
+the known answer, and the cluster has recorded exactly one result for each task.
 
-The results are small, so the masters store them, and they survive the executor. A map's results of more than 256 bytes
-would stay on their executor, and be computed again after its death; see docs/concepts/guarantees.md.
+The results are small, so the masters store them, and they survive the executor. In a map, a result of more than
+256 bytes would stay on its executor, and be computed again after the kill; see docs/concepts/guarantees.md.
 """
 
 import json
@@ -107,7 +107,8 @@ def check_result(job: "tiflow.Job[Any]", primes: int) -> int:
         return 1
 
     console.print("\nAnother master took over as the leader, and the other executor finished the work.")
-    console.print(f"Tasks that the kills interrupted, and that tiflow restarted automatically: {restarted} of {TASKS}.")
+    if restarted:
+        console.print(f"The kills interrupted {restarted} of the {TASKS} tasks, which tiflow then started again.")
     console.print("[bold green]The job survived both kills, and its result is correct.[/bold green]")
     return 0
 

@@ -177,10 +177,10 @@ def current_client() -> Client:
             return cast("Client", connection)
         if not cluster_choice.is_dev_running():
             raise FailedPrecondition(
-                f"no cluster is configured, and none answers at {DEFAULT_ADDRESS}; run `tiflow dev`, or if it already "
-                "runs on another port, run the `export` command that it has printed. For any other cluster, set "
-                "TIFLOW_MASTER_ADDRS or a context. Only tiflow.connect() starts a local cluster. In unit tests, use "
-                "tiflow.testing.eager"
+                f"no cluster is configured, and none answers at {DEFAULT_ADDRESS}; run `tiflow dev`, or if it "
+                "already runs on another port, run the `export` command that it has printed. For any other cluster, "
+                "set TIFLOW_MASTER_ADDRS or a context. Only tiflow.connect() starts a local cluster. In unit tests, "
+                "use tiflow.testing.eager"
             )
     for earlier in _automatic.copy():
         # calls that share a process remove their own clients

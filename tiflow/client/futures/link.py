@@ -468,7 +468,7 @@ def _is_decided(future: CallFuture) -> bool:
 
 
 def _identifier(name: str) -> str:
-    """Return the name of a function as the beginning of a job id. A long name is cut after a whole word if possible."""
+    """Return the name of a function as the beginning of a job id. A long name is cut after a whole word."""
     identifier = re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")
     if len(identifier) <= NAME_CHARS_MAX:
         return identifier or "call"
