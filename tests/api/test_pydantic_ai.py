@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from pydantic_ai import Agent, ModelRetry, RunContext
@@ -78,9 +79,11 @@ def test_a_rate_limit_uses_no_retry_and_pauses_the_limit(new_agent, tiflow_eager
 
     limit = tiflow.Limit("model", rate="100000/m", cost="tokens")
     new_agent(script, model={"retries": 0, "limit": limit})
-    job = assistant.start("May I?")
+    with mock.patch.object(tiflow, "Snooze", wraps=tiflow.Snooze) as snooze:  # eager mode applies no limits
+        job = assistant.start("May I?")
+        assert job.result() == [ANSWER]
 
-    assert job.result() == [ANSWER]
+    assert [call.kwargs.get("pause") for call in snooze.call_args_list] == 3 * [limit]
     (step,) = (step for step in steps_of(job).steps if step.name == "doctor.model")
     assert 670_000 <= step.ended_at_ms - step.began_at_ms < 730_000
 

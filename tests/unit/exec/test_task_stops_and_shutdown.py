@@ -25,8 +25,9 @@ import tiflow
 HERE = pathlib.Path(__file__).parent
 
 def note(name, text=""):
-    (HERE / "draft").write_text(str(text))
-    (HERE / "draft").rename(HERE / name)
+    draft = HERE / f"draft-{os.getpid()}"  # several workers may write at once
+    draft.write_text(str(text))
+    draft.rename(HERE / name)
 
 def wait_for(name):
     while not (HERE / name).exists(): time.sleep(0.01)

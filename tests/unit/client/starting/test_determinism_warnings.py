@@ -105,15 +105,15 @@ def take(*args, **kwargs):
 
 
 @pytest.mark.parametrize(
-    "step",
+    ("step", "difference"),
     [
-        lambda names: take(Order()),
-        lambda names: take(**dict.fromkeys(names)),
-        lambda names: tiflow.task(functools.partial(dict, **dict.fromkeys(names)))(),
+        (lambda names: take(Order()), "another value of"),
+        (lambda names: take(**dict.fromkeys(names)), "another value of"),
+        (lambda names: tiflow.task(functools.partial(dict, **dict.fromkeys(names)))(), "other arguments in its"),
     ],
     ids=["uncompared field", "keywords", "keywords of a partial"],
 )
-def test_a_replay_fails_if_a_step_would_see_a_difference(tiflow_eager, step):
+def test_a_replay_fails_if_a_step_would_see_a_difference(tiflow_eager, step, difference):
     orders = iter(["ab", "ba", "ba"])
 
     @tiflow.workflow
@@ -123,7 +123,7 @@ def test_a_replay_fails_if_a_step_would_see_a_difference(tiflow_eager, step):
 
     job = buy.start()
     job.signal("go")
-    with pytest.raises(tiflow.TaskFailed, match="another value of"):
+    with pytest.raises(tiflow.TaskFailed, match=difference):
         job.result()
 
 
