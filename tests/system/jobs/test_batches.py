@@ -5,6 +5,7 @@ import datetime
 import os
 import signal
 import time
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -15,7 +16,9 @@ import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.exec.worker.collector import Collector
 from tiflow.python import running
+from tiflow.sdk.batches import Batched
 from tiflow.testing import EagerClient
 
 pytestmark = pytest.mark.production
@@ -141,6 +144,25 @@ def misbehave(ways):
 )
 def test_what_a_batch_raises_applies_to_all_its_calls(client, way: str, outcome: object):
     assert outcomes(misbehave.start_many([way, way])) == [outcome, outcome]
+
+
+@pytest.mark.tier(1)
+async def test_the_exception_of_a_batch_does_not_collect_the_frames_of_all_its_calls():
+    async def fail(items):
+        raise LookupError
+
+    function = Batched(fail, 4, NEVER)
+    collector = Collector(asyncio.get_running_loop(), Mock())
+
+    async def frames_of_call(id: int) -> list[str]:
+        collector.expect(Mock(id=id, key=(id, 0), stopped=False, batch_size=0), function)
+        with pytest.raises(LookupError) as raised:
+            await function(id)
+        return [frame.name for frame in traceback.extract_tb(raised.value.__traceback__)]
+
+    for frames in await asyncio.gather(*map(frames_of_call, range(4))):
+        assert frames.count("frames_of_call") == 1
+        assert frames[-1] == "fail"
 
 
 def test_the_timeout_does_not_count_the_collecting(client):

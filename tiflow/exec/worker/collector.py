@@ -11,13 +11,14 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
+from types import TracebackType
 from typing import Any, Protocol
 
 from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.errors import TaskStopped
 from tiflow.exec.worker.protocol import shared_calls as protocol
 from tiflow.python import running
-from tiflow.sdk.batches import Batched, conflict_with, join_batch, result_of
+from tiflow.sdk.batches import Batched, conflict_with, join_batch
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import TaskSpec
 
@@ -44,6 +45,17 @@ class _Member:
         self.is_stopped = False
         #: the result or the exception. The first call of a plain function receives its `_Batch` first
         self.outcome: Future[Any] = Future()
+        self.traceback: TracebackType | None = None  #: of the exception, before any call has raised it again
+
+    def result(self) -> Any:
+        """Return the result, or raise the exception.
+
+        Many calls may raise the same exception object. Each call first restores its traceback, which would otherwise
+        collect the frames of all those calls."""
+        outcome = self.outcome.result()
+        if isinstance(outcome, BaseException):
+            raise outcome.with_traceback(self.traceback)
+        return outcome
 
 
 class _Batch:
@@ -86,6 +98,9 @@ class _Batch:
 
     def _finish(self, outcomes: list[Any]) -> None:
         self.members[0].call.copies_output_to = []
+        for member, outcome in zip(self.members, outcomes, strict=True):  # before any call continues in its thread
+            if isinstance(outcome, BaseException):
+                member.traceback = outcome.__traceback__
         for member, outcome in zip(self.members, outcomes, strict=True):
             member.outcome.set_result(outcome)
 
@@ -121,7 +136,7 @@ class Collector:
         self._loop.call_soon_threadsafe(self._join, member)
         if isinstance(batch := turn.result(), _Batch):
             batch.run()
-        return result_of(member.outcome.result())
+        return member.result()
 
     async def _await(self, member: _Member) -> Any:
         self._join(member)
@@ -132,7 +147,9 @@ class Collector:
             except asyncio.CancelledError as error:  # the batch continues for the other calls
                 cancellation = error
                 self.stop(member.call)
-        return result_of(cancellation or ended.result())
+        if cancellation is not None:
+            raise cancellation
+        return member.result()
 
     # ---- in the event loop
 
