@@ -1,4 +1,4 @@
-"""The parts of `start_many` that are the same on a cluster, in a workflow and in eager mode."""
+"""The parts of `start_many` and `start_map` that are the same on a cluster, in a workflow and in eager mode."""
 
 from collections.abc import Callable, Iterable, Mapping, Sized
 from typing import Any
@@ -17,13 +17,18 @@ def rows_of(iterables: tuple[Iterable[Any], ...], options: Mapping[str, Any]) ->
             f"id = {options['id']}: names one job, but start_many starts a job for each item; remove it, and avoid "
             'duplicates with a key in the decorator, such as unique="mail-{user}"'
         )
-    for items in iterables:
-        if isinstance(items, str | bytes):
-            raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
+    refuse_strings(iterables)
     lengths = [len(items) for items in iterables if isinstance(items, Sized)]
     if len(set(lengths)) > 1:
         raise ValueError(f"the iterables of start_many must have the same length, got {lengths}")
     return zip(*iterables, strict=True)
+
+
+def refuse_strings(iterables: Iterable[Iterable[Any]]) -> None:
+    """Raise InvalidArgument if an iterable is a string or bytes, whose characters would each become an item."""
+    for items in iterables:
+        if isinstance(items, str | bytes):
+            raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
 
 
 def start_each(start: Callable[[tuple[Any, ...]], Any], rows: Iterable[tuple[Any, ...]]) -> list[Any]:

@@ -27,7 +27,7 @@ from tiflow.python.encoding import result_for_command
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.identity import with_filled_key, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
-from tiflow.python.many import start_each
+from tiflow.python.many import refuse_strings, start_each
 from tiflow.python.pickling import culprits, pickler
 from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.python.pickling.input_jobs import Placeholder, load_result
@@ -299,9 +299,7 @@ class _Runner:
         return start_each(lambda args: self.start(function, args, dict(kwargs)), rows)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Job[Any]:
-        for items in iterables:
-            if isinstance(items, str | bytes):
-                raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
+        refuse_strings(iterables)
         function = with_filled_key(function, iterables, kwargs, is_map=True)
         function = middleware.prepared(function, "start_map")
         arguments = ((args, kwargs) for args in zip(*iterables, strict=True))

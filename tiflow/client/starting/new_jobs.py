@@ -27,6 +27,7 @@ from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnkno
 from tiflow.python import commands, previews, running
 from tiflow.python.identity import NEED_IDENTITY, with_identity
 from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.many import refuse_strings
 from tiflow.python.runner import Function, options_for
 from tiflow.python.specs import build_task_spec, current_directory
 from tiflow.rpc.api.arguments import EncodedArguments
@@ -94,9 +95,7 @@ def start_map(
 
 def map_items(iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> Iterable[Any]:
     """Return an item for each call of a map."""
-    for items in iterables:
-        if isinstance(items, str | bytes):
-            raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
+    refuse_strings(iterables)
     if len(iterables) == 1 and not kwargs:
         return iterables[0]
     rows: Iterable[Any] = (encoding.ArgumentsItem(args, dict(kwargs)) for args in zip(*iterables, strict=True))
