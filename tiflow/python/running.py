@@ -367,6 +367,13 @@ def has_django() -> bool:
     return settings is not None and bool(settings.configured)
 
 
+def close_django_connections() -> None:
+    """Close the database connections that Django has opened in this thread, if any. Django reopens them on demand."""
+    connections = if_imported("django.db", "connections")
+    if connections is not None and has_django():
+        connections.close_all()
+
+
 class importing:
     """Set `is_importing` while a worker process imports a user's modules.
 

@@ -28,7 +28,6 @@ from typing import Any, Never, TypeVar
 
 from msgspec import msgpack
 
-from tiflow.base.startup import if_imported
 from tiflow.base.task_variables import CALL_TOKEN, call_variables
 from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
@@ -105,9 +104,7 @@ class SharedWorker:
     def _close_thread(self) -> None:
         """Close the connections of the current thread, which is about to end."""
         try:
-            connections = if_imported("django.db", "connections")
-            if connections is not None and running.has_django():
-                connections.close_all()
+            running.close_django_connections()
         finally:
             self.loop.call_soon_threadsafe(self._collect_soon)
 

@@ -45,9 +45,7 @@ def recovers(thread: threading.Thread) -> bool:
 
 def before_forks() -> None:
     """Close the connections that forks must not share, and that libraries such as Django reopen on demand."""
-    connections = if_imported("django.db", "connections")
-    if connections is not None and running.has_django():  # many apps run a query while they are imported
-        connections.close_all()
+    running.close_django_connections()  # many apps run a query while they are imported
     if middleware.has_sentry():
         _stop_sentry_sender()
     for engine in _instances("sqlalchemy.engine", "Engine"):
