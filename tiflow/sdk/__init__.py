@@ -4,5 +4,6 @@
 inside a workflow (`tiflow.replay`), or else the client (`tiflow.client`). `waiting` waits for the futures of both.
 `batches` turns a function that takes a list into a task that takes one item.
 
-A running task uses `current`, `checkpoints` and `publishing`. `crashes` has the task that reports an app's crashes.
+A running task uses `current`, `checkpoints` and `publishing`, whose values `attempt_values` sends to the leader.
+`crashes` has the task that reports an app's crashes.
 """

@@ -11,7 +11,7 @@ from tiflow.spec.rules import check_fields
 REQUIREMENTS, CONSTRAINTS, SETTINGS, INDEX = "requirements.txt", "constraints.txt", "uv.toml", "index"
 PYTHONS = "requires-python"  #: the file that holds the project's `requires-python` value
 MEMBER = "member"  #: the file that names the member of a uv workspace whose locked dependencies are installed
-#: the directory with the local projects (`client.local_projects`), their files, and the module that builds them
+#: the directory with the local projects (`shipping.local_projects`), their files, and the module that builds them
 TREE, PROJECT, LOCK, BACKEND = "local", "pyproject.toml", "uv.lock", "tiflow_backend"
 #: a requirement with a relative path
 LOCAL = re.compile(

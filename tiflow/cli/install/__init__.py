@@ -11,6 +11,7 @@ directory that root has created stays root's until systemd starts the service, a
     plan       decides which steps the machine needs, and refuses what cannot work
     summary    the text that tells the operator what to do next
     replacement  puts this machine in the place of a lost master
+    backups    sets up the destination of the backups, and restores a lost cluster
     growth     turns a single master into several, and writes and reads the file with which the others join
     services   starts the master and the executor, and waits until they work
     settings   creates the settings files, and changes the few keys that growing and --task-user need

@@ -1,4 +1,4 @@
-"""Describes new jobs: calls, maps, commands and job files. `start_batches.py` sends them.
+"""Describes new jobs: calls, maps, commands and job files. `batches.py` sends them.
 
 A returned job is on disk on a majority of the masters.
 """

@@ -208,7 +208,7 @@ def _follow_up_of(upload: Upload, job: Function) -> JobSpec:
 def _spec_of(
     work: Python, attachments: tuple[Attachment, ...], given: dict[str, Any], item: WorkflowItem, upload: Upload
 ) -> JobSpec:
-    """Return a job for `shipping.shipped`, given the parts of a `_Description`."""
+    """Return a job for `ship.shipped`, given the parts of a `_Description`."""
     has_files = bool(given.get("working_dir", running.working_dir))
     modules, functions = b"" if has_files else program.packed_modules(work.path), work.functions
     whole, stored = program.stored(code.encode(work.function, b"".join(functions), work.main, modules), upload)

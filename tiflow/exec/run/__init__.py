@@ -9,7 +9,7 @@ routes the supervisor's events to the driver that owns the child. Drivers tell t
     commands            the driver of commands
     input_jobs          provides the results of the jobs in the item of a command
     python              the driver of Python tasks
-    shared_driver       the driver of async calls that share worker processes
+    shared_driver       the driver of calls that share worker processes (`calls_per_worker`)
     worker_pool         forks, reuses and ends worker processes
     idle_workers        finds the idle worker processes of a program
     fork_servers        starts and ends the processes that import a program once for all its workers

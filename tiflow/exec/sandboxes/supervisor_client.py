@@ -160,7 +160,7 @@ class SupervisorClient:
         await self.wait_for_lease()
         token = f"{protocol.HELPER_PREFIX}{next(self._helper_numbers)}"
         with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
-            unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.switch`
+            unread, output = os.pipe2(os.O_CLOEXEC)  # see `task_user.switch`
             self._send(protocol.StartHelper(token, sandbox.spec, call), [reply.fileno(), output, output])
             os.close(unread)
             os.close(output)

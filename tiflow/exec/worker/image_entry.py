@@ -51,7 +51,7 @@ main(path, own, present)
 
 
 def command(fd: int, memory_fd: int, settings: Settings) -> list[str]:
-    """Return the command of a worker process, and let it inherit its descriptors. See `worker.serve`."""
+    """Return the command of a worker process, and let it inherit its descriptors. See `main.serve`."""
     settings_fd = memory_file("tiflow-settings")  # not an argument, which other tasks could read
     os.write(settings_fd, msgpack.encode(settings))
     for one in (fd, memory_fd, settings_fd):

@@ -9,6 +9,7 @@ From the state to the executors and clients:
     dispatch.py       sends the leases, revocations and deletions that follow from each log entry
     assignments.py    describes a lease to its executor
     warm_ups.py       tells executors which fork servers to keep for the apps that they run
+    trials.py         describes the trials with which an executor finds out whether it can load a version
     watchers.py       wakes the requests that wait for a change of a job
 
 From the executors and clients to the state:

@@ -7,6 +7,7 @@ is the only place that knows more. Nothing here does I/O.
     named_calls.py does the same for a call that names a stored template, at a fraction of the cost
     data_calls.py  first checks that a call or a signal of the role `caller` carries only data
     apps.py        checks a version of an app, and turns it into a release and templates
+    releases.py    finds the deployed version in whose environment a call runs
     input_jobs.py  finds the jobs among the arguments of a call, and passes their results on to its worker
     options.py     converts between the options in a description and the options in rows
     cache.py       keeps what these modules have checked or decoded, within a bound on its size

@@ -137,7 +137,7 @@ class Access(Record, frozen=True):
     so a master can cache what it derives from the tokens while `State.access` is the same object."""
 
     key: int = 0
-    tokens_revision: int = 0  #: the revision that last changed a token
+    tokens_revision: int = 0  #: the revision that last changed a token; it is only written, so that this row changes
     revoked_revision: int = 0  #: the revision that last revoked any rights
     open_join: OpenJoin | None = None  #: None if joining without a token was never opened or closed
     retired_keys: tuple[str, ...] = ()  #: the ids of keys that no secret may use again; the masters put them aside

@@ -104,7 +104,7 @@ class Isolator:
     def give_streams(self, sandbox: SandboxSpec) -> None:
         """Make the sandbox's user the owner of stdout and stderr, so that a task can reopen them. Raises OSError."""
         if sandbox.user is not None:
-            for fd in (1, 2):  # see `TaskUser.switch`
+            for fd in (1, 2):  # see `task_user.switch`
                 os.fchown(fd, sandbox.user.uid, sandbox.user.gid)
 
     def close(self) -> None:
