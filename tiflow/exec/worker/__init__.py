@@ -1,8 +1,8 @@
 """The processes that run the Python code of users: workers, and the fork servers that import a program for them.
 
 A worker serves one program. It is forked from the supervisor or from a `fork_server`, or starts with the Python of an
-image (`image_entry`) or of an app (`interpreter_entry`). The agent's end is `tiflow.exec.run.workers`, and `protocol/`
-defines what the two exchange. A call takes this path:
+image (`image_entry`) or of an app (`interpreter_entry`). The agent's end is `tiflow.exec.run.workers`, and
+`protocol/` defines what the two exchange. A call takes this path:
 
 1. `main.serve` receives a message with batches of tasks from its `connection` to the agent.
 2. `batches.BatchRunner` claims each task in the shared memory, unless the agent has taken the task back.
