@@ -330,21 +330,30 @@ class FrameReader(Generic[M]):
         Reads until the socket is empty: uvloop calls a reader only once if the other side exits with unread data.
         """
         while self._receive():
-            while len(self._buffer) >= _HEADER.size:
-                size, fd_count = _HEADER.unpack_from(self._buffer)
-                end = _HEADER.size + size
-                if len(self._buffer) < end:
-                    break
-                message = decode(self._buffer[_HEADER.size : end])
-                del self._buffer[:end]
-                # descriptors arrive with the first byte of their message, and in order
-                yield message, [self._fds.popleft() for _ in range(fd_count)]
+            if self._missing_bytes():
+                continue
+            _, fd_count = _HEADER.unpack_from(self._buffer)
+            message = decode(self._buffer[_HEADER.size :])
+            self._buffer.clear()
+            # descriptors arrive with the first byte of their message
+            yield message, [self._fds.popleft() for _ in range(fd_count)]
+
+    def _missing_bytes(self) -> int:
+        """Return how many bytes are missing from the header of the current frame, or else from its message."""
+        size = 0
+        if len(self._buffer) >= _HEADER.size:
+            size, _ = _HEADER.unpack_from(self._buffer)
+        return _HEADER.size + size - len(self._buffer)
 
     def _receive(self) -> bool:
-        """Read once into the buffer. Return whether there was any data."""
+        """Read once into the buffer. Return whether there was any data.
+
+        This must never read beyond the current frame. A worker that is forked for this frame would inherit the
+        descriptors of the next frame, which may hold the secrets of another project."""
+        size = min(self._missing_bytes(), _READ_BYTES)
         try:
             # not socket.recv_fds: in Python 3.11 it drops the flags, and would block the supervisor
-            data, ancillary, _, _ = self._sock.recvmsg(_READ_BYTES, _ANCILLARY_BYTES, _FLAGS)
+            data, ancillary, _, _ = self._sock.recvmsg(size, _ANCILLARY_BYTES, _FLAGS)
         except BlockingIOError:
             return False
         except ConnectionError:

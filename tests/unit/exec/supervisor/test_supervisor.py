@@ -102,6 +102,21 @@ def test_paths_and_variables_in_a_message_need_not_be_utf8():
         assert list(protocol.FrameReader(supervisor_end).read()) == [(sent, [])]
 
 
+def test_the_descriptors_of_the_next_message_are_not_open_while_a_worker_is_forked():
+    """A project chooses the size of its commands, and thus where a read ends. Linux joins the rest of a message with
+    the next message, whose descriptors may hold the secrets of another project."""
+    for size in range(101_000, 103_000, 20):
+        agent_end, supervisor_end = socket.socketpair()
+        with agent_end, supervisor_end, open(os.devnull, "rb") as file:
+            for message in (command(argv=["x" * size]), STARTS["worker"], command(has_secrets=True)):
+                socket.send_fds(agent_end, [protocol.frame(message, 1)], [file.fileno()])
+            files = len(os.listdir("/proc/self/fd"))
+
+            for _, (fd,) in protocol.FrameReader(supervisor_end).read():
+                os.close(fd)
+                assert len(os.listdir("/proc/self/fd")) == files
+
+
 def test_the_reaper_is_forked_before_any_library_is_loaded():
     code = (
         "import sys, tiflow.exec.supervisor.main; assert not {'msgspec', 'asyncio', 'structlog'} & set(sys.modules)"
