@@ -199,7 +199,10 @@ def is_plantable(path: str, user: TaskUser) -> bool:
 
 def switch(user: TaskUser, parent: int) -> Recipe:
     """Return the recipe that turns a child of `parent` into a user, permanently and without capabilities.
-    Its stdout and stderr must be its own pipes already."""
+    Its stdout and stderr must be its own pipes already.
+
+    The child still has the supervisor's descriptors, through which the user's other tasks could receive the secrets
+    of all projects. So the child must not be dumpable until it executes a program, or calls `allow_inspection`."""
     recipe = [instruction(os.fchown, fd, user.uid, user.gid) for fd in (1, 2)]  # programs open /dev/stdout
     if not user.has_account:  # its files stay private even in /tmp, unless a setgid directory shares them
         recipe.append(instruction(os.umask, 0o007))
@@ -210,10 +213,13 @@ def switch(user: TaskUser, parent: int) -> Recipe:
         instruction(os.setresuid, user.uid, user.uid, user.uid),
         syscalls.only_capabilities(0),  # the kernel drops them only if the previous user was root
         syscalls.NO_NEW_PRIVILEGES,
-        # a change of the user resets both of these; the first gives access to /proc/self
-        instruction(recipes.prctl, _PR_SET_DUMPABLE, 1, 0, 0, 0),
-        instruction(recipes.die_with_parent, parent),
+        instruction(recipes.die_with_parent, parent),  # a change of the user resets this
     ]
+
+
+def allow_inspection() -> None:
+    """Give the user of this process access to its files in /proc, which `switch` has taken away. Raises OSError."""
+    recipes.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
 
 
 @contextlib.contextmanager

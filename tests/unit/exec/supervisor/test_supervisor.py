@@ -125,6 +125,31 @@ def test_the_reaper_is_forked_before_any_library_is_loaded():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+ENTER_SANDBOX = """
+import os, subprocess
+from tiflow.exec.linux.credentials import TaskUser
+from tiflow.exec.supervisor.isolation.entry import Isolator, SandboxSpec
+from tiflow.exec.supervisor.isolation.policy import Policy
+
+def print_access_of_other_task():
+    print(subprocess.run(["/bin/readlink", f"/proc/{os.getpid()}/fd/1"], capture_output=True).returncode == 0)
+
+isolator = Isolator(Policy(changes_user=True))
+isolator.enter(SandboxSpec("/d/work/1", TaskUser("project-blog", 4711, 4711, (), "/")))
+print_access_of_other_task()
+isolator.close()
+print_access_of_other_task()
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_tasks_cannot_reach_the_descriptors_of_the_supervisor_through_a_new_child_of_their_user():
+    """Without Landlock, a task could take the socket on which the supervisor receives the secrets of all projects."""
+    child = subprocess.run([sys.executable, "-c", ENTER_SANDBOX], capture_output=True, text=True, check=True)
+
+    assert child.stdout.split() == ["False", "True"]
+
+
 def failing(error: int) -> Callable[..., int]:
     def fail(*args: object) -> int:
         raise OSError(error, os.strerror(error))

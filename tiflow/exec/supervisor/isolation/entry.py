@@ -108,7 +108,9 @@ class Isolator:
                 os.fchown(fd, sandbox.user.uid, sandbox.user.gid)
 
     def close(self) -> None:
-        """Close all descriptors, in a child that has entered its sandbox and executes no program."""
+        """Close all descriptors, in a child that has entered its sandbox and executes no program.
+
+        The child must have closed the supervisor's other descriptors, because its user can inspect it afterwards."""
         for path in list(self._built):
             self._forget(path)
         for fd in self.private:
@@ -117,6 +119,8 @@ class Isolator:
         self._sender.close()
         if self._rules >= 0:
             os.close(self._rules)
+        if self.changes_user:
+            task_user.allow_inspection()
 
     def _restrictions(self, sandbox: SandboxSpec, rules: int, parent: int, *, in_container: bool) -> Recipe:
         """Return the recipe that confines a child of `parent`. `rules` is its Landlock ruleset."""
