@@ -1,14 +1,14 @@
 """Turns a single master into the first of several. A new cluster begins in this way, too.
 
 The **join file** is a tar archive of the directory that `cluster restore --grow` creates, which contains a backup and
-the keys, together with the first master's settings.
+the keys, together with the first master's settings and the cluster's id.
 """
 
 import shutil
 import tarfile
 import tomllib
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -26,7 +26,7 @@ from tiflow.security.principal import ADMIN, USER, Principal
 from tiflow.security.service_users import as_user_of
 from tiflow.views.records import MasterInfo
 
-_SETTINGS, _VARIABLES = "master.toml", "master.env"
+_SETTINGS, _VARIABLES, _CLUSTER_ID = "master.toml", "master.env", "cluster-id"
 PROBE_S = 10.0
 
 
@@ -66,6 +66,9 @@ def add_peers(host: Host, peers: Sequence[str]) -> None:
 
 
 def write_join_file(host: Host) -> None:
+    identity = host.master_identity()
+    assert identity is not None
+    (host.move / _CLUSTER_ID).write_text(identity.cluster_id)
     with atomic_writer(host.join_file, mode=0o600) as file, tarfile.open(fileobj=file, mode="w") as archive:
         for path in (host.master_settings, host.master_variables, *host.move.iterdir()):
             if path.exists():
@@ -86,6 +89,20 @@ def peers_in(join_file: Path) -> tuple[str, ...]:
             f"--join = {join_file}: is missing or is not a join file; copy the file that `install.sh --masters` has "
             "written on the first master"
         ) from None
+
+
+def is_for_another_cluster(host: Host, join_file: Path) -> bool:
+    """Whether this machine's master has data, and the join file names another cluster than that data does.
+
+    Keys and addresses cannot tell, because a restored cluster may have the same ones as the old cluster."""
+    identity = host.master_identity()
+    if identity is None:
+        return False
+    with suppress(OSError, KeyError, tarfile.TarError), tarfile.open(join_file) as archive:
+        file = archive.extractfile(_CLUSTER_ID)
+        assert file is not None
+        return file.read().decode() != identity.cluster_id
+    return False  # the command may be repeated after the file was deleted
 
 
 def join(host: Host, join_file: Path, own: str) -> None:

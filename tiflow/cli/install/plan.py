@@ -183,6 +183,12 @@ class Plan:
                 f"--join: this machine runs a cluster of its own; if you do not need its jobs, stop {MASTER} and "
                 f"{EXECUTOR}, and move {host.master_data.parent} and {host.master_settings.parent} away"
             )
+        if role == JOIN and growth.is_for_another_cluster(host, self._request.join_file):
+            raise FailedPrecondition(
+                f"--join: this machine's master belongs to another cluster than {self._request.join_file}, such as "
+                f"the cluster before a restore; if you do not need that cluster, stop {MASTER}, and move "
+                f"{host.master_data} and {host.master_settings} away"
+            )
         if role == SINGLE and self._has_peers():
             raise FailedPrecondition("--single: this master is one of several; use --upgrade or --masters instead")
         if config is not None and role != UPGRADE:

@@ -305,6 +305,27 @@ def test_a_server_joins_another_cluster_only_without_data_and_keeps_its_address(
         steps(server, "--masters", masters=PEERS)
 
 
+def test_joining_a_restored_cluster_does_not_start_a_master_of_the_old_cluster(
+    server: FakeHost, monkeypatch: pytest.MonkeyPatch
+):
+    def belong_to(cluster_id: str) -> None:
+        save_identity(server.master_data / "raft", Identity(cluster_id=cluster_id, name=PEERS[0], members=PEERS))
+
+    monkeypatch.setattr(server, "give_to_operator", MagicMock())
+    server.master_settings.write_text(settings.with_peers(settings.new_master(PEERS[0]), PEERS))
+    save_context(server)
+    server.move.mkdir()
+    server.join_file.parent.mkdir(parents=True, exist_ok=True)
+    belong_to("restored")
+    growth.write_join_file(server)
+    assert steps(server, "--join", join_file=server.join_file) == ""
+    assert steps(server, "--join", join_file=Path("deleted.tar")) == ""
+
+    belong_to("old")
+    with pytest.raises(TiflowError, match="belongs to another cluster"):
+        steps(server, "--join", join_file=server.join_file)
+
+
 @pytest.mark.parametrize(
     "text",
     [
