@@ -118,7 +118,7 @@ part_sandbox() { # the sandbox on the kernels of Debian 12 and 13, in qemu
     $python -m tests.system.security.kernels "$@"
 }
 
-part_systemd() { # install.sh under a real systemd: one server, three masters, reboots, upgrades, growing, apps on other Pythons, a Celery app under load, and alerts and restores
+part_systemd() { # install.sh under a real systemd: one server, three masters, reboots, upgrades and a rollback under load, growing, apps on other Pythons, a Celery app under load, and alerts and restores
     scripts/test-setup.sh 3
     $python "${pytest[@]}" -o faulthandler_timeout=0 tests/system/deploy/install_sh_with_systemd.py "$@"
 }

@@ -33,6 +33,7 @@ from tests.system.deploy.steps import (
     wait_for_cluster,
 )
 from tests.system.deploy.tools import REPOSITORY
+from tests.system.deploy.traffic import Traffic
 from tests.system.docs.reader import blocks
 from tests.system.upgrade.releases import PREVIOUS, RELEASES
 from tiflow import __version__
@@ -189,6 +190,30 @@ def wait_for_copies(network: Network, *, without: Machine) -> None:
     """The cluster survives the loss of another machine only once it has repaired the previous loss."""
     others = [machine for machine in network.machines if machine is not without]
     eventually(lambda: blobs_on(without) <= blobs_on(*others), WITHIN_S)
+
+
+def wait_for_executor(machine: Machine, release: str) -> None:
+    """Wait until `tiflow executor list` shows this machine's executor as alive, and with this release."""
+
+    def is_back() -> bool:
+        listed = json.loads(machine.shell("tiflow executor list --json 2>/dev/null"))
+        states = [(one["state"], one["version"]) for one in listed if one["name"] == f"{machine.address}-10241"]
+        return ("alive", release) in states
+
+    eventually(is_back, WITHIN_S)
+
+
+def wait_for_no_lag(machine: Machine) -> None:
+    """Wait until `tiflow raft status` shows a LAG of 0 for both followers."""
+
+    def find_lags() -> list[int]:
+        code, output = machine.attempt("tiflow raft status --json 2>/dev/null")
+        if code != 0:
+            return []
+        leaders = [one for one in json.loads(output)["masters"] if one["role"] == "leader"]
+        return [peer["lag"] for leader in leaders for peer in leader["peers"]]
+
+    eventually(lambda: find_lags() == [0, 0], WITHIN_S)
 
 
 def check_secrets_are_private(machine: Machine) -> None:
@@ -538,41 +563,76 @@ def test_a_server_of_the_previous_release_is_upgraded_and_grows(network: Network
     finish_work(third)
 
 
-def test_three_masters_of_the_previous_release_are_upgraded_one_by_one(network: Network):
+def test_three_masters_of_the_previous_release_are_upgraded_rolled_back_and_finalized_under_load(network: Network):
+    """The operator follows docs/operate/upgrades.md."""
     machines = first, second, third = [network.add() for _ in range(3)]
+    web = network.add()
+    copy_software(web, "this")  # here first, so that it switches no master's version
+    web.shell("/shared/this/install.sh")
     for machine in machines:
         copy_software(machine, "previous")
     install(first, f"--masters {MASTERS}", "previous")
     for machine in (second, third):
         copy_join_file(first, machine)
         install(machine, "--join tiflow-join.tar", "previous")
-        machine.shell("systemctl disable --now tiflow-executor")
-    wait_for_cluster(first, masters=3, executors=1, release=PREVIOUS)
+    third.shell("systemctl disable --now tiflow-executor")
+    wait_for_cluster(first, masters=3, executors=2, release=PREVIOUS)
     start_work(first)
     second.shell("""
         unit=systemd/system/tiflow-master.service
         sed s/LimitNOFILE=65536/LimitNOFILE=9999/ /usr/local/lib/$unit >/etc/$unit
         systemctl daemon-reload
     """)
-
     for machine in machines:
         copy_software(machine, "this")
-    third.shell("systemctl stop tiflow-master")
-    wait_for_cluster(first, masters=2, executors=1, release=PREVIOUS)
-    first.shell(f"/opt/tiflow/current/install.sh use {PREVIOUS}")  # `copy_software` may have switched
-    before = first.shell(FINGERPRINT)
-    assert "would stop the cluster" in refusal(first, "--upgrade")
-    assert first.shell(FINGERPRINT) == before
-    third.shell("systemctl start tiflow-master")
-    wait_for_cluster(first, masters=3, executors=1, release=PREVIOUS)
+    traffic = Traffic(web, machines)
+    traffic.open()
 
-    install(first, "--upgrade")
-    first.shell("tiflow job run -- true")
-    assert "has your changes" in install(second, f"--masters {MASTERS}")
-    assert "executor" not in install(third, "--upgrade"), "the operator has disabled this machine's executor"
-    wait_for_cluster(third, masters=3, executors=1)
+    with traffic.during("a refused upgrade"):
+        third.shell("systemctl stop tiflow-master")
+        wait_for_cluster(first, masters=2, executors=2, release=PREVIOUS)
+        before = first.shell(FINGERPRINT)
+        assert "would stop the cluster" in refusal(first, "--upgrade")
+        assert first.shell(FINGERPRINT) == before
+        third.shell("systemctl start tiflow-master")
+        wait_for_cluster(first, masters=3, executors=2, release=PREVIOUS)
+
+    with traffic.during("the first upgrade of one machine"):
+        first.shell("tiflow cluster backup first.backup")
+        install(first, "--upgrade")
+        first.shell("tiflow job run -- true")
+    with traffic.during("the first upgrade of the other machines"):
+        assert "has your changes" in install(second, f"--masters {MASTERS}")
+        assert "executor" not in install(third, "--upgrade"), "the operator has disabled this machine's executor"
+        wait_for_cluster(third, masters=3, executors=2)
+
+    with traffic.during("the rollback of the executors"):
+        for machine in machines:
+            machine.shell("/opt/tiflow/current/install.sh rollback")
+        for machine in (first, second):
+            machine.shell("systemctl restart tiflow-executor")
+            wait_for_executor(machine, PREVIOUS)
+    with traffic.during("the rollback of the masters"):
+        for machine in machines:
+            machine.shell("systemctl restart tiflow-master")
+            wait_for_no_lag(machine)
+        wait_for_cluster(first, masters=3, executors=2, release=PREVIOUS)
+
+    with traffic.during("the second upgrade"):
+        first.shell("tiflow cluster backup second.backup")
+        for machine in machines:
+            install(machine, "--upgrade")
+        wait_for_cluster(third, masters=3, executors=2)
     assert "9999" in second.shell("systemctl cat tiflow-master")
-    first.shell("tiflow cluster finalize-upgrade")
+    with traffic.during("the finalization"):
+        assert "the upgrade is final" in first.shell("tiflow cluster finalize-upgrade")
+    with traffic.during("a deploy"):
+        traffic.check_batches()
+
+    traffic.close()
+    print(traffic.summarize())
+    problems = traffic.find_problems()
+    assert not problems, "\n".join(problems)
     finish_work(first)
 
 
