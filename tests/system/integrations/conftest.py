@@ -13,7 +13,14 @@ from tests.support.cluster import eventually
 from tests.support.ports import free_ports
 from tiflow.client.connecting.local_cluster import LocalCluster
 
-os.environ.pop("SSL_CERT_FILE", None)  # httpx refuses the empty file that tests/conftest.py names
+
+@pytest.fixture(scope="session", autouse=True)
+def usual_certificates() -> Iterator[None]:
+    """httpx refuses the empty file that tests/conftest.py names. Every run imports this module, so only a fixture may
+    change the variable."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("SSL_CERT_FILE")
+        yield
 
 
 @pytest.fixture(scope="session")
