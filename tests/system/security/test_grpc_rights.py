@@ -240,6 +240,22 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
     assert [step.result for step in steps_of(viewer.job(job.id)).steps] == ["", "7"]
 
 
+def test_viewers_do_not_see_the_arguments_of_a_later_round(callers: Callers):
+    submitter, viewer = (callers.client(callers.token(role, "blue")) for role in ("submitter", "viewer"))
+
+    @tiflow.workflow
+    def private(word: str) -> None:
+        if word == "hunter":
+            tiflow.continue_as_new(word + "2")
+
+    job = start_workflow(submitter, private, ("hunter",), {})
+    job.result()
+
+    pages = [one.services.masters.call(ListSteps(job.id)) for one in (submitter, viewer)]
+    assert ["hunter2" in repr(page) for page in pages] == [True, False]
+    assert steps_of(viewer.job(job.id)).steps[0].state == "succeeded"
+
+
 @pytest.mark.tier(2)
 def test_a_project_cannot_fill_the_masters(callers: Callers):
     callers.admin.projects.set("greedy")

@@ -13,7 +13,7 @@ from tiflow.python import previews
 from tiflow.security.principal import CALLER, SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, JobSpec, Python, TaskSpec, Work
-from tiflow.spec.steps import SIGNAL, RecordedStep
+from tiflow.spec.steps import CONTINUE, SIGNAL, RecordedStep
 from tiflow.views.apps import Comparison
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo, JobUpdate, LimitInfo, TaskInfo
@@ -93,7 +93,7 @@ def shown_steps(steps: tuple[RecordedStep, ...], principal: Principal) -> tuple[
 
 def _without_input(step: RecordedStep) -> RecordedStep:
     outcome = step.outcome
-    if outcome and (outcome.error or step.spec.kind == SIGNAL):
+    if outcome and (outcome.error or step.spec.kind in (SIGNAL, CONTINUE)):
         trace = previews.raw_traceback(as_result(outcome)) if outcome.error else ""
         outcome = replace(outcome, data=b"", text=trace)
     arguments = step.spec.arguments and ""  # None stays, because it also hides the result
