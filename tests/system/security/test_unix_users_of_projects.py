@@ -242,11 +242,12 @@ def test_a_job_from_a_temporary_directory_runs_no_code_of_another_project(top: P
         assert server.shell("default", "pwd") != "/tmp"
 
 
-def test_a_worker_does_not_inherit_the_variables_of_earlier_commands(top: Path):
+@pytest.mark.parametrize("option", ["env", "headers"])
+def test_a_worker_does_not_inherit_the_variables_of_earlier_commands(top: Path, option: str):
     with Server(top) as server:
         for size in (1, 10, 100):
             project = server.client.projects.set(f"blog{size}").name  # it has no workers yet
-            server.shell("default", "test $KEY", env={"KEY": f"{SECRET}-7" * size})
+            server.shell("default", f"env | grep -q {SECRET}", **{option: {"KEY": f"{SECRET}-7" * size}})
 
             search = "tests.system.security.hostile_project:search_memory"
             assert list(start_map(server.client, search, [rf"{SECRET}-\d"], project=project).results()) == [[]]

@@ -429,7 +429,7 @@ async def test_a_stopped_supervisor_does_not_block_the_agent_beyond_the_lease(st
     await eventually(mark.exists)
 
     executor.hang_supervisor()
-    leader.assign(command(2, "true", stop=19, env={name: name * 100_000 for name in "abcde"}))  # fills the socket
+    leader.assign(command(2, "true", "x" * 100_000, stop=19))  # fills the socket
     await eventually(lambda: not alive(int(mark.read_text())), kill_within_s)
     await leader.until(lambda: leader.hellos[-1].incarnation == 0 and len(leader.hellos) > 1)
 

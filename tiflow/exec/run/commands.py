@@ -282,13 +282,14 @@ class CommandDriver(Driver[CommandProcess]):
         self._outputs.reset(run.slot)
         self.busy[run.slot] = process
         self._running[process.token] = process
-        # The workers of all projects inherit the memory of the supervisor, so it must not see the job's variables.
-        private = {name: env.pop(name) for name in spec.env} | run.assignment.secrets
+        # The workers of all projects inherit the memory of the supervisor, so it must not see any variable. Besides
+        # `env`, they hold the job's id, its headers, and the error that has caused a follow-up.
+        private = env | run.assignment.secrets
         command = StartCommand(
             process.token,
             process.sandbox.spec,
             argv,
-            env,
+            env={},
             cwd=cwd or process.start_dir,
             directory="" if cwd else spec.directory,
             ulimits=spec.ulimits,

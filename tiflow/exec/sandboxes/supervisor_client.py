@@ -151,7 +151,7 @@ class SupervisorClient:
             self._send(command, fds)
             return
         with open(memory_file("tiflow-secrets"), "wb", buffering=0) as file:
-            file.write(marshal.dumps(dict(secrets)))
+            file.write(marshal.dumps(dict(secrets), 2))  # see `recipes.encode` for the version
             self._send(replace(command, has_secrets=True), [*fds, file.fileno()])
 
     async def run_helper(self, sandbox: Sandbox, call: protocol.HelperCall) -> list[str]:
