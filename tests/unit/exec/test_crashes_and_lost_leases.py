@@ -460,6 +460,19 @@ async def test_tasks_that_hang_in_the_kernel_keep_their_slots_and_block_nothing_
     await leader.until(lambda: len(leader.hellos) == 2)
 
 
+async def test_a_starting_command_does_not_have_the_memory_of_workers(start, leader, share, tasks, tmp_path):
+    """The links in a hostile image can make it open /proc/self/fd/N as the stdin of its program."""
+    executor = await start(leader, slots=2)
+    await start_sleeping_task(leader, tasks, tmp_path)
+    earlier = set(descendants(executor.supervisor))
+    leader.assign(assignment(2, Command(("true",), cwd=f"{share.path}/directory"), 0, 1))
+    await eventually(lambda: share.hanging == 1)
+
+    (starting,) = set(descendants(executor.supervisor)) - earlier
+    files = [os.readlink(fd) for fd in Path(f"/proc/{starting}/fd").iterdir()]
+    assert not [file for file in files if "tiflow-worker" in file]
+
+
 async def test_a_task_that_hung_in_the_kernel_ends_as_soon_as_it_can(start, lead, share, tasks):
     leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader, slots=2)

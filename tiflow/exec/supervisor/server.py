@@ -367,6 +367,10 @@ class Supervisor:
             procs.set_mask(signal.SIG_UNBLOCK, procs.EXIT_SIGNALS)
             self._prefork_pool.close()
             self._forks.close()
+            # Closing them on exec is too late. Before that, a command opens paths that its image can redirect to
+            # /proc/self/fd, and any user may open a file in memory that way.
+            for fd, _ in self._memories.values():
+                os.close(fd)
             run()
             os._exit(0)
         except BaseException:  # noqa: BLE001
@@ -393,8 +397,6 @@ class Supervisor:
         self._agent.close()
         self._timer.close()
         for fd in (self._wake_r, self._wake_w, self._sigterm, self._failures_r, self._failures_w):
-            os.close(fd)
-        for fd, _ in self._memories.values():
             os.close(fd)
         for other in list(self._outputs):
             self._close_output(other)
