@@ -161,7 +161,8 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
         """Check a call and copy its arguments. Return the call and its task result."""
         self.validate_task(task)
         require_app(task.name)
-        args, kwargs = normalize_json(args), normalize_json(kwargs)
+        args = _without_subclasses(normalize_json(args))
+        kwargs = _without_subclasses(normalize_json(kwargs))
         check_arguments(task.tiflow_task, args, kwargs)
         encoded = encode_plain([args, kwargs])
         if encoded is None or len(encoded) > INLINE_BYTES_MAX:
@@ -260,6 +261,25 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
 
 
 # ---- what travels with a call
+
+
+def _without_subclasses(value: Any) -> Any:
+    """Convert the subclasses of str, int and float in a normalized value to their base class, as JSON does.
+
+    Django accepts such values, for example a rendered template or a member of ``TextChoices``.
+    """
+    match value:
+        case dict():
+            return {_without_subclasses(key): _without_subclasses(item) for key, item in value.items()}
+        case list():
+            return [_without_subclasses(item) for item in value]
+        case str():
+            return str.__str__(value)  # `str(value)` would keep a SafeString, and can return the name of an enum
+        case int() if not isinstance(value, bool):
+            return int(value)
+        case float():
+            return float(value)
+    return value
 
 
 def _headers_of(task: Any, enqueued_at_ms: int) -> dict[str, str]:

@@ -11,7 +11,7 @@ import django
 import pytest
 from django.conf import settings
 from django.core.management import call_command
-from django.db import connections, transaction
+from django.db import connections, models, transaction
 from django.test import TestCase, modify_settings, override_settings
 from django.utils import functional, safestring, translation
 
@@ -57,6 +57,11 @@ async def fail(name):
 @tasks.task
 def leave():
     sys.exit("failed")
+
+
+@tasks.task
+def remember(*values, **named):
+    started.append(repr([*values, named]))
 
 
 @tiflow.task
@@ -112,6 +117,14 @@ def check_that_a_result_and_a_context_show_how_the_task_was_enqueued():
     result = describe.using(priority=7, queue_name="mail", run_after=run_after).enqueue()
     assert describe.get_result(result.id) == result
     assert tiflow.connect().job(result.id).result() == [7, "mail", str(run_after), str(result.enqueued_at)]
+
+
+def check_that_rendered_templates_and_choices_arrive_as_their_json_values():
+    status = models.TextChoices("Status", "paid").paid
+    size = models.IntegerChoices("Size", "small").small
+    weight = type("Weight", (float,), {})(1.5)
+    remember.enqueue(safestring.mark_safe("<p>"), [size, True, weight], orders={status: status})
+    assert started == ["['<p>', [1, True, 1.5], {'orders': {'paid': 'paid'}}]"]
 
 
 def check_that_only_a_final_failure_is_signaled():
