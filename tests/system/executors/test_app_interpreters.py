@@ -153,3 +153,16 @@ def test_a_built_environment_follows_requires_python_and_outlives_its_interprete
     assert seen_by_all_calls(cluster)["python"] == other
     shutil.rmtree(tmp_path / "first")
     assert call(cluster, "look")["python"] == other
+
+
+@pytest.mark.tier(3)
+def test_tiflows_dependencies_come_from_the_executors_index_if_the_app_names_an_index(new_cluster, tmp_path: Path):
+    other = "3.13" if sys.version_info[:2] != (3, 13) else "3.12"
+    env = {"PATH": f"{pythons.python_of(other).parent}:{os.defpath}"}
+    unreachable = {"index-url": "http://127.0.0.1:1/mirror"}  # the error shows which index was asked
+    cluster = new_cluster(masters=1, executors=1, executor_config={"env": env, "packages": unreachable})
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/requirements.txt").write_text("--index-url http://127.0.0.1:1/own")
+
+    with pytest.raises(InvalidArgument, match=r"tiflow needs msgspec==.*/mirror/msgspec"):
+        deploy(cluster, tmp_path, f'packages = "requirements.txt"\n[project]\nrequires-python = "=={other}.*"')

@@ -100,7 +100,7 @@ class Build:
                 raise CannotRun(f"{self._name}: the uv of this executor does not know the setting {unknown[1]}")
             await self._install(files, python, opened)
             if of_app is not None:
-                await self._add_client_packages(python, opened)
+                await self._add_client_packages(python)
         # Tasks cannot write bytecode, so each worker process would compile what it imports. Errors do not matter
         compilers = str(min(len(os.sched_getaffinity(0)), COMPILERS_MAX))
         skipped = "site-packages/.*/tests/"  # half of pandas
@@ -143,7 +143,7 @@ class Build:
         # A link such as python3 could later lead to a version that does not fit the installed packages.
         return await asyncio.to_thread(os.path.realpath, found.strip().rpartition("\n")[2])
 
-    async def _add_client_packages(self, python: str, opened: Opened) -> None:
+    async def _add_client_packages(self, python: str) -> None:
         """Add the dependencies of tiflow that the app does not list, in the versions that this executor has."""
         exit_code, output = await self._run(python, "-I", client_packages.__file__, PYTHON, *env_entry.own_path())
         if exit_code != 0 and (exit_code < 0 or _FULL.search(output)):
@@ -153,11 +153,16 @@ class Build:
             options = ["--quiet", "--python", python, "--config-file", SETTINGS, "--link-mode", "copy", "--no-deps"]
             if self._index.is_offline:
                 options.append("--no-index")
-            try:
-                await self._uv("pip", "install", *options, *pinned, secrets=opened.variables)
-            except CannotRun as error:
-                needed = f"tiflow needs {' and '.join(pinned)}; provide it, or list another version in your packages"
-                raise CannotRun(f"{needed}: {error}") from None
+            needed = f"tiflow needs {' and '.join(pinned)}; provide it, or list a version in your packages"
+            # These packages are not the app's, so the executor's index applies even if the app has chosen another.
+            with self._index.opened("") as opened:
+                self._relays = opened.relays
+                try:
+                    await self._uv("pip", "install", *options, *pinned, secrets=opened.variables)
+                except CannotRun as error:
+                    raise CannotRun(f"{needed}: {error}") from None
+                except OSError as error:
+                    raise OSError(f"{needed}: {error}") from None
 
     async def _install(self, files: dict[str, bytes], python: str, opened: Opened) -> None:
         top = self._sandbox.work_dir
