@@ -149,6 +149,13 @@ def is_of_same_release(error: CallError) -> bool:
     return dict(error.trailing_metadata() or ()).get(RELEASE_KEY) == __version__
 
 
+def is_timeout(error: CallError) -> bool:
+    """Whether a call has reached its time limit without an answer."""
+    if is_ours(error):
+        return False
+    return error.code().name == "DEADLINE_EXCEEDED" or _CONNECT_TIMEOUT in (error.details() or "")
+
+
 def is_hang_up(error: CallError) -> bool:
     """Whether the server has closed the connection. gRPC has no code for that, only this wording."""
     return "Socket closed" in (error.details() or "")

@@ -52,6 +52,7 @@ from tiflow.rpc.status import (
     is_of_same_release,
     is_ours,
     is_sign_of_outage,
+    is_timeout,
     no_answer,
 )
 from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
@@ -607,7 +608,9 @@ class _Attempts:
         elif time.monotonic() >= max(self._began + self.queued_s, self._master.answered_s - LATE_S) + usual_s:
             self._note_outage(error, warns=not is_last)
         if is_last:
-            verdict = yield from self._verdict(error)
+            if not is_ours(failure):
+                self._pass_over(address)
+            verdict = yield from self._verdict(error, has_timed_out=is_timeout(failure))
             self._answer = None
             try:
                 raise verdict from None
@@ -619,6 +622,14 @@ class _Attempts:
         pause = Pause(max(0.0, min(pause_s, self._left_s(usual_s))))
         yield pause
         time.sleep(pause.left_s)
+
+    def _pass_over(self, address: str) -> None:
+        """Let the next call begin at the master after `address`, if this call had no time left to try all masters.
+
+        Otherwise, a program that polls with a short timeout would keep asking a machine that is switched off."""
+        if self._untried and address in self._known and not self._master.stale_address:
+            following = (self._known.index(address) + 1) % len(self._known)
+            self._master.preferred = self._known[following]
 
     def _note_outage(self, error: TiflowError, *, warns: bool) -> None:
         if self._has_seen_outage:
@@ -666,7 +677,7 @@ class _Attempts:
             return False
         return self._distrusted.keys() >= set(master.addresses)
 
-    def _verdict(self, error: TiflowError) -> Waiting[TiflowError]:
+    def _verdict(self, error: TiflowError, *, has_timed_out: bool) -> Waiting[TiflowError]:
         context = self._master.context
         listed = ", ".join(self._master.addresses) + (f" (context {context})" if context else "")
         if self.may_have_succeeded:
@@ -682,6 +693,11 @@ class _Attempts:
             return Unavailable(f"the masters at {listed} cannot process the request: {why}")
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
+        if has_timed_out and self._master.patience.has_answered:  # so the addresses are right
+            return Unavailable(
+                f"no answer from {self.address} in time; that master or this machine may be overloaded, or the master "
+                "may be down (see `tiflow raft status`)"
+            )
         remedy = "see `tiflow config list -o wide`" if context else "check these addresses"
         if not context and self._master.addresses[0] == DEFAULT_ADDRESS:
             if not os.environ.get("TIFLOW_MASTER_ADDRS"):

@@ -465,6 +465,22 @@ def test_a_wait_times_out_while_no_master_answers(progress: bool):
         client.job("a", uid=1).wait(timeout=0, progress=progress)
 
 
+def test_short_waits_do_not_keep_asking_a_silent_master(master: Any):
+    master.add_job("a", 1)
+    master.end("a", "failed", failed=1)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        silent = f"127.0.0.1:{listener.getsockname()[1]}"
+        with Client([master.address, silent]) as client:
+            job = client.job("a")
+            client.services.masters.preferred = silent  # as if that master had answered until now
+
+            with pytest.raises(TimeoutError) as caught:
+                job.wait(timeout=0)
+
+            assert job.wait(timeout=0).state == "failed"
+    assert f"no answer from {silent} in time; that master or this machine may be overloaded" in str(caught.value)
+
+
 def test_a_job_brings_the_modules_of_the_program_only_if_it_may_need_them(
     client, master, tmp_path: Path, monkeypatch
 ):
