@@ -693,7 +693,7 @@ class _Attempts:
             return Unavailable(f"the masters at {listed} cannot process the request: {why}")
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
-        if has_timed_out and self._master.patience.has_answered:  # so the addresses are right
+        if has_timed_out and (self._untried or self._master.patience.has_answered):  # the cluster may well be up
             return Unavailable(
                 f"no answer from {self.address} in time; that master or this machine may be overloaded, or the master "
                 "may be down (see `tiflow raft status`)"

@@ -465,14 +465,14 @@ def test_a_wait_times_out_while_no_master_answers(progress: bool):
         client.job("a", uid=1).wait(timeout=0, progress=progress)
 
 
-def test_short_waits_do_not_keep_asking_a_silent_master(master: Any):
+def test_short_waits_do_not_keep_asking_a_silent_master(client: Client, master: Any):
     master.add_job("a", 1)
     master.end("a", "failed", failed=1)
+    uid = client.job("a").uid
     with socket.create_server(("127.0.0.1", 0)) as listener:
         silent = f"127.0.0.1:{listener.getsockname()[1]}"
-        with Client([master.address, silent]) as client:
-            job = client.job("a")
-            client.services.masters.preferred = silent  # as if that master had answered until now
+        with Client([silent, master.address]) as polling:
+            job = tiflow.Job(polling, "a", uid)
 
             with pytest.raises(TimeoutError) as caught:
                 job.wait(timeout=0)
