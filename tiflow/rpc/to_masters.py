@@ -695,8 +695,8 @@ class _Attempts:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
         if has_timed_out and (self._untried or self._master.patience.has_answered):  # the cluster may well be up
             return Unavailable(
-                f"no answer from {self.address} in time; that master or this machine may be overloaded, or the master "
-                "may be down (see `tiflow raft status`)"
+                f"no answer from {self.address} in time; that master or this machine may be overloaded, "
+                "or the master may be down (see `tiflow raft status`)"
             )
         remedy = "see `tiflow config list -o wide`" if context else "check these addresses"
         if not context and self._master.addresses[0] == DEFAULT_ADDRESS:
