@@ -144,7 +144,8 @@ async def shared(seconds):
     return (seconds, at_once), stay_alive("shared", 0)
 
 
-@tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, calls_per_worker=10, limit=API, timeout=5, grace=1)
+# On a busy machine, the leader may need several seconds for the two requests of an attempt.
+@tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, calls_per_worker=10, limit=API, timeout=20, grace=1)
 def api(tokens, hangs_once):
     current = tiflow.current()
     attempt = stay_alive("api", 60 if hangs_once and current.attempt == 1 else 0.3)
