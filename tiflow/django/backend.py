@@ -369,7 +369,7 @@ class _Attempt:
         _send(signals.task_started, self._result)
 
     def succeed(self, value: Any) -> Any:
-        value = normalize_json(value)
+        value = _without_subclasses(normalize_json(value))
         if stop_reason() is None:
             _set(self._result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
             _send(signals.task_finished, self._result)

@@ -62,6 +62,7 @@ def leave():
 @tasks.task
 def remember(*values, **named):
     started.append(repr([*values, named]))
+    return safestring.mark_safe("<p>")
 
 
 @tiflow.task
@@ -123,8 +124,10 @@ def check_that_rendered_templates_and_choices_arrive_as_their_json_values():
     status = models.TextChoices("Status", "paid").paid
     size = models.IntegerChoices("Size", "small").small
     weight = type("Weight", (float,), {})(1.5)
-    remember.enqueue(safestring.mark_safe("<p>"), [size, True, weight], orders={status: status})
+    result = remember.enqueue(safestring.mark_safe("<p>"), [size, True, weight], orders={status: status})
+    result.refresh()
     assert started == ["['<p>', [1, True, 1.5], {'orders': {'paid': 'paid'}}]"]
+    assert type(result.return_value) is str
 
 
 def check_that_only_a_final_failure_is_signaled():
