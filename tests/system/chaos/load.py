@@ -132,7 +132,7 @@ class Load:
             problems += record.stale_results(every, workload.fences)
             problems += workload.check_runs(every)
         for workload in self._leased:
-            protected = record.protected(record.of_kind(every, workload.name), downtimes)
+            protected = record.protected(workload.own(every, workload.name), downtimes)
             print(f"{len(protected)} attempts of {workload.name} had to survive an outage", flush=True)
             problems += record.lost_results(protected, workload.fences)
         for workload in self._busy:
