@@ -76,7 +76,11 @@ async def test_an_executor_survives_a_disk_without_any_free_space(start, leader,
     leader.assign(python(4, "tasks:big", path=[tasks], items=msgpack.encode([100_000])))
     await leader.until(lambda: leader.ends(4))
     assert leader.ends(4)[4, 0].kind == "succeeded"
-    await eventually(lambda: reported_tasks(spool.read(str(executor.data_dir / "journal"))[1]) >= {(4, 0)})
+
+    # A spool whose write has failed is repaired by the next acknowledgment, so it may lack the report of task 4.
+    leader.assign(python(5, "tasks:same", path=[tasks]))
+    await leader.until(lambda: leader.ends(5))
+    assert (5, 0) in reported_tasks(spool.read(str(executor.data_dir / "journal"))[1])
 
 
 @pytest.mark.tier(2)
