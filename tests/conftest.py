@@ -105,7 +105,10 @@ def tmp_path_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[pytes
     def make(basename: str, numbered: bool = True) -> Path:
         if not Cluster.in_production:
             return make_private(basename, numbered)
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"tiflow-{basename}-")))
+        # Tasks import nothing from a directory that all projects can change, if it is directly in /tmp.
+        top = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiflow-")))
+        top.chmod(0o755)
+        directory = Path(tempfile.mkdtemp(prefix=f"{basename}-", dir=top))
         production.share_new_files(directory)
         return directory
 

@@ -5,7 +5,6 @@ Only root can start it.
 """
 
 import os
-import pwd
 import stat
 import struct
 import tempfile
@@ -19,7 +18,7 @@ TASK_USER = "nobody"
 PRELUDE = "from tests.system.security import machine; machine.enter('container')\n"
 #: The rights of the owner, the group and others, by their tags in linux/posix_acl.h. They replace the umask, which
 #: must stay as it is, because executors inherit it.
-_DEFAULT_ACL = {0x01: 0o7, 0x04: 0o7, 0x20: 0o5}
+_DEFAULT_ACL = {0x01: 0o7, 0x04: 0o7, 0x20: 0o7}
 _ACL_VERSION = 2
 
 
@@ -37,18 +36,16 @@ def new_cluster_directory() -> str:
 def share_new_files(directory: Path) -> None:
     """Let tasks change a directory, and whatever a test later creates in it with the usual modes."""
     share_with_tasks(directory)
-    directory.chmod(directory.stat().st_mode | stat.S_ISGID)
     entries = [struct.pack("<HHi", tag, rights, -1) for tag, rights in _DEFAULT_ACL.items()]
     os.setxattr(directory, "system.posix_acl_default", struct.pack("<I", _ACL_VERSION) + b"".join(entries))
 
 
 def share_with_tasks(top: Path) -> None:
-    """Give the group of tasks the rights of the owner to a file, or to a directory with its content."""
-    gid = pwd.getpwnam(TASK_USER).pw_gid
+    """Give the users of all projects the rights of the owner to a file, or to a directory with its content."""
     for path in (top, *top.rglob("*")):
         mode = path.stat().st_mode
-        os.chown(path, -1, gid)
-        path.chmod(mode | (mode & stat.S_IRWXU) >> 3)
+        rights = (mode & stat.S_IRWXU) >> 6
+        path.chmod(mode | rights << 3 | rights)
 
 
 def check_labels(labels: Mapping[str, str]) -> None:

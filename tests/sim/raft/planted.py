@@ -54,7 +54,7 @@ PLANTS: Final[dict[str, Plant]] = {
     "vote-before-persist": Plant(
         (Edit(HeldTransport, "send", "in _PERSIST_FIRST", 'in _PERSIST_FIRST - {"response_vote"}'),),
         changes={"power": 0.01},
-        seeds=(5, 12, 13),
+        seeds=(6, 19, 31),
     ),
     "candidacy-before-persist": Plant(
         (Edit(HeldTransport, "send", "in _PERSIST_FIRST", 'in _PERSIST_FIRST - {"request_vote"}'),),
@@ -118,7 +118,7 @@ PLANTS: Final[dict[str, Plant]] = {
     "chunk-commits": Plant(
         (Edit(Replication, "_handle_append", 'message | {"commit_index": self._commit_known}', "message"),),
         changes=_SNAPSHOTS | {"chunk_bytes": 16},
-        seeds=(1, 3),
+        seeds=(6, 16, 43),
     ),
     "stale-acknowledgement": Plant(  # scripted
         (Edit(Replication, "_handle_append_reply", 'message["term"] != self.raftCurrentTerm or ', ""),)
@@ -143,7 +143,7 @@ PLANTS: Final[dict[str, Plant]] = {
     # elections
     "votes-for-short-logs": Plant(
         (
-            Edit(Election, "_handle_pre_vote_request", "self.may_vote and up_to_date and", "self.may_vote and"),
+            Edit(Election, "_handle_pre_vote_request", "is_time and up_to_date and", "is_time and"),
             Edit(
                 pysyncobj.SyncObj,
                 "_SyncObj__onMessageReceived",
@@ -157,12 +157,12 @@ PLANTS: Final[dict[str, Plant]] = {
                 "if False and",
             ),
         ),
-        seeds=(1, 3),
+        seeds=(1, 2, 5),
     ),
     "no-pre-vote": Plant(
         (Edit(Election, "_request_pre_votes", "if not self.peers:", "if True:"),),
         changes={"members": 3},
-        seeds=(20, 21),
+        seeds=(10, 14, 16),
     ),
     # members that lost their disk
     "no-term-floor": Plant(
@@ -220,7 +220,7 @@ PLANTS: Final[dict[str, Plant]] = {
             Edit(Core, "_restore", "self._wal.first_index > 1", "False"),
         ),
         changes=_SNAPSHOTS | {"flip": 0.01, "kill": 0.01},
-        seeds=(35, 43),
+        seeds=(4, 6, 9),
     ),
     "snapshot-not-synced": Plant(
         (Edit(_SnapshotWriter, "finish", "os.fsync(self._file.fileno())", "pass"),),
@@ -244,11 +244,11 @@ PLANTS: Final[dict[str, Plant]] = {
     "paused-leader-renews": Plant(
         (Edit(RaftNode, "_round_is_over", "number >= current.number", "number > 0"),),
         changes={"pause": 0.01, "isolate": 0.01},
-        seeds=(9, 12),
+        seeds=(32, 35, 48),
     ),
     "leads-before-its-first-entry": Plant(
         (Edit(Core, "leading", " and self._leading_term == self.raftCurrentTerm", ""),),
-        seeds=(19, 117, 207),
+        seeds=(0, 48, 78),
     ),
     "unknown-said-as-failed": Plant(
         (

@@ -10,7 +10,7 @@ import structlog
 
 from tests.sim.raft.oracle import Violation
 from tests.sim.raft.planted import PLANTS, Edit, _edited, planted
-from tests.sim.raft.runner import Task, attempt, disable_logging
+from tests.sim.raft.runner import Task, attempt, disable_logging, plants_of
 from tests.sim.raft.schedule import run
 from tests.sim.raft.stories import STORIES
 from tiflow.raft.consensus.core import Core
@@ -70,6 +70,15 @@ def test_each_story_finds_its_planted_bug(name):
 
     with planted(name), pytest.raises(Violation):
         STORIES[name]()
+
+
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("simulation", ["raft", "storage", "durable", "sched"])
+def test_each_planted_bug_still_matches_the_source(simulation):
+    plants = plants_of(simulation)
+    for name in plants:
+        with planted(name, plants):
+            pass
 
 
 def test_an_edit_that_does_not_match_the_source_is_an_error():

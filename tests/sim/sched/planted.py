@@ -176,7 +176,7 @@ PLANTS = {
         changes=CROWDED,
     ),
     "move-reorders-calls": Plant(
-        (Edit(upgrading, "upgrade", "elif _older_processes(state):", "elif True:"),),
+        (Edit(upgrading, "upgrade", "elif older_processes(state):", "elif True:"),),
         changes=MOVES | {"failure_rate": 0.03},
     ),
     "move-ends-a-snooze": Plant(

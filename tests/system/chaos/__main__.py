@@ -211,7 +211,6 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
     records.mkdir()
     production.share_new_files(records)
     (directory / record.FILE).touch()
-    (directory / record.FILE).chmod(0o666)  # the second project has its own user
     Cluster.in_production = True
     with ExitStack() as stack:
         power = PowerCut(directory, masters, DISK_BYTES)

@@ -196,6 +196,7 @@ def test_no_request_fails_during_an_upgrade_a_rollback_and_a_final_upgrade(site:
     cluster, previous = site.cluster, patch(site.previous)
     site.book.with_suffix(".sqlite3").touch()  # SQLite would create a file that tasks cannot change
     site.start()
+    site.python("-c", "from mail import mail; mail.metadata.create_all(mail.engine)")  # before the first sweep
     site.tiflow("deploy", "mail")
     upgrade = [
         partial(roll_masters, cluster, ""),

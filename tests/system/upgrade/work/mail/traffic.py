@@ -89,7 +89,6 @@ def wait_for_each_request():
 
 
 def main():
-    mail.metadata.create_all(mail.engine)
     first = mail.send.start("first")
     first.wait(WAIT_S)
     backlog = {name: mail.archive.start(name) for name in (f"backlog/{number}" for number in range(BACKLOG))}
