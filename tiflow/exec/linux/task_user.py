@@ -258,12 +258,19 @@ def passes_as_accounts(test: Callable[[str], bool], path: str) -> dict[str, bool
     return results
 
 
-def make_shared_dir(path: str, uid: int) -> None:
-    """Make a directory for the tasks with this uid, which the agent can use, too. Raises OSError."""
+def make_shared_dir(path: str, uid: int, subdirectories: Collection[str] = ()) -> None:
+    """Make a directory for the tasks with this uid, which the agent can use, too. Raises OSError.
+
+    No task may be able to write to the parent, or it could replace the directory with a link and become the owner of
+    any file. For the same reason, the `subdirectories` are finished before the directory changes its owner."""
     os.mkdir(path, 0o700)
-    if _users is not None:
-        os.chmod(path, 0o770)
-        os.chown(path, uid, os.getegid())
+    try:
+        for subdirectory in subdirectories:
+            make_shared_dir(subdirectory, uid)
+    finally:  # on a full disk, tasks run without the subdirectories
+        if _users is not None:
+            os.chmod(path, 0o770)
+            os.chown(path, uid, os.getegid())
 
 
 def give(fd: int, uid: int) -> None:

@@ -65,7 +65,8 @@ class SandboxGroup:
 class Sandbox:
     """The user and the directory of a task's process. On a full disk, it works without its directory or token.
 
-    `directories` are created for the sandbox, and must be unchanged for it to be reused."""
+    `directories` are created for the sandbox, and must be unchanged for it to be reused. The first directory contains
+    the others."""
 
     def __init__(
         self, path: str, user: TaskUser | None, variables: dict[str, str], key: bytes, directories: list[str]
@@ -81,8 +82,8 @@ class Sandbox:
         self._directories = directories
         self._when_new: object = None
         with suppress(OSError):
-            for directory in directories:
-                task_user.make_shared_dir(directory, self.uid)
+            if directories:
+                task_user.make_shared_dir(directories[0], self.uid, directories[1:])
             self._when_new = self._state()
 
     @property
