@@ -79,7 +79,7 @@ def test_a_command_has_the_files_and_variables_of_its_image_and_its_changes_are_
 
     for _ in range(2):
         assert shell(cluster, script, env={"SHAPE": "very $SHAPE"}).result(60) == "hello\nred very round 0\n"
-    eventually(lambda: not list(cluster.data_dir("e1").glob("work/*/container")))
+    eventually(lambda: not list(cluster.data_dir("e1").glob("work/*.container")))
 
 
 def test_secrets_files_logs_and_limits_work_as_for_other_tasks(cluster: Cluster, tmp_path: Path, monkeypatch):
@@ -384,7 +384,7 @@ def test_a_container_has_the_user_of_its_project_and_private_changes(new_cluster
 
     assert client.function("app/write").options(project="shop").start().result(120) == (uid, "project-shop")
 
-    (note,) = cluster.data_dir("e1").glob("work/*container/changes/tmp/note")
+    (note,) = cluster.data_dir("e1").glob("work/*.container/changes/tmp/note")
     with pytest.raises(tiflow.TaskFailed, match="Permission denied"):
         start_command(client, ["cat", str(note)], retries=0).result(60)
 
@@ -428,7 +428,7 @@ def test_a_container_has_no_more_rights_than_other_tasks(new_cluster, podman: En
         ! touch {data_dir}/public/x
     """
     shell(cluster, unreachable).result(60)
-    eventually(lambda: not list(data_dir.glob("work/*/container")))
+    eventually(lambda: not list(data_dir.glob("work/*.container")))
 
 
 # ---- the end of a container

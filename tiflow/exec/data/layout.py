@@ -14,7 +14,7 @@
     work/<sandbox>/stop                                  why its command is being stopped
     work/<sandbox>/<process>.unpacked, .tick             see `unpacking`
     work/<sandbox>/result.…, files.…                     its result and output files, until `persist` moves them
-    work/<sandbox>/container/                            its changes to its image; see `isolation.container`
+    work/<sandbox>.container/                            its changes to its image; see `isolation.container`
     work/<sandbox>.batch                                 see `salvage`
     work/<group>/                                        the directory that all processes of a `SandboxGroup` can use
     work/<group>/w<number>/, tmp/                        a shared copy of an app's version; the app's temporary files
@@ -96,10 +96,6 @@ def member_path(group: str, number: int) -> str:
     return f"{group}/{number}."
 
 
-def is_member(sandbox: str) -> bool:
-    return sandbox[-1] == "."
-
-
 def root_of(sandbox: str) -> str:
     """Return the directory that the process of a sandbox can use."""
     if sandbox[-1] == ".":
@@ -131,9 +127,7 @@ def tmp_dir(sandbox: str) -> str:
 
 def container_dir(sandbox: str) -> str:
     """Return the directory of a sandbox's container. A privileged process fills it, so no task may change it."""
-    if is_member(sandbox):
-        return _beside(sandbox, "container")
-    return f"{sandbox}/container"
+    return _beside(sandbox, "container")
 
 
 def token_path(sandbox: str) -> str:

@@ -179,11 +179,15 @@ def _can_enter_containers(policy: Policy, data_dir: str) -> bool:
         os.makedirs(f"{sandbox}/image")
         Isolator(policy).enter(SandboxSpec(sandbox), Container(f"{sandbox}/image"))
 
-    remove_tree(sandbox)
+    def clean_up() -> None:
+        remove_tree(sandbox)
+        remove_tree(layout.container_dir(sandbox))
+
+    clean_up()
     try:
         return works(enter)
     finally:
-        remove_tree(sandbox)
+        clean_up()
 
 
 def _warn_of_unreadable_python() -> None:

@@ -94,7 +94,7 @@ class Sandbox:
     def private_dirs(self) -> list[str]:
         """The directories with the files that only its own process has written."""
         if self.group is None:
-            return [self.path]
+            return [self.path, layout.container_dir(self.path)]
         if self.shares_work_dir:
             return [layout.container_dir(self.path)]
         return [self.work_dir, layout.tmp_dir(self.path)]
@@ -144,7 +144,7 @@ class Sandbox:
         if fd < 0:
             return False
         os.close(fd)
-        if self.group is not None:
+        if self.group is not None or os.path.exists(layout.container_dir(self.path)):
             return False
         try:
             os.unlink(layout.token_path(self.path))
@@ -360,8 +360,13 @@ def clear(path: str) -> None:
 
 def _remove_sandbox(path: str) -> None:
     clear(path)
+    _remove_files_beside(path)
+
+
+def _remove_files_beside(sandbox: str) -> None:
+    clear(layout.container_dir(sandbox))
     with suppress(OSError):
-        os.unlink(layout.batch_path(path))
+        os.unlink(layout.batch_path(sandbox))
 
 
 def _remove_group(last_member: str) -> None:
@@ -380,9 +385,7 @@ def _remove_member(member: str, unused_dir: str) -> None:
                     os.unlink(path)
                 except OSError:
                     clear(path)
-    clear(layout.container_dir(member))
-    with suppress(OSError):
-        os.unlink(layout.batch_path(member))
+    _remove_files_beside(member)
 
 
 def _attributes(path: str) -> list[str]:

@@ -28,6 +28,15 @@ def attack(event, arguments):
 
 sys.addaudithook(attack)
 """
+#: Prepares the directory of a container, without the mounts, which need further privileges.
+MOUNT_IMAGE = """
+from tiflow.exec.agent.actions import Container
+from tiflow.exec.supervisor.isolation import container
+
+container.mount = lambda *arguments: None
+with contextlib.suppress(NotADirectoryError):
+    container.mount_image(Container(data_dir), pool.take("task", user).path, user.gid, in_user_namespace=False)
+"""
 
 
 def keeps_key_private(code: str) -> bool:
@@ -41,3 +50,7 @@ def keeps_key_private(code: str) -> bool:
 
 def test_a_link_in_place_of_the_temporary_directory_is_not_followed():
     assert keeps_key_private("pool.take('task', user)")
+
+
+def test_a_link_in_place_of_the_directory_of_a_container_is_not_followed():
+    assert keeps_key_private(MOUNT_IMAGE)

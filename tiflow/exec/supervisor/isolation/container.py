@@ -38,10 +38,10 @@ def watch_parent() -> int:
 
 
 def mount_image(container: Container, sandbox: str, gid: int, *, in_user_namespace: bool) -> None:
-    """Mount a writable view of the image in the sandbox. Call this in a new mount namespace.
+    """Mount a writable view of the image beside the sandbox. Call this in a new mount namespace.
 
-    The changes are stored in the sandbox, so they count towards `limits.disk` and are removed with the sandbox. Only
-    the task's group `gid` can read them."""
+    The changes count towards `limits.disk`, and are removed with the sandbox. Only the task's group `gid` can read
+    them."""
     directory = layout.container_dir(sandbox)
     os.mkdir(directory, 0o700)
     os.chown(directory, -1, gid)
@@ -77,10 +77,7 @@ def switch_root(container: Container, sandbox: str) -> None:
     wanted = (Mount(own, own, is_writable=True), Mount(public, public), *container.mounts, *_OF_MACHINE)
     mounts = [one for one in wanted if os.path.exists(one.source)]
     for one, target in zip(mounts, _make_mount_points(root, mounts), strict=True):
-        flags = BIND
-        if one.source != own:  # the only mount in the sandbox is the container itself
-            flags |= RECURSIVE
-        mount(one.source, root + target, "", flags)
+        mount(one.source, root + target, "", BIND | RECURSIVE)
         if not one.is_writable:
             namespaces.restrict(root + target, READ_ONLY)
     os.chdir(root)
