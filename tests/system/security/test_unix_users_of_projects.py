@@ -253,6 +253,26 @@ def test_a_worker_does_not_inherit_the_variables_of_earlier_commands(top: Path, 
             assert list(start_map(server.client, search, [rf"{SECRET}-\d"], project=project).results()) == [[]]
 
 
+@pytest.mark.parametrize("link", ["build", "build/requirements.txt"])
+def test_a_build_writes_nothing_through_a_link_in_its_sandbox(top: Path, link: str):
+    code = top / "app/requirements.txt"
+    code.parent.mkdir()
+    code.write_text("original")
+    for path in (code, code.parent):  # only `default` is in this group
+        os.chown(path, 0, 4721)
+        path.chmod(0o770)
+    with Server(top, landlock=0) as server:
+        uid = server.client.projects.set("blog").uid or 0
+        planted = Path(server.shell("blog", "dirname $TMPDIR"), link)  # the build will reuse this sandbox
+        planted.parent.mkdir(exist_ok=True)
+        os.chown(planted.parent, uid, -1)
+        planted.symlink_to(top / link.replace("build", "app"))
+
+        server.start("blog", "true", packages=["planted"]).wait(WAIT_S)
+
+        assert code.read_text() == "original"
+
+
 def test_an_environment_whose_packages_a_project_cannot_read_is_refused(top: Path):
     venv.create(top / "venv", symlinks=True)
     next(top.glob("venv/lib/*/site-packages")).chmod(0o750)

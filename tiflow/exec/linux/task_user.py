@@ -227,7 +227,7 @@ def file_access(uid: int | None = None) -> Iterator[None]:
     """Access files with this uid and its primary group, or as the default user if `uid` is None.
 
     This affects the calling thread, so the block must not await. The thread keeps the supplementary groups of the
-    default user, so the block must not read through a link of another project."""
+    default user, so the block must not read or write through a link of another project."""
     if _users is None:
         yield
         return

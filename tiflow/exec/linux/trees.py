@@ -5,7 +5,7 @@ import os
 import shutil
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import BinaryIO
 
 
@@ -68,6 +68,19 @@ def create_file(path: str) -> BinaryIO:
     except FileExistsError:
         os.unlink(path)
         return open(path, "xb")
+
+
+def create_below(directory: str, name: str) -> BinaryIO:
+    """Like `create_file`, for the relative path `name`, whose parents are created too. Raises OSError, also if a task
+    has replaced `directory` or one of these parents with a link."""
+    *parents, last = name.split("/")
+    with ExitStack() as entered:
+        for parent in parents:
+            directory = f"{entered.enter_context(_entered(directory))}/{parent}"
+            with suppress(FileExistsError):
+                os.mkdir(directory)
+        directory = entered.enter_context(_entered(directory))
+        return create_file(f"{directory}/{last}")
 
 
 def _flatten(path: str) -> None:

@@ -18,6 +18,7 @@ from msgspec import MsgspecError, msgpack
 from tiflow.daemon.tasks import first
 from tiflow.errors import NoSpace, redact
 from tiflow.exec.linux import task_user
+from tiflow.exec.linux.trees import create_below
 from tiflow.exec.prepare.envs import backend, client_packages
 from tiflow.exec.prepare.envs.index import Opened, PackageIndex
 from tiflow.exec.prepare.envs.index_proxy import IndexProxy
@@ -185,16 +186,15 @@ class Build:
         await self._uv("pip", "install", *options, secrets=opened.variables)
 
     def _write_files(self, files: dict[str, bytes]) -> None:
-        """Write the build's input files. Nothing has run in the sandbox yet, so it contains no links."""
+        """Write the build's input files. Without Landlock, other tasks of the project can put links in their way."""
         code = Path(backend.__file__).read_bytes()
         backends = {f"{os.path.dirname(name)}/{BACKEND}.py": code for name in files if name.endswith(f"/{PROJECT}")}
         excluded = {_EXCLUDED: b"tiflow\ntiflow-client"}  # tasks get the tiflow of their executor
         try:
             with task_user.file_access(self._sandbox.uid):
                 for name, data in ({SETTINGS: b""} | files | backends | excluded).items():
-                    path = Path(self._sandbox.work_dir, name)
-                    path.parent.mkdir(parents=True, exist_ok=True)
-                    path.write_bytes(self._relayed(data) if name.endswith((".toml", ".txt")) else data)
+                    with create_below(self._sandbox.work_dir, name) as file:
+                        file.write(self._relayed(data) if name.endswith((".toml", ".txt")) else data)
         except OSError as error:
             raise failure(f"{self._name} cannot be built", error) from None
 
