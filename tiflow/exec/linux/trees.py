@@ -2,7 +2,6 @@
 
 import errno
 import os
-import shutil
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -12,18 +11,20 @@ from typing import BinaryIO
 def remove_tree(path: str) -> None:
     """Remove a directory tree of any depth and mode, as far as possible.
 
-    No symbolic link is followed, even if a task changes the tree meanwhile."""
-    with suppress(RecursionError):
-        shutil.rmtree(path, ignore_errors=True)
+    No symbolic link is followed and no named pipe is opened, even if a task changes the tree meanwhile."""
+    with suppress(OSError, RecursionError):
+        _remove_directory(path)
     # read-only, or deeper than the stack or the limit of open files
     if os.path.isdir(path) and not os.path.islink(path):
         with suppress(OSError, RecursionError):
             _flatten(path)
-            shutil.rmtree(path, ignore_errors=True)
+            _remove_directory(path)
 
 
 def size_bytes(directory: str) -> int:
     """Return the disk space that the content of a directory takes. Symbolic links are not followed."""
+    if os.path.islink(directory):
+        return 0
     total_bytes, directories = 0, [directory]
     while directories:
         try:
@@ -83,8 +84,25 @@ def create_below(directory: str, name: str) -> BinaryIO:
         return create_file(f"{directory}/{last}")
 
 
+def _remove_directory(name: str, parent_fd: int | None = None) -> None:
+    """Remove a directory with its content. Raises OSError if anything remains.
+
+    Before Python 3.11.9 and 3.12.3, `shutil.rmtree` waits forever for a named pipe in the place of a directory."""
+    fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
+    try:
+        for entry in list(os.scandir(fd)):
+            with suppress(OSError):
+                if entry.is_dir(follow_symlinks=False):
+                    _remove_directory(entry.name, fd)
+                else:
+                    os.unlink(entry.name, dir_fd=fd)
+    finally:
+        os.close(fd)
+    os.rmdir(name, dir_fd=parent_fd)
+
+
 def _flatten(path: str) -> None:
-    """Move all directories of a tree to its top and make them writable, so that `rmtree` can remove any tree."""
+    """Move all directories of a tree to its top and make them writable, so that any tree can be removed."""
     make_writable(os.path.dirname(path))
     with _entered(path) as top:
         pending = _subdirectories(top)

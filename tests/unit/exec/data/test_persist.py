@@ -140,9 +140,11 @@ def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path,
     (tmp_path / "key").write_text("secret")
     os.symlink(tmp_path / "key", layout.new_result(sandbox, 3, 1))
     os.symlink(tmp_path, layout.new_files(sandbox, 3, 1))
+    tallied: list[int] = []
 
-    persist.store_ends(sandbox, FIRST, [end], print, has_outputs=True)
+    persist.store_ends(sandbox, FIRST, [end], tallied.append, has_outputs=True)
 
+    assert sum(tallied) < len(LARGE)
     assert list(output_files.kept(str(tmp_path), 7)) == []
     for path, name in (("results/7", "3.1"), ("files/7/3.1", "key")):
         with pytest.raises(FileNotFoundError):

@@ -1,12 +1,29 @@
 """The agent removes trees that running tasks can still change."""
 
 import os
-import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from tiflow.exec.linux import trees
+
+#: Just before the directory with the given name is opened, a task replaces it with a named pipe.
+REMOVE_WITH_PIPE = """
+import os, sys
+from tiflow.exec.linux.trees import remove_tree
+
+swapped = sys.argv[1]
+
+def attack(event, arguments):
+    if event == "open" and arguments[0] == os.path.basename(swapped) and os.path.isdir(swapped):
+        os.rename(swapped, "moved")
+        os.mkfifo(swapped)
+
+sys.addaudithook(attack)
+remove_tree("tree")
+"""
 
 
 @pytest.mark.parametrize("swapped", ["", "a", "a/b"])
@@ -27,8 +44,17 @@ def test_a_link_that_appears_during_a_removal_is_not_followed(
         return found
 
     monkeypatch.setattr(trees, "_subdirectories", swap_after_listing)
-    monkeypatch.setattr(shutil, "rmtree", lambda path, ignore_errors: None)  # as if the tree were read-only
+    monkeypatch.setattr(trees, "_remove_directory", lambda path: None)  # as if the tree were read-only
 
     trees.remove_tree(str(tree))
 
     assert (victim / "a/b/c").is_dir()
+
+
+@pytest.mark.parametrize("swapped", ["tree", "tree/a"])
+def test_a_named_pipe_in_place_of_a_directory_does_not_block_a_removal(tmp_path: Path, swapped: str):
+    (tmp_path / "tree/a").mkdir(parents=True)
+
+    subprocess.run([sys.executable, "-c", REMOVE_WITH_PIPE, swapped], cwd=tmp_path, timeout=30, check=True)
+
+    assert (tmp_path / "moved").is_dir()
