@@ -172,6 +172,15 @@ class Cgroups:
                 fds.append(os.open(f"{self.path}/{token}/{name}", os.O_WRONLY))
         return tuple(fds)
 
+    def move(self, pid: int, source: str, target: str) -> None:
+        """Move a process from the cgroup of the child `source` to the cgroup of the child `target`. Raises OSError,
+        also if the process is anywhere else.
+
+        A task must never do this itself, because with a descriptor of `cgroup.procs` it could move any process."""
+        if str(pid) not in procs.text(f"{self.path}/{source}/cgroup.procs").split():
+            raise ProcessLookupError(f"the process {pid} is not in the cgroup {source}")
+        _write(f"{self.path}/{target}/cgroup.procs", str(pid))
+
     def end(self, token: str) -> CgroupUsage | None:
         """Kill the processes left in an exited child's cgroup, and remove it. Return None if there is no cgroup."""
         path = f"{self.path}/{token}"

@@ -7,8 +7,8 @@ supervisor starts an ordinary child, the *stand-in*, which can be stopped and ki
    stand-in becomes an ordinary worker.
 2. The server forks twice, so the fork becomes a child of the supervisor. It stays in the server's process group,
    which the supervisor spares as long as the server lives.
-3. The stand-in passes the fork's pid to the supervisor, and sends the fork the worker's descriptors, with a recipe
-   to enter the worker's cgroup. When the fork has followed it, the stand-in exits with 0.
+3. The stand-in moves the fork into the worker's cgroup, passes the fork's pid to the supervisor, and sends the fork
+   the worker's descriptors. When the fork has taken them, the stand-in exits with 0.
 4. The supervisor gives the stand-in's token to the fork, and signals the fork to begin. After any other end of the
    stand-in, the supervisor kills the fork, which has not read a batch yet.
 
@@ -17,13 +17,14 @@ A fork keeps the restrictions of its server, which belongs to the same `SandboxG
 
 import os
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Never
 
 from msgspec import msgpack
 
 from tiflow.exec.linux import recipes
-from tiflow.exec.linux.recipes import Recipe, instruction
+from tiflow.exec.linux.recipes import instruction
 from tiflow.exec.worker.protocol.forks import Handover
 from tiflow.exec.worker.protocol.settings import Settings
 
@@ -66,24 +67,29 @@ class Forks:
 # ---- in a stand-in
 
 
-def order(orders_fd: int, pipe: int) -> socket.socket | None:
-    """Ask a fork server for a worker, and return a socket to it; None on failure. Closes both descriptors."""
+def order(orders_fd: int, pipe: int, move_to_cgroup: Callable[[int], None] | None) -> socket.socket | None:
+    """Ask a fork server for a worker, and return a socket to it; None on failure. Closes both descriptors.
+
+    `move_to_cgroup` receives the pid that the server has announced, which is untrusted. It may raise OSError."""
     near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     near.settimeout(WAIT_S_MAX)
     with open(pipe, "wb", buffering=0) as supervisor, suppress(OSError, ValueError):
         with far, socket.socket(fileno=orders_fd) as orders:
             orders.settimeout(WAIT_S_MAX)
             socket.send_fds(orders, [b"."], [far.fileno()])
-        supervisor.write(b"%d" % int(near.recv(_PID_BYTES_MAX)))
+        pid = int(near.recv(_PID_BYTES_MAX))
+        if move_to_cgroup is not None:
+            move_to_cgroup(pid)
+        supervisor.write(b"%d" % pid)
         return near
     near.close()
     return None
 
 
-def hand_over(fork: socket.socket, enter_cgroup: Recipe, fds: list[int], settings: Settings) -> Never:
-    """Pass this process's descriptors and cgroup to a forked worker, and exit. `fds` are its socket and memory."""
+def hand_over(fork: socket.socket, fds: list[int], settings: Settings) -> Never:
+    """Pass this process's descriptors to a forked worker, and exit. `fds` are its socket and memory."""
     streams = [instruction(os.dup2, number, fd=number) for number in (1, 2)]
-    recipe, used = recipes.encode([*streams, *enter_cgroup, instruction(recipes.die_with_parent, os.getppid())])
+    recipe, used = recipes.encode([*streams, instruction(recipes.die_with_parent, os.getppid())])
     kept = [*fds, *settings.lent]
     handover = Handover(recipe, len(kept), settings.sandbox, settings.work_dir, settings.cgroup)
     socket.send_fds(fork, [msgpack.encode(handover)], [*kept, *used])

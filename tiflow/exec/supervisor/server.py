@@ -446,18 +446,17 @@ class Supervisor:
         os.close(pipe[0])
         settings = self._prepare_python(request, fds[2:4])
         settings = self._with_cgroup(settings, request.token)
-        fork = forks.order(fds[4], pipe[1])
+        move_to_cgroup = None
+        if self._cgroups is not None and settings.lent:  # the fork must leave the cgroup of its server
+            move_to_cgroup = partial(self._cgroups.move, source=request.server, target=request.token)
+        fork = forks.order(fds[4], pipe[1], move_to_cgroup)
         if fork is None:
             self._enter_sandbox(request.sandbox)
             if request.has_interpreter:
                 interpreter_entry.execute(fds[-1], fds[:2], settings)
             worker.serve(fds[0], fds[1], settings)
-        recipe = []
-        if self._cgroups is not None and settings.lent:  # the fork must leave the cgroup of its server
-            members = os.open(f"{self._cgroups.path}/{request.token}/cgroup.procs", os.O_WRONLY)
-            recipe.append(recipes.instruction(os.write, b"0", fd=members))
         self._isolator.give_streams(request.sandbox)
-        forks.hand_over(fork, recipe, fds[:2], settings)
+        forks.hand_over(fork, fds[:2], settings)
 
     def _run_worker(self, request: protocol.StartWorker, fds: list[int]) -> None:
         settings = self._prepare_python(request, fds[2:4])
