@@ -11,12 +11,12 @@ COPY requirements.lock deployments/engine/docker/requirements-build.lock ./
 ARG PIP_OPTIONS=
 RUN python3 -m venv /opt/tiflow && \
     /opt/tiflow/bin/python -m pip install --no-cache-dir --no-compile --disable-pip-version-check --require-hashes $PIP_OPTIONS -r requirements.lock
-# These wheels contain 22 MB of debug symbols. The package binutils-multiarch also reads those of the other architecture.
+# These wheels contain 30 MB of debug symbols. The package binutils-multiarch also reads those of the other architecture.
 # A base image without apt keeps the symbols.
 RUN if command -v apt-get; then \
         apt-get update && apt-get install -y --no-install-recommends binutils-multiarch && \
         cd /opt/tiflow/lib/python3*/site-packages && \
-        find sqlalchemy uvloop yaml -name '*.so' -exec strip --strip-debug {} +; \
+        find aiohttp frozenlist multidict propcache sqlalchemy uvloop wrapt yaml -name '*.so' -exec strip --strip-debug {} +; \
     fi
 COPY pyproject.toml README.md ./
 COPY tiflow tiflow

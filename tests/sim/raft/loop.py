@@ -64,7 +64,7 @@ class Loop:
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)  # type: ignore[arg-type]
 
-    def create_task(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    def create_task(self, coroutine: Coroutine[Any, Any, Any], **_: object) -> asyncio.Task[Any]:
         task = asyncio.Task(coroutine, loop=self)  # type: ignore[arg-type]
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # a killed member leaves its tasks pending
         return task

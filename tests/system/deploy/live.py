@@ -66,7 +66,7 @@ STORE: Final = (
     '--set-json=executor.extraVolumes=[{"name": "results", "persistentVolumeClaim": {"claimName": "results"}}]',
     '--set-json=executor.extraVolumeMounts=[{"name": "results", "mountPath": "/results"}]',
 )
-OVER_BASE_BYTES_MAX: Final = 200_000_000
+OVER_BASE_BYTES_MAX: Final = 240_000_000  #: 200 MB, and 40 MB for s3fs with botocore and aiohttp
 #: parts of error messages of pip and apt that mean that the network is not available
 NETWORK: Final = ("Could not connect", "Failed to fetch", "Max retries", "Read timed out", "Temporary failure")
 
