@@ -306,7 +306,8 @@ async def test_archiving_rests_between_slices_unless_a_request_waits(
     monkeypatch.setattr(copy, "starvation", False)
     monkeypatch.setattr(copy, "perf_counter", count(0, 2 * pacing.SLICE_S).__next__)
     stage = await Stage().begin(1)
-    archive = copy.ArchiveCopy(ArchiveFile(tmp_path), stage.machine, Mock())
+    file = ArchiveFile(tmp_path)
+    archive = copy.ArchiveCopy(file, stage.machine, Mock())
     try:
         await stage.report(stage.event(0))
         await stage.proposer.propose(delete_job, "j")
@@ -317,6 +318,7 @@ async def test_archiving_rests_between_slices_unless_a_request_waits(
         assert rest.called != is_urgent
     finally:
         await stage.end()
+        file.close()
 
 
 async def test_a_slow_leader_renews_leases_before_it_makes_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:
