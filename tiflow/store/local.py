@@ -44,6 +44,9 @@ class DamagedBlob(InvalidArgument):
 class _Arrival:
     def __init__(self, file: Incoming) -> None:
         self.file = file
+        #: The bytes of the writes that have ended. `file.offset` reaches the blob's size before the blob is complete,
+        #: so another writer of the same blob would find nothing left to write.
+        self.offset = 0
         self.active_s = time.monotonic()
 
     def is_idle_for(self, seconds: float) -> bool:
@@ -148,7 +151,7 @@ class Store:
         arrival = self._arrivals.get(key)
         if key in self._checked:
             return key.blob.size_bytes
-        return arrival.file.offset if arrival else 0
+        return arrival.offset if arrival else 0
 
     def begin_listing(self) -> None:
         """Begin to list all blobs. Recently used blobs are the most likely to be needed, so they go first."""
@@ -334,6 +337,7 @@ class Store:
             can_wait = is_put and not self.is_empty  # an empty store makes no regular reports
             for key, arrival in arrivals.items():
                 arrival.active_s = time.monotonic()
+                arrival.offset = arrival.file.offset
                 if key in stamps:
                     del self._arrivals[key]
                     expected.pop(key, None)

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import threading
 import time
 from contextlib import nullcontext
 from pathlib import Path
@@ -22,10 +23,10 @@ from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.copies import CopyTarget, Places
 from tiflow.master.blobs.deletion import take_removals
 from tiflow.master.blobs.replicator import BlobReplicator
-from tiflow.rpc.api.blobs import KeepBlobs
+from tiflow.rpc.api.blobs import CopyBlobs, KeepBlobs
 from tiflow.sched.state.calls import Call, CallRequest, Kind
 from tiflow.sched.state.cluster import History
-from tiflow.spec.data.blobs import BlobPart, Use
+from tiflow.spec.data.blobs import BlobPart, ResultFile, Use
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles, Incoming, histories_in
 from tiflow.store.local import DamagedBlob, Store
@@ -310,6 +311,35 @@ def test_parts_may_overlap_and_come_in_any_order(tmp_path_factory: pytest.TempPa
         assert list(files.scan()) == [key]
 
     asyncio.run(write())
+
+
+async def test_two_tasks_can_keep_the_same_result_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """The second copy begins when the first copy has written all bytes, but still waits for the disk."""
+    world, key, loop = World(tmp_path), key_of(b"result"), asyncio.get_running_loop()
+    store, is_syncing, may_finish = world.holder.store, asyncio.Event(), threading.Event()
+    request = CopyBlobs("m:1", "p", (key.blob,), result=ResultFile("m:1", 1, 0, 1))
+    (tmp_path / "result").write_bytes(b"result")
+    monkeypatch.setattr(world.holder, "_open_result", lambda *_: (tmp_path / "result").open("rb"))
+
+    def sync_slowly(_: str) -> None:
+        loop.call_soon_threadsafe(is_syncing.set)
+        may_finish.wait()
+
+    def write_after_the_first(project: str, parts: list[BlobPart]):
+        may_finish.set()
+        return Store.write(store, project, parts)
+
+    monkeypatch.setattr("tiflow.store.local.sync_directory", sync_slowly)
+    first = asyncio.create_task(world.holder.copy_blobs(request))
+    await is_syncing.wait()
+    monkeypatch.setattr(store, "write", write_after_the_first)
+    try:
+        await world.holder.copy_blobs(request)
+    finally:
+        may_finish.set()
+        await first
+
+    assert world.files.read(key, 0, 6) == b"result"
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), min_size=1, max_size=6), st.booleans())
