@@ -169,7 +169,7 @@ def test_the_containers_of_an_app_share_its_directories(cluster: Cluster, tmp_pa
     results = [client.function("notes/append").start().result(timeout=60) for _ in range(2)]
 
     assert results == [["+", "+"], ["++", "++"]]  # the process that has checked the deploy keeps the directories
-    eventually(lambda: len(list(cluster.data_dir("e1").glob("work/*.container"))) == 1)
+    eventually(lambda: len(list(cluster.data_dir("e1").glob("work/*.*.container"))) == 1)
 
 
 def test_the_steps_of_a_workflow_inherit_its_image(cluster: Cluster):

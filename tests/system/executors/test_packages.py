@@ -61,7 +61,7 @@ def installed(new_cluster, tmp_path: Path) -> Cluster:
     """A cluster with its wheels in `tmp_path`. With the mark `production`, its tasks run as other users."""
     if not production.is_possible():
         pytest.skip("needs root")
-    tmp_path.chmod(0o2775)
+    tmp_path.chmod(0o777)
     return new_cluster(masters=1, executors=1, slots=2, executor_config={"packages": {"wheels": str(tmp_path)}})
 
 
