@@ -186,7 +186,7 @@ class Holder:
                 while not self.store.has(key):
                     offset = self.store.offset(key)
                     data = await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)
-                    if not data:
+                    if not data and not self.store.has(key):
                         raise FileNotFoundError
                     await self.store.write(key.project, [BlobPart(key.blob, offset, data)])
         except OSError:

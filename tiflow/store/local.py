@@ -27,7 +27,10 @@ T = TypeVar("T")
 
 ABANDONED_S = 60.0  #: an incomplete blob is removed after this time without a write
 IDLE_S = 3.0  #: replaces ABANDONED_S when the disk space is needed
-EXPECTED_MAX, ARRIVALS_MAX = 10_000, 64  #: limits per project; the oldest entries are dropped first
+EXPECTED_MAX = 10_000  #: per project; the oldest entries are dropped first
+#: Incomplete blobs per project. The newest are dropped and begin again, because writers that take turns would otherwise
+#: drop each other's blobs forever.
+ARRIVALS_MAX = 64
 DISTRUST_S = 10.0  #: minimum time between two checks that readers can request for one project
 #: How many verified files are remembered at least. Files of LARGE_BYTES or more are always remembered, because
 #: verifying them again takes long, and because a disk has room for only a few of them.
@@ -323,7 +326,7 @@ class Store:
                 raise NotFound(f"{self.name} does not expect this data")
             begun = [key for key in self._arrivals if key.project == project and key not in todo]
             if len(begun) > ARRIVALS_MAX:
-                await self._discard(sorted(begun, key=lambda key: self._arrivals[key].active_s)[:-ARRIVALS_MAX])
+                await self._discard(begun[ARRIVALS_MAX:])
             arrivals = {
                 key: self._arrivals.setdefault(key, _Arrival(Incoming(key.blob, self._files.path(key))))
                 for key in todo

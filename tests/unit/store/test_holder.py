@@ -313,6 +313,21 @@ def test_parts_may_overlap_and_come_in_any_order(tmp_path_factory: pytest.TempPa
     asyncio.run(write())
 
 
+async def test_writers_finish_even_if_they_are_more_than_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tiflow.store.local.ARRIVALS_MAX", 2)
+    world = World(tmp_path)
+    store, contents = world.holder.store, {key_of(data): data for data in (b"aaa", b"bbb", b"ccc", b"ddd", b"eee")}
+    await world.holder.expect("p", [key.blob for key in contents])
+
+    for _ in range(sum(map(len, contents.values()))):  # at least one byte of progress in each turn
+        for key, data in contents.items():
+            offset = store.offset(key)
+            await store.write("p", [BlobPart(key.blob, offset, data[offset : offset + 1])])
+            assert len(store._arrivals) <= 3
+
+    assert all(map(store.has, contents))
+
+
 async def test_two_tasks_can_keep_the_same_result_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """The second copy begins when the first copy has written all bytes, but still waits for the disk."""
     world, key, loop = World(tmp_path), key_of(b"result"), asyncio.get_running_loop()
