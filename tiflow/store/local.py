@@ -28,8 +28,8 @@ T = TypeVar("T")
 ABANDONED_S = 60.0  #: an incomplete blob is removed after this time without a write
 IDLE_S = 3.0  #: replaces ABANDONED_S when the disk space is needed
 EXPECTED_MAX = 10_000  #: per project; the oldest entries are dropped first
-#: Incomplete blobs per project. The newest are dropped and begin again, because writers that take turns would otherwise
-#: drop each other's blobs forever.
+#: Incomplete blobs per project. The newest are dropped and begin again, because writers that take turns would
+#: otherwise drop each other's blobs forever.
 ARRIVALS_MAX = 64
 DISTRUST_S = 10.0  #: minimum time between two checks that readers can request for one project
 #: How many verified files are remembered at least. Files of LARGE_BYTES or more are always remembered, because
