@@ -63,8 +63,13 @@ def open_to_all_users(url: str) -> None:
     """Create a directory in which the user of each project can create the directories of its jobs. Raises OSError."""
     _, path = _open(url)
     os.makedirs(path, exist_ok=True)
-    if os.stat(path).st_mode & stat.S_IWOTH == 0:
-        os.chmod(path, 0o1777)
+    # A task may have replaced the directory with a link to a private directory.
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        if os.fstat(fd).st_mode & stat.S_IWOTH == 0:
+            os.fchmod(fd, 0o1777)
+    finally:
+        os.close(fd)
 
 
 def owner_of(url: str) -> int | None:

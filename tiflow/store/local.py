@@ -29,8 +29,8 @@ ABANDONED_S = 60.0  #: an incomplete blob is removed after this time without a w
 IDLE_S = 3.0  #: replaces ABANDONED_S when the disk space is needed
 EXPECTED_MAX = 10_000  #: per project; the oldest entries are dropped first
 #: Incomplete blobs per project. The newest are dropped and begin again, because writers that take turns would
-#: otherwise drop each other's blobs forever.
-ARRIVALS_MAX = 64
+#: otherwise drop each other's blobs forever. Abandoned blobs count too, so the limit is far above ordinary use.
+ARRIVALS_MAX = 2_000
 DISTRUST_S = 10.0  #: minimum time between two checks that readers can request for one project
 #: How many verified files are remembered at least. Files of LARGE_BYTES or more are always remembered, because
 #: verifying them again takes long, and because a disk has room for only a few of them.

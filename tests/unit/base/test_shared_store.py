@@ -59,3 +59,14 @@ def test_a_failed_write_raises_an_os_error_with_the_url(tmp_path: Path):
 def test_a_url_that_fsspec_does_not_support_is_refused(url: str, words: str):
     with pytest.raises(InvalidArgument, match=re.escape(words)):
         shared_store.check_url(url, "results.store")
+
+
+def test_a_link_in_the_store_does_not_open_a_private_directory(tmp_path: Path):
+    home = tmp_path / "home"
+    home.mkdir(0o700)
+    (tmp_path / "cluster-1").symlink_to(home)
+
+    with pytest.raises(NotADirectoryError):
+        shared_store.open_to_all_users(f"file://{tmp_path}/cluster-1")
+
+    assert home.stat().st_mode & 0o7777 == 0o700

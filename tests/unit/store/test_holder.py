@@ -328,6 +328,19 @@ async def test_writers_finish_even_if_they_are_more_than_the_limit(tmp_path: Pat
     assert all(map(store.has, contents))
 
 
+async def test_the_uploads_of_a_hundred_killed_clients_do_not_delay_others(tmp_path: Path):
+    world, contents = World(tmp_path), {key_of(data): data for data in (b"aaa", b"bbb")}
+    store, abandoned = world.holder.store, [key_of(b"%d bytes" % number).blob for number in range(100)]
+    await world.holder.expect("p", abandoned + [key.blob for key in contents])
+    await store.write("p", [BlobPart(blob, 0, b"x") for blob in abandoned])
+
+    for offset in range(3):
+        for key, data in contents.items():
+            await store.write("p", [BlobPart(key.blob, offset, data[offset : offset + 1])])
+
+    assert all(map(store.has, contents))
+
+
 async def test_two_tasks_can_keep_the_same_result_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """The second copy begins when the first copy has written all bytes, but still waits for the disk."""
     world, key, loop = World(tmp_path), key_of(b"result"), asyncio.get_running_loop()
