@@ -1,15 +1,16 @@
 """A shared store of results and logs: a directory that all machines mount (file:///…) or an object store (s3://…).
 
 URLs are handled by fsspec, which is imported on first use. Its errors are raised as OSError, so that a task whose
-result cannot be stored is retried.
+result cannot be stored waits, or is retried.
 
 The store's URL may contain credentials. Viewers can read result URLs, so these are built from the redacted URL.
 """
 
+import errno
 import os
 import re
 import stat
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import PurePath
 from typing import Any
 
@@ -17,6 +18,12 @@ from tiflow.base.files import atomic_writer, sync_directory
 from tiflow.errors import InvalidArgument, redact
 
 _NO_LINK_OR_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
+#: the errors of a store that has answered, or of a wrong URL
+_REFUSALS = (PermissionError, FileNotFoundError, FileExistsError, NotADirectoryError, ValueError, TypeError)
+
+
+class Unreachable(OSError):
+    """An object store has not answered, or has reported a fault of its own. A later attempt may succeed."""
 
 
 def check_is_url(url: str, key: str) -> None:
@@ -86,7 +93,7 @@ def needs_fsspec(url: str) -> bool:
 
 
 def put(url: str, data: bytes) -> None:
-    """Write the result at a `result_url` atomically and durably. Raises OSError."""
+    """Write the result at a `result_url` atomically and durably. Raises Unreachable, or another OSError."""
     files, path = _open(url) if needs_fsspec(url) else (None, url.removeprefix("file://"))
     try:
         if files is None or "file" in files.protocol:
@@ -101,9 +108,11 @@ def put(url: str, data: bytes) -> None:
         else:
             files.pipe_file(path, data)  # object stores write atomically
     except Exception as error:  # noqa: BLE001  fsspec's backends raise errors of their own
-        failure = OSError(redact(f"the result ({len(data)} bytes) cannot be written to {url}: {error}", url))
-        # callers wait if the store is full; chaining the error would reveal credentials
-        failure.errno = getattr(error, "errno", None)
+        number = getattr(error, "errno", None)
+        is_refused = isinstance(error, _REFUSALS) or number in (errno.EINVAL, errno.ENOSPC, errno.EDQUOT)
+        kind = OSError if files is None or is_refused else Unreachable
+        failure = kind(redact(f"the result ({len(data)} bytes) cannot be written to {url}: {error}", url))
+        failure.errno = number  # callers wait if the store is full; chaining the error would reveal credentials
         raise failure from None
 
 
@@ -147,11 +156,26 @@ def names_in(url: str) -> list[str]:
         files.invalidate_cache()  # other machines write to the store too, so the list is soon outdated
 
 
-def remove(url: str) -> None:
-    """Remove an object, or a directory with all objects in it, if it exists."""
-    files, path = _open(url)
-    with suppress(FileNotFoundError):
-        files.rm(path, recursive=True)
+def remove(base: str, name: str) -> None:
+    """Remove an object, or a directory with all objects in it, if it exists. `name` is its path in the store.
+
+    Tasks may have put links into the store, so no link in `name` is followed."""
+    files, path = _open(base)
+    with suppress(FileNotFoundError, NotADirectoryError), ExitStack() as opened:
+        if "file" not in files.protocol:
+            files.rm(f"{path.rstrip('/')}/{name}", recursive=True)
+            return
+        *parents, last = name.split("/")
+        fd = None
+        for parent in (f"{path}/.", *parents):
+            fd = os.open(parent, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fd)
+            opened.callback(os.close, fd)
+        try:
+            os.unlink(last, dir_fd=fd)
+        except IsADirectoryError:
+            from shutil import rmtree  # imported late: worker processes import this module
+
+            rmtree(last, dir_fd=fd)
 
 
 def _open(url: str) -> tuple[Any, str]:

@@ -1,6 +1,7 @@
 """What a deploy says about a Celery application: what cannot work at all, and what works differently."""
 
 import sys
+import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -75,6 +76,22 @@ def refusals(app: Any, settings: CelerySettings) -> Iterator[str]:
             "task_acks_late = True: a restart of an executor stops these tasks after its drain-timeout, and Airflow "
             "does not run them again; set task_acks_late = False in the section [celery] of Airflow's settings"
         )
+    if "celery_singleton" in sys.modules and _is_called_when_ready("clear_locks"):
+        yield (
+            "a receiver of worker_ready calls clear_locks of celery-singleton; each executor sends this signal just "
+            "before its first task after a deploy, so singleton tasks would lose their locks and run twice; remove "
+            "that receiver, and set singleton_lock_expiry"
+        )
+
+
+def _is_called_when_ready(name: str) -> bool:
+    """Whether the code of a receiver of `worker_ready` mentions this name."""
+    for _, receiver in signals.worker_ready.receivers:
+        function = receiver() if isinstance(receiver, weakref.ref) else receiver
+        code = getattr(function, "__code__", None)
+        if code is not None and name in code.co_names:
+            return True
+    return False
 
 
 def warnings(app: Any, settings: CelerySettings, catalog: Catalog) -> Iterator[str]:
@@ -150,7 +167,10 @@ def _worker_warnings(app: Any) -> Iterator[str]:
     if unsent:
         yield f"these signals have receivers, but are never sent: {', '.join(unsent)}"
     if signals.worker_ready.receivers:
-        yield "the signal worker_ready is sent before the first task on each executor, not when the executor starts"
+        yield (
+            "the signal worker_ready is sent before the first task on each executor, not when the executor starts; "
+            "its receivers must not remove locks, because tasks may already hold them"
+        )
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -383,8 +384,9 @@ def test_tiflow_dev_redeploys_and_survives_a_broken_edit(tmp_path: Path):
     env = {name: value for name, value in os.environ.items() if not name.startswith(("TIFLOW_", "XDG_"))}
     argv = [sys.executable, "-m", "tiflow", "dev", "--temporary", "--masters=1", "--executors=1", "--port-base=0"]
     with (
+        TemporaryDirectory() as home,  # with --production, all users can change tmp_path, so it cannot hold tokens
         log.open("w") as output,
-        subprocess.Popen(argv, cwd=root, env=env | {"HOME": str(tmp_path)}, stdout=output, stderr=output) as dev,
+        subprocess.Popen(argv, cwd=root, env=env | {"HOME": home}, stdout=output, stderr=output) as dev,
     ):
         try:
             eventually(lambda: "(new)" in log.read_text(), within_s=120)
@@ -395,6 +397,7 @@ def test_tiflow_dev_redeploys_and_survives_a_broken_edit(tmp_path: Path):
             eventually(lambda: "(replaces " in log.read_text(), within_s=120)
         finally:
             dev.terminate()
+            print(log.read_text())  # pytest shows it after a failure
 
     assert log.read_text().count("app shop: version") == 2
     assert log.read_text().count("TIFLOW_APP=shop") == 1

@@ -20,8 +20,8 @@ def test_an_object_can_be_read_until_it_is_removed(base: str):
         shared_store.put(f"{base}/7/{index}.1", bytes([index]) * 1_000)
 
     assert shared_store.get(f"{base}/7/2.1", 1_000) == b"\2" * 1_000
-    shared_store.remove(f"{base}/7")
-    shared_store.remove(f"{base}/7")
+    shared_store.remove(base, "7")
+    shared_store.remove(base, "7")
     with pytest.raises(FileNotFoundError):
         shared_store.get(f"{base}/7/2.1", 1_000)
 
@@ -70,3 +70,14 @@ def test_a_link_in_the_store_does_not_open_a_private_directory(tmp_path: Path):
         shared_store.open_to_all_users(f"file://{tmp_path}/cluster-1")
 
     assert home.stat().st_mode & 0o7777 == 0o700
+
+
+@pytest.mark.parametrize("link", ["logs", "logs/cluster-1", "logs/cluster-1/2026"])
+def test_a_removal_follows_no_link_in_the_store(tmp_path: Path, link: str):
+    (private := tmp_path / "home/logs/cluster-1/2026/invoices").mkdir(parents=True)
+    (planted := tmp_path / "store" / link).parent.mkdir(parents=True)
+    planted.symlink_to(tmp_path / "home" / link)
+
+    shared_store.remove(f"file://{tmp_path}/store", "logs/cluster-1/2026")
+
+    assert private.exists()

@@ -5,9 +5,10 @@ import tomllib
 from types import ModuleType
 
 import pytest
-from celery import Celery
+from celery import Celery, signals
 from celery.app.backends import BACKEND_ALIASES
 from celery.exceptions import ImproperlyConfigured
+from celery.utils.dispatch import Signal
 from celery.utils.saferepr import saferepr
 from kombu import Queue
 from kombu.common import Broadcast
@@ -102,6 +103,21 @@ def test_settings_that_lose_the_work_of_a_library_are_refused(module, named, mon
     (refusal,) = deploy_checks.refusals(app, settings)
     assert named in refusal
     assert not list(deploy_checks.refusals(new_app(), CelerySettings("shop")))
+
+
+def test_a_receiver_that_clears_the_locks_of_celery_singleton_is_refused(monkeypatch):
+    singleton = ModuleType("celery_singleton")
+    monkeypatch.setitem(sys.modules, singleton.__name__, singleton)
+    monkeypatch.setattr(signals, "worker_ready", Signal(name="worker_ready"))
+    signals.worker_ready.connect(lambda **_: None, weak=False)
+    assert not list(deploy_checks.refusals(new_app(), SETTINGS))
+
+    @signals.worker_ready.connect
+    def unlock(sender, **_):
+        singleton.clear_locks(sender.app)
+
+    (refusal,) = deploy_checks.refusals(new_app(), SETTINGS)
+    assert "remove that receiver" in refusal
 
 
 @pytest.mark.parametrize("project", ["pyproject.toml", "packaging/client/pyproject.toml"])

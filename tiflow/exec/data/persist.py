@@ -25,6 +25,7 @@ from tiflow.spec.failures import cut
 from tiflow.spec.model import KeptResult, Result
 
 ENTRIES_MAX = 3 * output_files.FILES_MAX  #: files and directories of one attempt
+_DRAFT = ".draft"  #: ends the name of what has left its sandbox, but may still belong to a task
 
 Tally: TypeAlias = Callable[[int], None]
 
@@ -70,7 +71,7 @@ def store_files(sandbox: str, task: AttemptKey, tally: Tally) -> None:
     except OSError as error:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
     finally:
-        tally(size_bytes(target))
+        tally(size_bytes(target) + size_bytes(target + _DRAFT))
 
 
 def store_ends(
@@ -95,16 +96,27 @@ def store_ends(
 
 
 def _move(source: str, target: str, entries_max: int) -> None:
+    """Move a file or a tree. Clients can ask for `target`, so it gets this name only when no task can change it."""
+    draft = target + _DRAFT
     try:
         status = os.lstat(source)
-    except FileNotFoundError:
-        if os.lstat(target).st_uid != os.geteuid():  # the agent died after moving it
-            task_user.take(target, entries_max)
-        return
-    os.makedirs(os.path.dirname(target), exist_ok=True)
-    is_foreign = status.st_uid != os.geteuid() or task_user.is_set_up()
-    if is_foreign and stat.S_ISDIR(status.st_mode):
-        os.lchown(source, os.geteuid(), -1)  # only its owner can move a directory
+    except FileNotFoundError:  # the agent died after moving it
+        if not os.path.lexists(draft):
+            os.lstat(target)
+            return
+    else:
+        os.makedirs(os.path.dirname(target), exist_ok=True)
+        if status.st_uid == os.geteuid() and not task_user.is_set_up():
+            _replace(source, target)
+            return
+        if stat.S_ISDIR(status.st_mode):
+            os.lchown(source, os.geteuid(), -1)  # only its owner can move a directory
+        _replace(source, draft)
+    task_user.take(draft, entries_max)
+    _replace(draft, target)
+
+
+def _replace(source: str, target: str) -> None:
     try:
         os.rename(source, target)
     except OSError as error:
@@ -114,5 +126,3 @@ def _move(source: str, target: str, entries_max: int) -> None:
         with suppress(FileNotFoundError):
             os.unlink(target)
         os.rename(source, target)
-    if is_foreign:
-        task_user.take(target, entries_max)

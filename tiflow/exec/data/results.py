@@ -22,7 +22,10 @@ from tiflow.spec.model import (
     TaskSpec,
 )
 
-NO_ROOM_PAUSE_S = 1.0  #: pause between attempts to write a durable result to a full disk
+WRITE_PAUSE_S = 1.0  #: pause between attempts to write a result to a full disk, or to a store that is down
+#: A result waits this long for an object store, because its task must not run again. Then the task moves, since the
+#: store may be out of reach only from this executor.
+OUTAGE_S_MAX = 600.0
 
 
 def is_out_of_room(error: OSError) -> bool:

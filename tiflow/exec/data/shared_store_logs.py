@@ -85,7 +85,7 @@ class StoredLogs:
         """Remove the logs of a job. Blocks, and raises the errors of the store's backend."""
         with task_user.file_access():
             for name in self._directories(job_uid):
-                shared_store.remove(shared_store.job_url(self.url, name, job_uid))
+                shared_store.remove(self.url.removesuffix("/logs"), f"logs/{name}/{job_uid}")
 
     def _directories(self, job_uid: int) -> list[str]:
         """Return the directories of the shared store that may hold a job's logs, the newest first.

@@ -224,14 +224,14 @@ def allow_inspection() -> None:
 
 @contextlib.contextmanager
 def file_access(uid: int | None = None) -> Iterator[None]:
-    """Access files with this uid and its primary group, or as the default user if `uid` is None.
+    """Access files with this uid and its primary group, or as the default user if `uid` is None or 0.
 
     This affects the calling thread, so the block must not await. The thread keeps the supplementary groups of the
     default user, so the block must not read or write through a link of another project."""
     if _users is None:
         yield
         return
-    if uid is None:
+    if not uid:  # a visit to root would cost the thread its capabilities
         uid = _users.default.uid
     account = _users.by_uid.get(uid)
     own_gid = syscalls.libc.setfsgid(uid if account is None else account.gid)

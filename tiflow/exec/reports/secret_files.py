@@ -3,9 +3,11 @@
 import glob
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import PurePosixPath
 
 from tiflow.errors import InvalidArgument
+from tiflow.exec.linux.trees import open_regular
 from tiflow.spec.model import SECRET_BYTES_MAX, SECRET_FILE
 from tiflow.spec.secrets import value_of
 
@@ -25,13 +27,16 @@ def _read(path: str, project: str, allowed: Sequence[str]) -> str:
     if ".." in path.split("/") or not _matches(path, project, allowed):
         raise InvalidArgument(f"{name}: {refusal}")
     try:
-        with open(path, "rb", opener=lambda file, flags: os.open(file, flags | os.O_NONBLOCK)) as file:
-            # A task may have planted a link to a file that only the executor can read. /var/run is the system's link.
-            target = _path_of(file.fileno())
-            aliases = [target, f"/var{target}"] if target.startswith("/run/") else [target]
+        with ExitStack() as opened:
+            # A task may have planted a link to a file that only the executor can read, or to a device.
+            fd = os.open(path, os.O_PATH)
+            opened.callback(os.close, fd)
+            target = _path_of(fd)
+            aliases = [target, f"/var{target}"] if target.startswith("/run/") else [target]  # the system's own link
             if not any(_matches(alias, project, allowed) for alias in aliases):
-                raise InvalidArgument(f"{name}: leads through a link to {target}, which {refusal}")
-            return value_of(file.read(SECRET_BYTES_MAX + 2) or b"", name)
+                raise InvalidArgument(f"{name}: contains a link, and its real path {refusal}")
+            with open(f"/proc/self/fd/{fd}", "rb", opener=open_regular) as file:
+                return value_of(file.read(SECRET_BYTES_MAX + 2), name)
     except OSError as error:
         raise InvalidArgument(f"{name}: cannot be read on this executor ({error.strerror})") from None
 

@@ -15,10 +15,11 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
+from tiflow.base.shared_store import Unreachable
 from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist
-from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
+from tiflow.exec.data.results import OUTAGE_S_MAX, WRITE_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.data.task_logs import AttemptOutput
 from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.exec.linux import task_user
@@ -369,20 +370,23 @@ class CommandDriver(Driver[CommandProcess]):
     async def _store_result(
         self, process: CommandProcess, store: Callable[[], Awaitable[Result | None]]
     ) -> Result | None:
-        """Store a result. A durable one waits for space until the task is stopped: the program must not rerun."""
-        run, has_waited = process.run, False
+        """Store a result. The program must not run again, so the result waits for an object store, and a durable
+        result also waits for space. Stopping the task ends the wait."""
+        run, has_waited, deadline_s = process.run, False, now() + OUTAGE_S_MAX
         while self._is_current(process):
             try:
                 return await store()
             except OSError as error:
-                may_wait = run.assignment.spec.has_durable_result and self._agent.slots.goes_on(run.slot, run.number)
-                if not (may_wait and is_out_of_room(error)):
+                is_outage = isinstance(error, Unreachable) and now() < deadline_s
+                lacks_room = run.assignment.spec.has_durable_result and is_out_of_room(error)
+                if not ((is_outage or lacks_room) and self._agent.slots.goes_on(run.slot, run.number)):
                     raise
                 if not has_waited:
                     self._agent.end_time_limit(run.slot, run.number)
-                    process.note(f"tiflow: waiting for room: {error}")
+                    process.note(f"tiflow: waiting for {'the shared store' if is_outage else 'room'}: {error}")
                 has_waited = True
-            await asyncio.sleep(NO_ROOM_PAUSE_S)
+            self._agent.restart_time_limits(run.slot, now() + WRITE_PAUSE_S)  # for the task of a map
+            await asyncio.sleep(WRITE_PAUSE_S)
         return None
 
     def _is_current(self, process: CommandProcess) -> bool:

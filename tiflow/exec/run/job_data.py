@@ -134,7 +134,7 @@ class JobData:
         for directory in layout.store_dirs(self._context.data_dir, uid):
             job_url = shared_store.job_url(url, directory, uid)
             with task_user.file_access(), task_user.file_access(shared_store.owner_of(job_url)):
-                shared_store.remove(f"{job_url}/{part}".rstrip("/"))
+                shared_store.remove(url, f"{directory}/{uid}/{part}".strip("/"))
 
     def _remove_results(self, results: Sequence[pb.FetchRequest]) -> None:
         data_dir, url = self._context.data_dir, self._context.settings.results_url.rstrip("/")

@@ -1,14 +1,14 @@
 """Turns the return value or the exception of a task into its End, and stores what is too large for an End."""
 
 import time
+from functools import partial
 from typing import Any, cast
 
 from msgspec.structs import replace
 
-from tiflow.base.shared_store import needs_fsspec
-from tiflow.base.task_variables import INTERPRETER
+from tiflow.base import shared_store
 from tiflow.exec.agent.actions import Stage
-from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
+from tiflow.exec.data.results import OUTAGE_S_MAX, WRITE_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.ends import End
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.protocol.memory import SharedMemory
@@ -37,25 +37,43 @@ class Outcomes:
     def __init__(self, settings: Settings, memory: SharedMemory, streams: Streams) -> None:
         self._result_writer = settings.result_writer(settings.sandbox)
         self._settings = settings
+        self.has_object_store = shared_store.needs_fsspec(settings.results_url)
         self._memory = memory
         self._streams = streams
         self._logged = 0, 0  #: the uid of the last job that has raised, and the size of its exceptions
 
-    def uses_uploader(self, batch: WorkerBatch) -> bool:
-        return bool(batch.variables.get(INTERPRETER)) and needs_fsspec(self._settings.results_url)
+    def _writer(self, batch: WorkerBatch, wait_s: float) -> ResultWriter:
+        if not self.has_object_store:
+            return self._result_writer
+        return replace(self._result_writer, put=partial(self._upload, batch, wait_s))
 
-    def _writer(self, batch: WorkerBatch) -> ResultWriter:
-        return replace(self._result_writer, put=self._upload) if self.uses_uploader(batch) else self._result_writer
+    def _upload(self, batch: WorkerBatch, wait_s: float, url: str, data: bytes) -> None:
+        """Write to an object store, and wait up to `wait_s` for the end of an outage.
 
-    def _upload(self, url: str, data: bytes) -> None:
-        """Write to the shared store through `uploader`. The function has ended, so no time limit may expire."""
+        The function has ended, so no time limit may expire."""
+        from tiflow.exec.worker import uploader  # imported late: few processes need subprocess
+
+        # an image lacks the executor's Python
+        put = shared_store.put if batch.spec.image else partial(uploader.put, self._settings)
+        deadline_s, has_waited = time.monotonic() + wait_s, False
         self._mark_transfer(is_active=True)
         try:
-            from tiflow.exec.worker import uploader  # imported late: few processes need subprocess
-
-            uploader.put(self._settings, url, data)
+            while True:
+                try:
+                    return put(url, data)
+                except shared_store.Unreachable as error:
+                    if time.monotonic() >= deadline_s or self._is_stopped():
+                        raise
+                    if not has_waited:
+                        self._streams.write_error(f"tiflow: waiting for the shared store: {error}\n")
+                    has_waited = True
+                time.sleep(WRITE_PAUSE_S)
         finally:
             self._mark_transfer(is_active=False)
+
+    def _is_stopped(self) -> bool:
+        call = cast("running.WorkflowHost | None", running.shared_call.get())
+        return bool(self._memory.stop_reason) if call is None else call.stopped
 
     def _mark_transfer(self, *, is_active: bool) -> None:
         call = cast("running.WorkflowHost | None", running.shared_call.get())
@@ -72,7 +90,7 @@ class Outcomes:
         if len(value) <= RESULT_INLINE_BYTES_MAX:
             return value
         task, is_durable = (batch.job_uid, index, batch.attempt), batch.spec.has_durable_result
-        writer = self._writer(batch).for_task(batch.spec)
+        writer = self._writer(batch, OUTAGE_S_MAX).for_task(batch.spec)
         while True:
             try:
                 kept = writer.write(*task, value, is_durable=is_durable, fence=batch.result_owner)
@@ -83,7 +101,7 @@ class Outcomes:
                 if not self._memory.has_waited_for_room(batch.number):
                     self._streams.write_error(f"tiflow: waiting for room: {error}\n")
                 self._memory.wait_for_room(batch.number)
-            time.sleep(NO_ROOM_PAUSE_S)
+            time.sleep(WRITE_PAUSE_S)
         if isinstance(kept, KeptResult) and batch.has_texts:
             return replace(kept, text=previews.result_text(value))
         return kept
@@ -165,7 +183,7 @@ class Outcomes:
         if len(data) <= COLLECTED_INLINE_BYTES_MAX and may_log:
             self._logged = batch.job_uid, logged_bytes + len(data)
             return data
-        writer = self._writer(batch).for_task(batch.spec, is_exception=True)
+        writer = self._writer(batch, 0).for_task(batch.spec, is_exception=True)
         try:
             kept = writer.write(batch.job_uid, index, batch.attempt, data, fence=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:

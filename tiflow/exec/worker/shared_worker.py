@@ -305,7 +305,7 @@ class _WorkerCall:
             if self.stopped:  # the function has ignored the cancellation; its return value does not count
                 raise TaskStopped
             is_stored = len(data) > RESULT_INLINE_BYTES_MAX and not self.task_spec.has_durable_result
-            may_upload = is_stored and self._worker.outcomes.uses_uploader(self.batch)
+            may_upload = is_stored and self._worker.outcomes.has_object_store
             if may_upload or len(data) > COLLECTED_INLINE_BYTES_MAX:  # it may have to wait for the store or for room
                 result = await self._in_thread(self._worker.outcomes.result_of, self.batch, self._index, data)
             else:

@@ -1,7 +1,7 @@
-"""Writes to an object store for a worker that runs an app's interpreter, which lacks fsspec and its backends.
+"""Writes to an object store for a worker, which may lack fsspec, and whose app may have other credentials.
 
 The worker starts a child with the executor's Python, and waits for each upload. So the End of a task is published
-only when its result is in the store, as in other workers, and the agent never handles the data.
+only when its result is in the store, and the agent never handles the data.
 """
 
 import socket
@@ -29,9 +29,10 @@ def put(settings: Settings, url: str, data: bytes) -> None:
             sock.sendall(f"{len(data)} {url}\n".encode())
             sock.sendall(data)  # apart, because a copy could exceed the task's memory limit
             sock.shutdown(socket.SHUT_WR)
-            error = msgpack.decode(sock.makefile("rb").read())
-            if error:
-                raise OSError(*error)
+            reply = msgpack.decode(sock.makefile("rb").read())
+            if reply:
+                is_outage, *error = reply
+                raise shared_store.Unreachable(*error) if is_outage else OSError(*error)
             return
     raise OSError("the process that writes results to the shared store has died; the task may need more memory")
 
@@ -75,5 +76,6 @@ def _upload(fd: int) -> None:
         try:
             shared_store.put(url, data)
         except OSError as error:
-            reply = (error.errno, str(error)) if is_out_of_room(error) else (str(error),)
+            arguments = (error.errno, str(error)) if is_out_of_room(error) else (str(error),)
+            reply = isinstance(error, shared_store.Unreachable), *arguments
         sock.sendall(msgpack.encode(reply))

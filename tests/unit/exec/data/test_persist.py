@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -65,6 +65,19 @@ def memory() -> Iterator[int]:
     fd = create_file()
     yield fd
     os.close(fd)
+
+
+def test_files_are_offered_only_when_the_agent_owns_them_all(tmp_path: Path, sandbox: str, monkeypatch):
+    monkeypatch.setattr(persist.task_user, "is_set_up", lambda: True)
+    finish(sandbox, 3)
+
+    with patch.object(persist, "ENTRIES_MAX", 0), pytest.raises(OSError, match="too many files"):
+        persist.store_files(sandbox, FIRST, print)
+    assert not list(output_files.kept(str(tmp_path), 7))
+    assert not os.path.exists(layout.files_path(str(tmp_path), *FIRST))
+
+    persist.store_files(sandbox, FIRST, print)  # as after the death of the agent
+    assert [file["name"] for file in output_files.kept(str(tmp_path), 7)] == ["out"]
 
 
 def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, sandbox: str, memory: int):

@@ -1,6 +1,8 @@
 """Links among the files that an executor offers as secrets."""
 
+import contextlib
 import os
+import socket
 import tempfile
 from pathlib import Path
 
@@ -41,5 +43,16 @@ def test_a_link_does_not_reach_the_file_of_another_project(tmp_path: Path, link:
     (tmp_path / link).parent.mkdir(parents=True)
     (tmp_path / link).symlink_to(tmp_path / link.replace("blog", "shop"))
 
-    with pytest.raises(InvalidArgument, match=r"a link to .*/shop/keys/db, which is not allowed for project blog"):
+    with pytest.raises(InvalidArgument, match="its real path is not allowed for project blog"):
         read(tmp_path / "blog/keys/db", tmp_path / pattern)
+
+
+def test_a_refused_file_is_not_opened(tmp_path: Path):
+    """A terminal would become the executor's own, and a task could then send it signals."""
+    (tmp_path / "blog").mkdir()
+    (tmp_path / "blog/db").symlink_to(tmp_path / "socket")
+    with socket.socket(socket.AF_UNIX) as sock, contextlib.chdir(tmp_path):
+        sock.bind("socket")  # an attempt to open it would raise another error
+
+    with pytest.raises(InvalidArgument, match="its real path is not allowed"):
+        read(tmp_path / "blog/db", tmp_path / "{project}/*")

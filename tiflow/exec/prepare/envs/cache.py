@@ -87,7 +87,9 @@ class Environments:
         self._just_checked: set[str] = set()  #: with the same keys, the prebuilt environments that need no check now
         self._probes = SharedWork(context.tasks)
         with suppress(OSError):  # the directory does not exist yet
-            for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
+            # a build can leave a link in the place of its directory
+            directories = [found for found in os.scandir(self._directory) if found.is_dir(follow_symlinks=False)]
+            for found in sorted(directories, key=lambda found: found.stat().st_mtime_ns):
                 match found.name.split("."):
                     case [key, size, _] if size.isdecimal() and key not in self._built:
                         self._built[key] = _Built(found.path, int(size), found.stat().st_mtime_ns // 1_000_000)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import persist
-from tiflow.exec.data.results import NO_ROOM_PAUSE_S, is_out_of_room
+from tiflow.exec.data.results import WRITE_PAUSE_S, is_out_of_room
 from tiflow.exec.ends import End
 from tiflow.exec.run.workers.batches import SentBatches
 from tiflow.exec.run.workers.connection import WorkflowRequests
@@ -131,7 +131,7 @@ class EndReader:
             persist.store_result(self._sandbox.path, task, end.result, tally)
         except OSError as error:  # `take` will hit any other error again, and fail the task
             if is_out_of_room(error):
-                self._next_try = asyncio.get_running_loop().call_later(NO_ROOM_PAUSE_S, self._on_ends)
+                self._next_try = asyncio.get_running_loop().call_later(WRITE_PAUSE_S, self._on_ends)
                 if not has_waited:
                     self._output.note(f"tiflow: waiting for room: {error}")
         return self._next_try is not None

@@ -7,6 +7,7 @@ An image is hostile input. Its links must never be followed outside of it, and n
 process has given up its privileges and the supervisor's descriptors. So `switch_root` disables imports.
 """
 
+import errno
 import os
 import sys
 from collections.abc import Collection
@@ -72,18 +73,30 @@ def _mount_overlay(image: str, directory: str, in_user_namespace: bool) -> None:
 def switch_root(container: Container, sandbox: str) -> None:
     """Make the mounted image the root, and detach the files of the machine."""
     sys.meta_path.clear()  # a late import, even for a traceback, would find the modules of the image
-    root, public = f"{layout.container_dir(sandbox)}/root", layout.public_dir(layout.data_dir_of(sandbox))
+    root = os.path.realpath(f"{layout.container_dir(sandbox)}/root")
+    public = layout.public_dir(layout.data_dir_of(sandbox))
     own = layout.root_of(sandbox)
     wanted = (Mount(own, own, is_writable=True), Mount(public, public), *container.mounts, *_OF_MACHINE)
     mounts = [one for one in wanted if os.path.exists(one.source)]
     for one, target in zip(mounts, _make_mount_points(root, mounts), strict=True):
-        mount(one.source, root + target, "", BIND | RECURSIVE)
+        _bind(one, root + target)
         if not one.is_writable:
             namespaces.restrict(root + target, READ_ONLY)
     os.chdir(root)
     checked(syscall(_PIVOT_ROOT[os.uname().machine], b".", b"."), "pivot_root")
     checked(libc.umount2(b".", _DETACH), "umount")
     os.chdir("/")
+
+
+def _bind(wanted: Mount, path: str) -> None:
+    """Mount at a path that contains no link. A loop of links stops `realpath`, and an earlier mount can add links."""
+    fd = os.open(path, os.O_PATH)
+    try:
+        if os.readlink(f"/proc/self/fd/{fd}") != path:
+            raise OSError(errno.ELOOP, f"a link in the image leads {wanted.target} out of the container")
+        mount(wanted.source, f"/proc/self/fd/{fd}", "", BIND | RECURSIVE)
+    finally:
+        os.close(fd)
 
 
 def _make_mount_points(root: str, mounts: Collection[Mount]) -> list[str]:
