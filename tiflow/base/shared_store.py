@@ -18,8 +18,8 @@ from tiflow.base.files import atomic_writer, sync_directory
 from tiflow.errors import InvalidArgument, redact
 
 _NO_LINK_OR_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
-#: the errors of a store that has answered, or of a wrong URL
-_REFUSALS = (PermissionError, FileNotFoundError, FileExistsError, NotADirectoryError, ValueError, TypeError)
+#: the base classes of network errors in Python, botocore and aiohttp
+_NETWORK_ERRORS = {"ConnectionError", "TimeoutError", "HTTPClientError", "ClientConnectionError"}
 
 
 class Unreachable(OSError):
@@ -108,12 +108,19 @@ def put(url: str, data: bytes) -> None:
         else:
             files.pipe_file(path, data)  # object stores write atomically
     except Exception as error:  # noqa: BLE001  fsspec's backends raise errors of their own
-        number = getattr(error, "errno", None)
-        is_refused = isinstance(error, _REFUSALS) or number in (errno.EINVAL, errno.ENOSPC, errno.EDQUOT)
-        kind = OSError if files is None or is_refused else Unreachable
+        kind = Unreachable if files is not None and _is_outage(error) else OSError
         failure = kind(redact(f"the result ({len(data)} bytes) cannot be written to {url}: {error}", url))
-        failure.errno = number  # callers wait if the store is full; chaining the error would reveal credentials
+        # callers wait if the store is full; chaining the error would reveal credentials
+        failure.errno = getattr(error, "errno", None)
         raise failure from None
+
+
+def _is_outage(error: Exception) -> bool:
+    """Whether an error of a backend may pass by itself. s3fs translates the server's own faults to error numbers."""
+    classes = {one.__name__ for one in type(error).__mro__}
+    if classes & _NETWORK_ERRORS:
+        return "SSLError" not in classes
+    return getattr(error, "errno", None) in (errno.EBUSY, errno.EIO, errno.EREMOTEIO)
 
 
 def get(url: str, size_bytes: int, *, is_exact: bool = True) -> bytes:

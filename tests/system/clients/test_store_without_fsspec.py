@@ -2,16 +2,19 @@
 
 import os
 import signal
+import socket
 import threading
 from pathlib import Path
 
 import pytest
+from msgspec import msgpack
 
 import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import SLOWDOWN
 from tests.support.wheels import make_wheel
 from tiflow.errors import TaskFailed
+from tiflow.exec.worker.uploader import _upload
 
 pytestmark = pytest.mark.tier(2)
 
@@ -98,3 +101,14 @@ def test_a_failed_upload_raises_the_error_of_the_store(new_cluster, tmp_path: Pa
         job = client.function("shop/make").start(0)
         with pytest.raises(TaskFailed, match=r"cannot be written to local://.*Not a directory"):
             job.result(LONG_S)
+
+
+def test_an_upload_ends_although_a_fork_has_a_copy_of_its_connection(tmp_path: Path):
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.sendall(f"1 file://{tmp_path}/7/0.1\nx".encode())
+
+        _upload(os.dup(theirs.fileno()))
+
+        ours.setblocking(False)
+        assert [ours.recv(100), ours.recv(100)] == [msgpack.encode(()), b""]

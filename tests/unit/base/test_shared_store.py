@@ -3,8 +3,12 @@
 import os
 import re
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+from botocore import exceptions as boto
+from fsspec.implementations.memory import MemoryFileSystem
+from s3fs.errors import translate_boto_error
 
 from tiflow.base import shared_store
 from tiflow.errors import InvalidArgument
@@ -81,3 +85,27 @@ def test_a_removal_follows_no_link_in_the_store(tmp_path: Path, link: str):
     shared_store.remove(f"file://{tmp_path}/store", "logs/cluster-1/2026")
 
     assert private.exists()
+
+
+def answer(code: str) -> Exception:
+    return translate_boto_error(boto.ClientError({"Error": {"Code": code}}, "PutObject"))
+
+
+@pytest.mark.parametrize(
+    ("error", "is_outage"),
+    [
+        (boto.EndpointConnectionError(endpoint_url=""), True),
+        (boto.ReadTimeoutError(endpoint_url=""), True),
+        (boto.ConnectionClosedError(endpoint_url=""), True),
+        *((answer(code), True) for code in ("SlowDown", "InternalError", "502", "XMinioServerNotInitialized")),
+        *((answer(code), False) for code in ("AccessDenied", "NoSuchBucket", "PermanentRedirect")),
+        (boto.NoCredentialsError(), False),
+        (boto.SSLError(endpoint_url="", error="unknown issuer"), False),
+        (MemoryError(), False),
+    ],
+)
+def test_only_an_outage_is_worth_a_wait(error: Exception, is_outage: bool):
+    with patch.object(MemoryFileSystem, "pipe_file", side_effect=error), pytest.raises(OSError, match="7") as raised:
+        shared_store.put("memory://store/7/0.1", b"")
+
+    assert isinstance(raised.value, shared_store.Unreachable) == is_outage

@@ -1,4 +1,4 @@
-"""Writes to an object store for a worker, which may lack fsspec, and whose app may have other credentials.
+"""Writes to an object store for a worker that lacks fsspec, or whose job has other credentials than the executor.
 
 The worker starts a child with the executor's Python, and waits for each upload. So the End of a task is published
 only when its result is in the store, and the agent never handles the data.
@@ -79,3 +79,4 @@ def _upload(fd: int) -> None:
             arguments = (error.errno, str(error)) if is_out_of_room(error) else (str(error),)
             reply = isinstance(error, shared_store.Unreachable), *arguments
         sock.sendall(msgpack.encode(reply))
+        sock.shutdown(socket.SHUT_WR)  # a process that another call has forked may have a copy of this end
