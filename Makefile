@@ -135,7 +135,7 @@ web-vendor:
 .PHONY: lock
 lock: dev-setup
 	.venv/bin/uv pip compile $(LOCK_ARGS) --extra s3 pyproject.toml -o requirements.lock
-	.venv/bin/uv pip compile $(LOCK_FORMAT) --universal --extra dev --extra s3 pyproject.toml -o requirements-dev.lock
+	.venv/bin/uv pip compile $(LOCK_FORMAT) --universal --extra dev pyproject.toml -o requirements-dev.lock
 	.venv/bin/uv pip compile $(LOCK_ARGS) -c requirements.lock pyproject.toml tests/system/integrations/requirements.in \
 	    -o tests/system/integrations/requirements.lock
 	grep -o 'hatchling==[0-9.]*' pyproject.toml | head -n 1 | \

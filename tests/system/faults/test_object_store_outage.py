@@ -56,8 +56,8 @@ def server() -> Iterator[ThreadingHTTPServer]:
         yield server
 
 
-@pytest.fixture(params=["", 'env = { AWS_ACCESS_KEY_ID = "app" }'], ids=["same key", "own key"])
-def client(request, new_cluster, server: ThreadingHTTPServer, tmp_path: Path) -> tiflow.Client:
+@pytest.fixture
+def client(new_cluster, server: ThreadingHTTPServer, tmp_path: Path) -> tiflow.Client:
     store = {"results": {"store": "s3://results"}}
     env = {
         "AWS_ACCESS_KEY_ID": "store",
@@ -65,7 +65,8 @@ def client(request, new_cluster, server: ThreadingHTTPServer, tmp_path: Path) ->
         "AWS_ENDPOINT_URL_S3": f"http://127.0.0.1:{server.server_port}",
     }
     cluster = new_cluster(masters=1, executors=1, slots=7, master_config=store, executor_config=store | {"env": env})
-    cluster.client().apps.deploy(write_app(tmp_path / "app", TASKS, settings=request.param))
+    app = write_app(tmp_path / "app", TASKS, settings='env = { AWS_ACCESS_KEY_ID = "app" }')
+    cluster.client().apps.deploy(app)
     return cluster.client()
 
 

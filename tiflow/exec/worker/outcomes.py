@@ -1,15 +1,12 @@
 """Turns the return value or the exception of a task into its End, and stores what is too large for an End."""
 
-import os
 import time
-from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, cast
 
 from msgspec.structs import replace
 
 from tiflow.base import shared_store
-from tiflow.base.task_variables import INTERPRETER
 from tiflow.exec.agent.actions import Stage
 from tiflow.exec.data.results import OUTAGE_S_MAX, WRITE_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.ends import End
@@ -54,11 +51,10 @@ class Outcomes:
         """Write to an object store, and wait up to `wait_s` for the end of an outage.
 
         The function has ended, so no time limit may expire."""
-        put: Callable[[str, bytes], None] = shared_store.put
-        if self._needs_uploader(batch):
-            from tiflow.exec.worker import uploader  # imported late: few processes need subprocess
+        from tiflow.exec.worker import uploader  # imported late: few processes need subprocess
 
-            put = partial(uploader.put, self._settings)
+        # an image lacks the executor's Python
+        put = shared_store.put if batch.spec.image else partial(uploader.put, self._settings)
         deadline_s, has_waited = time.monotonic() + wait_s, False
         self._mark_transfer(is_active=True)
         try:
@@ -74,13 +70,6 @@ class Outcomes:
                 time.sleep(WRITE_PAUSE_S)
         finally:
             self._mark_transfer(is_active=False)
-
-    def _needs_uploader(self, batch: WorkerBatch) -> bool:
-        if batch.variables.get(INTERPRETER):
-            return True
-        if batch.spec.image:  # it lacks the executor's Python
-            return False
-        return _credentials(os.environ) != _credentials(self._settings.env)
 
     def _is_stopped(self) -> bool:
         call = cast("running.WorkflowHost | None", running.shared_call.get())
@@ -205,11 +194,6 @@ class Outcomes:
         if isinstance(kept, KeptResult) and batch.spec.has_durable_result:  # for `JobInfo.traceback`
             return replace(kept, text=previews.printable_traceback(raised.trace))
         return kept
-
-
-def _credentials(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that configure the backends of fsspec."""
-    return {name: variables[name] for name in variables if name.startswith(("AWS_", "AZURE_", "FSSPEC_", "GOOGLE_"))}
 
 
 def end_of_leaving(run_us: int, error: str = "") -> End:

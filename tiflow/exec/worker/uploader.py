@@ -1,4 +1,5 @@
-"""Writes to an object store for a worker that lacks fsspec, or whose job has other credentials than the executor.
+"""Writes to an object store for a worker. The worker may lack fsspec, and its job may have changed the credentials,
+the proxy, the clients that fsspec has cached, or the threads (gevent).
 
 The worker starts a child with the executor's Python, and waits for each upload. So the End of a task is published
 only when its result is in the store, and the agent never handles the data.
