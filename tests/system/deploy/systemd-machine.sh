@@ -34,6 +34,10 @@ if [ ! -e etc/has-booted ]; then
     printf '[Unit]\nWants=systemd-journald.service\n' | tee etc/systemd/system/{sysinit,basic}.target >/dev/null
     printf '[Unit]\nRequires=basic.target\n' >etc/systemd/system/multi-user.target
     printf '[Unit]\nDefaultDependencies=no\n' >etc/systemd/system/shutdown.target
+    # These services get a new /proc, in which all machines would have the same id again.
+    mkdir etc/systemd/system/tiflow-.service.d
+    printf '[Service]\nBindReadOnlyPaths=/run/boot-id:/proc/sys/kernel/random/boot_id\n' \
+        >etc/systemd/system/tiflow-.service.d/boot-id.conf
     printf '[Journal]\nReadKMsg=no\nAudit=\n' >etc/systemd/journald.conf
     touch etc/has-booted
 fi
