@@ -9,9 +9,10 @@ cd "$(dirname "$0")/.."
 export CI=true
 python=.venv/bin/python
 pytest=(-m pytest "--tiers=1,2,3")
-release_parts=(long production chaos bench celery mysql outbox sso systemd k8s docker)
-# These parts mostly compute, so they run beside the others, in the time that those spend waiting.
-background_parts=(seeds release pythons newest)
+# Most parts spend much of their time waiting, so three lists of about the same duration run side by side.
+first_parts=(long production k8s docker mysql outbox sso)
+second_parts=(seeds release pythons newest chaos bench)
+third_parts=(systemd celery)
 
 part_long() { # the tests that are marked as tier 3: most pages of the docs and the dashboard, and long scenarios
     scripts/test-setup.sh 3
@@ -149,7 +150,7 @@ if [ $# -gt 0 ]; then
         "part_$name" "$@"
     elif [ "$name" = help ]; then
         list_parts
-        echo "Without ONLY, these parts run: ${release_parts[*]} ${background_parts[*]}"
+        echo "Without ONLY, these parts run: ${first_parts[*]} ${second_parts[*]} ${third_parts[*]}"
     else
         printf 'There is no part "%s". The parts are:\n%s\n' "$name" "$(list_parts)" >&2
         exit 2
@@ -181,13 +182,15 @@ run_parts() { # NAME...
     done
 }
 
-# Both sides need these programs, and would get in each other's way if they installed them at the same time.
+# All lists need these programs, and would get in each other's way if they installed them at the same time.
 scripts/test-setup.sh 3
 scripts/deploy-tools.sh
 
-# The pipe carries nothing. It starts both sides at once, and unlike with `&`, Ctrl-C ends both.
-run_parts "${background_parts[@]}" >"$scratch/background" 2>&1 | run_parts "${release_parts[@]}"
-cat "$scratch/background"
+# The pipes carry nothing. They start all lists at once, and unlike with `&`, Ctrl-C ends all of them.
+run_parts "${third_parts[@]}" >"$scratch/third" 2>&1 |
+    run_parts "${second_parts[@]}" >"$scratch/second" 2>&1 |
+    run_parts "${first_parts[@]}"
+cat "$scratch/second" "$scratch/third"
 echo "---- results after $((SECONDS / 60)) minutes"
 cat $logs/results
 ! grep -q ^FAILED $logs/results

@@ -19,6 +19,11 @@ chmod 755 dev run
 # tiflow tells machines apart by this id, so that it can keep the copies of data on different machines
 cat /proc/sys/kernel/random/uuid >run/boot-id
 mount --bind -o ro run/boot-id proc/sys/kernel/random/boot_id
+# Its services get a new /proc, in which all machines would have the same id again. The setting is not in /etc,
+# because the tests look there for files that the installer has left behind.
+mkdir -p run/units/tiflow-.service.d
+printf '[Service]\nBindReadOnlyPaths=/run/boot-id:/proc/sys/kernel/random/boot_id\n' \
+    >run/units/tiflow-.service.d/boot-id.conf
 cp -a /dev/{null,zero,full,random,urandom,tty,ptmx} dev
 mkdir -p dev/pts dev/shm marks shared
 mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
@@ -34,10 +39,6 @@ if [ ! -e etc/has-booted ]; then
     printf '[Unit]\nWants=systemd-journald.service\n' | tee etc/systemd/system/{sysinit,basic}.target >/dev/null
     printf '[Unit]\nRequires=basic.target\n' >etc/systemd/system/multi-user.target
     printf '[Unit]\nDefaultDependencies=no\n' >etc/systemd/system/shutdown.target
-    # These services get a new /proc, in which all machines would have the same id again.
-    mkdir etc/systemd/system/tiflow-.service.d
-    printf '[Service]\nBindReadOnlyPaths=/run/boot-id:/proc/sys/kernel/random/boot_id\n' \
-        >etc/systemd/system/tiflow-.service.d/boot-id.conf
     printf '[Journal]\nReadKMsg=no\nAudit=\n' >etc/systemd/journald.conf
     touch etc/has-booted
 fi
@@ -46,5 +47,5 @@ pivot_root . mnt # after chroot, no process could create a user namespace
 umount --lazy /mnt
 mount --make-rshared / # as after a real boot; otherwise services cannot see their credentials
 exec unshare --cgroup sh -ec 'mount -t cgroup2 cgroup2 /sys/fs/cgroup
-    exec env -i container=test SYSTEMD_UNIT_PATH=/etc/systemd/system:/usr/local/lib/systemd/system \
+    exec env -i container=test SYSTEMD_UNIT_PATH=/etc/systemd/system:/usr/local/lib/systemd/system:/run/units \
         /lib/systemd/systemd --unit=multi-user.target'
