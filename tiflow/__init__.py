@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
 
-__version__ = "0.4.0"
+__version__ = "1.0.0.dev0"
 __all__ = [
     "SCHEDULED",
     "Canceled",

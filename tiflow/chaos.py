@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 import click
 
 from tiflow import fake
-from tiflow.base.values import parse_duration_ms
+from tiflow.base.durations import parse_duration_ms
 from tiflow.client.client import Client
 from tiflow.client.connect import connect
 from tiflow.client.jobs.job import Job

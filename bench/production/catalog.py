@@ -9,7 +9,7 @@ from bench.production import delays, work
 from tests.support import packages
 
 RABBITMQ_VERSION = "4.2.5"
-PREVIOUS_COMMIT = "15253edc06ee7c08517d60d9f56a57d2fb9c8760"  #: release 0.3.0
+PREVIOUS_COMMIT = "809bb9031b391a168471805a76afd64ece79f281"  #: release 0.4.0
 
 
 class Entry(NamedTuple):

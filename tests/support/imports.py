@@ -23,7 +23,7 @@ import sqlite3, starlette.applications, structlog, tomllib, uvicorn.protocols.ht
 """
 MASTER = f"""{_QUIET}; {_POLLING}
 import tiflow.daemon.log, tiflow.cli.main, tiflow.cli.servers.master, tiflow.master.main, cryptography.x509, pymysql
-import tiflow.master.archive.database, uvicorn.lifespan.on
+import tiflow.master.mirror.database, uvicorn.lifespan.on
 from tiflow.sched.state import state
 from tiflow.web import router
 state.State(None), router.api_routes(None, None)  # this caches their decoders and regular expressions
@@ -51,5 +51,7 @@ import encodings.idna
 def of_command(args: Sequence[str]) -> str:
     """Return the code for `tiflow ARGS`. Commands that read the data of masters need most of their modules."""
     return (
-        f"{CLIENT}import tiflow.master.archive.backup" if {"backup", "restore", "metadata"} & {*args[:2]} else CLIENT
+        f"{CLIENT}import tiflow.master.backups.backup_file"
+        if {"backup", "restore", "metadata"} & {*args[:2]}
+        else CLIENT
     )

@@ -10,11 +10,11 @@ from tests.support.replica import lone_replica
 from tiflow.config.master import MasterConfig
 from tiflow.config.units import Duration
 from tiflow.errors import NoSpace
+from tiflow.master.admission import admission
+from tiflow.master.executors.session import Session
 from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
-from tiflow.master.sessions.session import Session
-from tiflow.master.work import admission
 from tiflow.raft.api import Member
 from tiflow.raft.storage.disk_space import DiskSpace
 from tiflow.rpc import tiflow_pb2 as pb

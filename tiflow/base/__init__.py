@@ -3,8 +3,8 @@
 Every process uses this package, including clients on macOS and Windows, the supervisor and the worker processes.
 Those processes must start quickly, so each module imports as little as it can, and this file imports nothing.
 
-- `values` parses durations, sizes and addresses, and `toml` reads TOML files. Their errors name the key, the value
-  and the remedy. `terminal` formats numbers for people.
+- `durations`, `sizes`, `addresses` and `toml` parse what users write. Their errors name the key, the value and the
+  remedy, with the help of `text` and `suggestions`. `terminal` formats numbers for people.
 - `files` writes files atomically. `shared_store` reads and writes the store of results that all executors share.
   `stderr` writes the final output of a process without blocking.
 - `clock` is the wall clock, which tests replace. `ids` generates ids, and `parts` splits large data into messages.

@@ -5,7 +5,7 @@ from functools import lru_cache
 from random import Random
 from uuid import UUID
 
-from tiflow.base.values import check_character
+from tiflow.base.text import check_character
 
 _ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"  # Crockford's base32: sorted, without i, l, o, u
 _TO_DIGITS = str.maketrans(_ALPHABET, "0123456789abcdefghijklmnopqrstuv")  # the digits that `int` reads

@@ -9,7 +9,8 @@ from typing import Any, TypeAlias, get_args
 import msgspec
 from msgspec import Struct
 
-from tiflow.base.values import show, suggest
+from tiflow.base.suggestions import suggest
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 
 Where: TypeAlias = Callable[[str], str]  #: maps a key to its name in errors: `--addr` or `conf/master.toml: addr`

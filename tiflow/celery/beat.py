@@ -7,7 +7,7 @@ from celery.beat import BeatLazyFunc
 from celery.schedules import crontab
 from msgspec.structs import asdict
 
-from tiflow.base.values import show
+from tiflow.base.text import show
 from tiflow.celery.beat_schedules import cron_of
 from tiflow.celery.sending import Origin, sending_for
 from tiflow.celery.worker import CeleryWorker

@@ -11,7 +11,8 @@ from zoneinfo import ZoneInfo
 
 from celery import schedules
 
-from tiflow.base.values import show, show_duration
+from tiflow.base.durations import show_duration
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.cron import EVERY, INTERVAL_MS_MAX
 from tiflow.spec.deployed.apps import Timing

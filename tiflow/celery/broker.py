@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from msgspec import msgpack
 
-from tiflow.base.values import suggest
+from tiflow.base.suggestions import suggest
 from tiflow.client.client import Client
 from tiflow.client.starting.by_name import NamedFunction
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound

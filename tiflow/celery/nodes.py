@@ -5,7 +5,7 @@ from typing import Any
 
 from kombu.matcher import match
 
-from tiflow.base.values import address_host, is_local_address
+from tiflow.base.addresses import address_host, is_local_address
 from tiflow.celery.broker import Broker
 from tiflow.spec.parse import parse_selector
 from tiflow.spec.selectors import matches

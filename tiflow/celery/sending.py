@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from msgspec.structs import replace
 
-from tiflow.base.values import suggest
+from tiflow.base.suggestions import suggest
 from tiflow.celery.broker import Broker
 from tiflow.celery.messages import ID_LABEL, QUEUE_LABEL, Message
 from tiflow.celery.previews import arguments_preview

@@ -7,8 +7,8 @@ from datetime import timedelta
 from functools import cache
 from typing import Any, TypeVar, cast
 
+from tiflow.base.addresses import DEFAULT_ADDRESS
 from tiflow.base.arguments import check_type
-from tiflow.base.values import DEFAULT_ADDRESS
 from tiflow.client.client import Client
 from tiflow.client.connecting import cluster_choice
 from tiflow.client.connecting.local_cluster import LocalCluster

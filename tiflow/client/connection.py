@@ -18,11 +18,12 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
+from tiflow.base.addresses import parse_addresses
 from tiflow.base.arguments import check_type
+from tiflow.base.durations import parse_duration_ms
 from tiflow.base.startup import if_imported
 from tiflow.base.systems import after_fork
 from tiflow.base.task_variables import MASTERS_FILE
-from tiflow.base.values import parse_addresses, parse_duration_ms
 from tiflow.client.cluster.services import Services
 from tiflow.client.connecting.cluster_choice import choose, inherit, is_in_task
 from tiflow.client.connecting.contexts import ClientContext

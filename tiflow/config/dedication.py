@@ -5,8 +5,8 @@ from collections.abc import Container
 
 from msgspec import Struct
 
+from tiflow.base.text import show
 from tiflow.base.toml import Where
-from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import Dedication, is_automatic
 from tiflow.spec.rules import ID_CHARS, ID_WORDS

@@ -8,16 +8,10 @@ from typing import Annotated, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.addresses import is_loopback, normal_address, parse_address
 from tiflow.base.shared_store import check_url
+from tiflow.base.text import parse_pairs, show, split_commas
 from tiflow.base.toml import Where
-from tiflow.base.values import (
-    is_loopback,
-    normal_address,
-    parse_address,
-    parse_pairs,
-    show,
-    split_commas,
-)
 from tiflow.config.dedication import DedicatedConfig, parse_dedication
 from tiflow.config.executor_groups import SLOTS_MAX
 from tiflow.config.images import ImagesConfig, check_images

@@ -6,8 +6,8 @@ from typing import Annotated, Any
 
 from msgspec import Struct
 
+from tiflow.base.text import show
 from tiflow.base.toml import Where, check_keys
-from tiflow.base.values import show
 from tiflow.config.dedication import DedicatedConfig, parse_dedication
 from tiflow.config.settings import convert_settings
 from tiflow.errors import InvalidArgument

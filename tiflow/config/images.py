@@ -4,8 +4,8 @@ from typing import Annotated
 
 from msgspec import Struct
 
+from tiflow.base.text import show
 from tiflow.base.toml import Where
-from tiflow.base.values import show
 from tiflow.config.units import Duration, SettingRange, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec import rules

@@ -7,15 +7,11 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.addresses import address_port, normal_address, parse_address
+from tiflow.base.durations import show_duration
 from tiflow.base.shared_store import check_is_url, check_url
+from tiflow.base.text import show
 from tiflow.base.toml import Where
-from tiflow.base.values import (
-    address_port,
-    normal_address,
-    parse_address,
-    show,
-    show_duration,
-)
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.security import (
     MasterSecurity,

@@ -6,8 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from tiflow.base.addresses import is_loopback, parse_address
 from tiflow.base.toml import Where
-from tiflow.base.values import is_loopback, parse_address
 from tiflow.config.units import Duration, SettingRange
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import check_trusted

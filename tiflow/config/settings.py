@@ -13,19 +13,15 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.addresses import format_address, is_wildcard, parse_address
+from tiflow.base.text import split_commas
 from tiflow.base.toml import Where, check_keys, read_toml, type_error
-from tiflow.base.values import (
-    format_address,
-    is_wildcard,
-    parse_address,
-    split_commas,
-)
 from tiflow.config.units import SettingRange, Size, parse_units
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.files import check_trusted
 from tiflow.spec import rules
 
-TTL_PER_STRETCH = 4  #: see `tiflow.master.sessions.lease_deadlines`; part of the session protocol
+TTL_PER_STRETCH = 4  #: see `tiflow.master.executors.lease_deadlines`; part of the session protocol
 SHARED_OVERRIDES = {
     "name": "name",
     "addr": "addr",

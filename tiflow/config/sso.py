@@ -6,8 +6,9 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
+from tiflow.base.addresses import is_loopback
+from tiflow.base.text import show
 from tiflow.base.toml import Where
-from tiflow.base.values import is_loopback, show
 from tiflow.config.units import Duration, SettingRange
 from tiflow.errors import InvalidArgument
 from tiflow.security.principal import check_role

@@ -14,8 +14,10 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 from msgspec import Struct
 from msgspec.structs import fields
 
+from tiflow.base.durations import parse_duration_ms, show_duration
+from tiflow.base.sizes import parse_bytes, show_bytes
+from tiflow.base.text import show
 from tiflow.base.toml import Where
-from tiflow.base.values import parse_bytes, parse_duration_ms, show, show_bytes, show_duration
 from tiflow.errors import InvalidArgument
 from tiflow.spec.rules import Rule
 

@@ -19,9 +19,9 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.addresses import parse_address
 from tiflow.base.files import atomic_writer
 from tiflow.base.ids import new_uid
-from tiflow.base.values import parse_address
 from tiflow.config.executor import ExecutorConfig, check_executor
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
 from tiflow.daemon import eventloop

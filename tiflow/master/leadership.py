@@ -17,7 +17,6 @@ from tiflow.master.replica.clock_skew import check_clock_for_restore
 from tiflow.sched.actions.admin.cluster import name_history
 from tiflow.sched.actions.recovery import backups
 from tiflow.sched.actions.recovery.outages import Gap
-from tiflow.sched.entries import check_not_outdated
 from tiflow.sched.state.state import State
 from tiflow.spec.idempotency_keys import FENCES_PER_MS
 
@@ -75,7 +74,6 @@ class Leadership:
         """Do what must be done before the first request of a term. Return the archive, whose loops run until `stack`
         is left. Raises Unavailable, OutcomeUnknown."""
         context = self._context
-        check_not_outdated(context.state, f"data-dir = {context.config.data_dir}")
         if _has_unnamed_history(context.state):
             restored_ms = max(context.state.clock.wall_ms, context.state.next_uid // FENCES_PER_MS)
             check_clock_for_restore(context.config, context.proposer.wall_ms(), restored_ms)

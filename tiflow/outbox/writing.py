@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import msgpack
 
-from tiflow.base.values import show
+from tiflow.base.text import show
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.outbox.rows import Keys, Row, StoredCall, signed
 from tiflow.python import middleware, runner

@@ -25,7 +25,7 @@ from tiflow.base.annotations import signature_of
 from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, has_unsafe_keys
 from tiflow.base.secret_patterns import is_harmless_value, is_secret_name, masked, masked_text
 from tiflow.base.terminal import size
-from tiflow.base.values import elided
+from tiflow.base.text import elided
 from tiflow.errors import MASK, InvalidArgument, escape
 from tiflow.python.encoding import ARGUMENTS, CALL, JSON, PICKLED, RAISED, NoJson, call_parts
 from tiflow.python.runner import Function

@@ -24,8 +24,8 @@ from weakref import WeakSet
 from msgspec import json
 
 from tiflow.base.annotations import signature_of
+from tiflow.base.durations import duration_ms
 from tiflow.base.startup import if_imported
-from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.scheduled import with_scheduled

@@ -5,7 +5,8 @@ import time
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
-from tiflow.base.values import duration_ms, show
+from tiflow.base.durations import duration_ms
+from tiflow.base.text import show
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.spec.failures import ENDLESS_RETRY_MS_MIN

@@ -3,7 +3,7 @@
 After each crash or long wait, a workflow function runs again from the beginning. The cluster records the outcome of
 each step, so steps that have already ended return immediately. A step that runs in the workflow's process is
 recorded while the function continues, but the next step begins only once it is durable. A step that runs elsewhere is
-an ordinary call. `tiflow.master.work.step_requests` is the leader's side of these requests.
+an ordinary call. `tiflow.master.workflows.step_requests` is the leader's side of these requests.
 
     entry           what a worker process calls, both for the function of a workflow and for a step in a task of its
                     own

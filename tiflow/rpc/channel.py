@@ -18,9 +18,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, Self
 
+from tiflow.base.addresses import address_host
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
-from tiflow.base.values import address_host
 from tiflow.rpc.duplex import Duplex, Headers, call_error, request_headers
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import UNSENT, CallError, Metadata, StatusCode, no_answer

@@ -14,7 +14,7 @@ from urllib.parse import unquote
 import grpc
 from msgspec.structs import replace
 
-from tiflow.base.values import address_host, address_port
+from tiflow.base.addresses import address_host, address_port
 from tiflow.errors import InvalidArgument, Throttled, TiflowError
 from tiflow.rpc import status
 from tiflow.rpc.metadata import printable

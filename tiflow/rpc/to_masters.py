@@ -18,8 +18,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from tiflow.base.addresses import DEFAULT_ADDRESS, is_local_address
 from tiflow.base.threads import OwnThread
-from tiflow.base.values import DEFAULT_ADDRESS, is_local_address
 from tiflow.errors import (
     FailedPrecondition,
     InvalidArgument,

@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from tiflow.base.addresses import address_host, address_port
 from tiflow.base.threads import OwnThread, resolve
-from tiflow.base.values import address_host, address_port
 
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
 #: Each read first allocates a buffer of this size. From 128 KiB on, the C library maps new pages for such a buffer,

@@ -7,7 +7,6 @@ from typing import Any
 
 from msgspec import MsgspecError, Raw, msgpack
 
-from tiflow.errors import FailedPrecondition
 from tiflow.sched.state import cluster
 from tiflow.sched.state.interning import share_values
 from tiflow.sched.state.state import Clock, State
@@ -68,17 +67,6 @@ def check_rows(changes: dict[str, list[Change]], format: int) -> None:
             if row is not None:
                 share_defaults(row)  # a newer field is left out of the log only if it holds the default object itself
                 check_format(row, format)
-
-
-def check_not_outdated(state: State, source: str) -> None:
-    """Raise FailedPrecondition if a complete state has skipped an upgrade. `source` names its directory or backup."""
-    format = state.cluster_row.format
-    if state.revision and format < cluster.FORMAT_MIN:
-        raise FailedPrecondition(
-            f"{source}: has the data of tiflow 0.{format} (format {format}), which this release cannot upgrade; run "
-            f"the masters with this data on tiflow 0.{format + 1} first, and finalize that upgrade, as "
-            "docs/operate/upgrades.md describes"
-        )
 
 
 def decode_entry(data: bytes | memoryview) -> Entry:

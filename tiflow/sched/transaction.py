@@ -89,7 +89,8 @@ class Transaction:
             UnfitForLog: The masters could not read a row, or the entry is too large. The state is restored too.
         """
         state = self.state
-        if state.revision == 0 and state.cluster_row.format < cluster.FORMAT_MIN:  # a new cluster is never outdated
+        # The first entry raises the format of a new cluster, and of the data of an older release.
+        if self._format < cluster.FORMAT_MIN and state.cluster_row.format < cluster.FORMAT_MIN:
             state.cluster.put(replace(state.cluster_row, format=cluster.FORMAT_MIN))
         changes = state.changes()
         try:

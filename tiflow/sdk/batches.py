@@ -13,7 +13,7 @@ from typing import Any, get_args, get_origin
 
 from tiflow.base.annotations import signature_of
 from tiflow.base.arguments import check_type
-from tiflow.base.values import duration_ms
+from tiflow.base.durations import duration_ms
 from tiflow.errors import InvalidArgument
 from tiflow.python.runner import Function, is_async, layers, name_of
 from tiflow.python.running import running_batch

@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec.structs import replace
 
-from tiflow.base.values import show
+from tiflow.base.text import show
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated
 from tiflow.security.files import write_file
 from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, MASTER_HOST, Principal, from_uri, to_uri

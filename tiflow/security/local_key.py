@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from msgspec import Struct
 
-from tiflow.base.values import address_port, is_local_address
+from tiflow.base.addresses import address_port, is_local_address
 from tiflow.errors import FailedPrecondition, Unauthenticated
 from tiflow.security.files import config_dir, write_file
 from tiflow.security.principal import Principal

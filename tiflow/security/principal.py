@@ -5,7 +5,7 @@ from urllib.parse import parse_qs, quote, unquote, urlencode, urlsplit
 
 from msgspec import Struct
 
-from tiflow.base.values import show
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument, PermissionDenied
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.rules import check_id

@@ -11,7 +11,7 @@ from hashlib import blake2b
 from msgspec import Struct, msgpack
 
 KEY_BYTES = 32
-#: The tokens of trials (`tiflow.master.leader.trials`) have numbers from here on. No fence reaches it before 2112.
+#: The tokens of trials (`tiflow.master.executors.trials`) have numbers from here on. No fence reaches it before 2112.
 TRIAL_FENCE_MIN = 1 << 52
 _MAC_BYTES = 32
 _TASK_TOKEN = re.compile(r"tt_([0-9a-f]{16})([0-9a-f]{8})([0-9a-f]{8})_[0-9a-f]{64}")

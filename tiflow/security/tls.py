@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias
 
 from msgspec import Struct
 
+from tiflow.base.addresses import address_host, address_port
 from tiflow.base.files import memory_file
 from tiflow.base.startup import Deferred
-from tiflow.base.values import address_host, address_port
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from tiflow.security import guest
 from tiflow.security.local_key import LocalKey

@@ -24,7 +24,8 @@ from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
-from tiflow.base.values import parse_duration_ms, show, show_duration
+from tiflow.base.durations import parse_duration_ms, show_duration
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import CRON_CHARS_MAX, DAY_MS, DAY_S, Millis
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
 
-from tiflow.base.values import duration_ms
+from tiflow.base.durations import duration_ms
 from tiflow.errors import redact
 from tiflow.spec.model import ERROR_CHARS_MAX, RETRY_FUNCTION, TIMEOUT_MS_MAX, RetryPolicy
 

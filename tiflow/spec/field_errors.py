@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tiflow.base.values import show
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument, redact
 
 

@@ -23,8 +23,8 @@ from msgspec.structs import replace
 from tiflow.base.arguments import check_type
 from tiflow.base.decoders import decoder
 from tiflow.base.paths import is_of_executors, with_slashes
+from tiflow.base.text import show
 from tiflow.base.toml import check_keys, read_toml, type_error
-from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.data.sources import lines

@@ -16,7 +16,9 @@ from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
 from tiflow.base.counting import UNSAFE_KEYS, has_unsafe_keys
-from tiflow.base.values import duration_ms, show, suggest
+from tiflow.base.durations import duration_ms
+from tiflow.base.suggestions import suggest
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.limits import WINDOW_MS_MAX, LimitSpec, LimitUse, Rate, check_limit, short_key
 from tiflow.spec.model import Python, TaskSpec

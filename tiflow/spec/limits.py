@@ -14,7 +14,7 @@ from typing import Annotated
 
 from msgspec import json
 
-from tiflow.base.values import show_duration
+from tiflow.base.durations import show_duration
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.record import Record, Since

@@ -12,7 +12,10 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import duration_ms, parse_bytes, show, suggest
+from tiflow.base.durations import duration_ms
+from tiflow.base.sizes import parse_bytes
+from tiflow.base.suggestions import suggest
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_function_name
 from tiflow.spec.images import full_name

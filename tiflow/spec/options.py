@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
 from tiflow.base.counting import DEPTH_MAX, TOO_DEEP
-from tiflow.base.values import show, suggest
+from tiflow.base.suggestions import suggest
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.images import with_selector
 from tiflow.spec.limit_option import Limit, as_table, with_limits

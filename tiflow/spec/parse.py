@@ -7,7 +7,8 @@ from decimal import Decimal
 from typing import Any
 
 from tiflow.base.paths import absolute
-from tiflow.base.values import SIZE_UNITS, parse_pairs, show
+from tiflow.base.sizes import SIZE_UNITS
+from tiflow.base.text import parse_pairs, show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import (
     AMOUNT_MAX,

@@ -23,7 +23,7 @@ from typing import Any, ClassVar, get_args
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import FieldInfo, fields, force_setattr
 
-from tiflow.base.values import elided
+from tiflow.base.text import elided
 from tiflow.errors import FailedPrecondition, InvalidArgument
 
 #: Levels of records in a row. Encoding, decoding and comparing all recurse, so without a limit the leader could

@@ -13,7 +13,7 @@ from typing import Annotated, Any, TypeAlias, get_args, get_origin
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import fields
 
-from tiflow.base.values import check_character
+from tiflow.base.text import check_character
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.record import Record
 

@@ -257,7 +257,7 @@ JOB_CANCELED: Final = StepOutcome(error="the workflow was canceled")
 
 
 class RecordedStep(Record, frozen=True):
-    """A step as replays and clients receive it; see `tiflow.master.work.steps`. Times are wall-clock."""
+    """A step as replays and clients receive it; see `tiflow.master.translation.steps`. Times are wall-clock."""
 
     spec: StepSpec
     order: int  #: increases within its job whenever a step begins or ends

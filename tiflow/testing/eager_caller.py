@@ -8,7 +8,7 @@ from msgspec import msgpack
 from tiflow.client.shipping import data
 from tiflow.client.starting.by_name import own_options
 from tiflow.errors import PermissionDenied
-from tiflow.master.work import signal_types
+from tiflow.master.admission import signal_types
 from tiflow.python import signals
 from tiflow.python.encoding import JSON, is_pickled
 from tiflow.python.runner import Arguments, Function

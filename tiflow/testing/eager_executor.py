@@ -19,9 +19,10 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import Rejected, TaskFailed
-from tiflow.master.work import payloads, step_requests, steps
-from tiflow.master.work.locations import location_of
-from tiflow.master.work.step_requests import CheckedSteps
+from tiflow.master.translation import payloads, steps
+from tiflow.master.translation.locations import location_of
+from tiflow.master.workflows import step_requests
+from tiflow.master.workflows.step_requests import CheckedSteps
 from tiflow.python import middleware, running
 from tiflow.python.commands import line_of, replacement_of
 from tiflow.python.encoding import call_item, call_parts
@@ -38,7 +39,7 @@ from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.lookup import key_of, leased_call, options_of
 from tiflow.sched.actions.workflows import LeaseHolder
 from tiflow.sched.leader import Action
-from tiflow.sched.state.calls import Call, Cause, Code, Kind, Outcome
+from tiflow.sched.state.calls import Call, Code, FollowUpCause, Kind, Outcome
 from tiflow.sched.state.state import State
 from tiflow.spec import steps as records
 from tiflow.spec.arguments import Arguments, encode_arguments
@@ -163,7 +164,7 @@ class EagerExecutor:
             jobs = [job for job in self.scheduler.state.calls.values() if job.uid in self.work]
         return next(self.work[job.uid] for job in jobs if job.request.function == call.request.function)
 
-    def _work_of_follow_up(self, call: Call, cause: Cause) -> EagerWork:
+    def _work_of_follow_up(self, call: Call, cause: FollowUpCause) -> EagerWork:
         with self.scheduler.lock:
             state = self.scheduler.state
             followed = self.work[state.index.jobs[cause.job_id]]

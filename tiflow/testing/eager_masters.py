@@ -14,12 +14,13 @@ from msgspec.structs import replace
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
+from tiflow.master.admission import admission
+from tiflow.master.translation import outcomes, payloads, published, steps
+from tiflow.master.translation.locations import running_call
 from tiflow.master.views import history, results, step_pages, tasks
 from tiflow.master.views.job_matcher import JobMatcher
 from tiflow.master.views.jobs import end_of_snooze, full_error, is_snoozed, job_info
 from tiflow.master.views.published import has_value, page_of, with_previews
-from tiflow.master.work import admission, outcomes, payloads, published, steps
-from tiflow.master.work.locations import running_call
 from tiflow.python import running
 from tiflow.python.encoding import call_item, plain_arguments
 from tiflow.rpc.api.arguments import GetArguments, JobArguments
@@ -30,10 +31,10 @@ from tiflow.rpc.api.request import Request
 from tiflow.rpc.api.workflows import ListSteps, SendSignal, WatchReply
 from tiflow.rpc.pending import Waiting
 from tiflow.sched.actions import archive, cancel_and_pause, workflows
+from tiflow.sched.actions.delays import run_now
 from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.inputs import InputSource, inputs_of
 from tiflow.sched.actions.lookup import find_job
-from tiflow.sched.actions.repairs.run_now import run_now
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, Phase
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.state import State

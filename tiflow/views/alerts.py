@@ -13,7 +13,7 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from tiflow.base.values import is_local_address
+from tiflow.base.addresses import is_local_address
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.health import diagnose, leader_of, master_warnings
 from tiflow.views.overview import Alert, ClusterOverview, Health, Problem, SimilarFailures

@@ -5,8 +5,9 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
+from tiflow.base.addresses import is_local_address
+from tiflow.base.durations import OFFSET_MS_MAX, show_offset
 from tiflow.base.terminal import size
-from tiflow.base.values import OFFSET_MS_MAX, is_local_address, show_offset
 from tiflow.views.records import MasterInfo
 
 SILENT_REMEDY = "check whether its disk hangs, then its log and the Raft port ([raft] port)"

@@ -21,7 +21,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from tiflow.base.counting import TOO_DEEP, VALUES_MAX, has_too_many_values, is_too_deep
-from tiflow.base.values import suggest
+from tiflow.base.suggestions import suggest
 from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc.api.jobs import CloneJob
@@ -165,7 +165,7 @@ class RouteRequest(Struct):
 
     def submission_token(self, content: object) -> str:
         """Return the token for starting a job. It ties the idempotency key to `content`, which must be what the
-        caller sent, without defaults that a deploy could change. See `master.work.admission.token_of`."""
+        caller sent, without defaults that a deploy could change. See `master.admission.admission.token_of`."""
         if not self.key:
             return self.token()
         return keyed_token(self.token(), int(_digest(content)[:12], 16))

@@ -18,7 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from tiflow.base.values import parse_address
+from tiflow.base.addresses import parse_address
 from tiflow.daemon import tasks
 from tiflow.daemon.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition, InvalidArgument

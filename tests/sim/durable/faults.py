@@ -6,7 +6,7 @@ from tests.sim.durable.model import is_paused_by_restore
 from tests.sim.durable.process import Process
 from tests.sim.durable.programs import SIGNALS
 from tests.sim.durable.world import BOUNDS, EXECUTORS, Session, World
-from tiflow.master.work.steps import rows_of
+from tiflow.master.translation.steps import rows_of
 from tiflow.sched.actions import cancel_and_pause, executors
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.lookup import newest_step

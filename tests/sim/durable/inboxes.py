@@ -16,7 +16,8 @@ from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.programs import Failure
 from tests.sim.durable.world import BOUNDS, World
 from tiflow.errors import FailedPrecondition
-from tiflow.master.work import admission, outcomes
+from tiflow.master.admission import admission
+from tiflow.master.translation import outcomes
 from tiflow.python import calls
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem

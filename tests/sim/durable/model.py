@@ -12,7 +12,7 @@ from msgspec.structs import astuple, replace
 from tests.sim.durable.process import Process
 from tests.sim.durable.values import Value, Values
 from tests.sim.raft.oracle import Violation
-from tiflow.master.work.steps import rows_of, step_of
+from tiflow.master.translation.steps import rows_of, step_of
 from tiflow.python import calls
 from tiflow.python.running import AttemptRecord
 from tiflow.sched.actions.lookup import call_with_fence

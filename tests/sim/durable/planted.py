@@ -1,8 +1,9 @@
 """Planted bugs in workflows; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
-from tiflow.master.work import admission, step_requests
-from tiflow.master.work import published as batches
+from tiflow.master.admission import admission
+from tiflow.master.translation import published as batches
+from tiflow.master.workflows import step_requests
 from tiflow.replay import perform
 from tiflow.replay.awaits import Awaits
 from tiflow.replay.clock import Clock

@@ -18,7 +18,7 @@ from tests.sim.durable.upgrades import Upgrades
 from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.world import Trace
-from tiflow.master.work import step_requests
+from tiflow.master.workflows import step_requests
 from tiflow.replay import data
 from tiflow.sched.actions.workflows import history
 from tiflow.sched.state.calls import Phase

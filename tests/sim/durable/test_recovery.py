@@ -13,7 +13,7 @@ from tests.sim.durable.schedule import simulation
 from tests.sim.durable.world import Session, World
 from tests.sim.raft.oracle import Violation
 from tests.sim.raft.planted import planted
-from tiflow.master.work.steps import rows_of
+from tiflow.master.translation.steps import rows_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.state.calls import Call, Phase

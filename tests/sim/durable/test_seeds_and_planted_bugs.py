@@ -16,7 +16,7 @@ from tests.sim.durable.programs import STRAYS
 from tests.sim.durable.schedule import run, simulation
 from tests.sim.durable.world import Session
 from tests.sim.raft.runner import find_planted_bug
-from tiflow.master.work.steps import rows_of
+from tiflow.master.translation.steps import rows_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.state.calls import Phase

@@ -8,7 +8,8 @@ next replay differ.
 from tests.sim.durable import programs
 from tests.sim.durable.world import World
 from tiflow.errors import Rejected, Unavailable
-from tiflow.master.work import admission, apps, repairs
+from tiflow.master.admission import admission, apps
+from tiflow.master.workflows import repairs
 from tiflow.python.signatures import parameters_of
 from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.duplicates.repeated_starts import Token

@@ -18,8 +18,8 @@ import tiflow
 from tests.sim.durable.process import Process
 from tests.sim.durable.programs import ASYNC
 from tiflow.errors import FailedPrecondition, Rejected, TaskStopped
+from tiflow.master.translation.published import checkpoint_of, take
 from tiflow.master.views.published import page_of
-from tiflow.master.work.published import checkpoint_of, take
 from tiflow.python import calls
 from tiflow.python.runner import replay_runner
 from tiflow.sched.actions.data import published

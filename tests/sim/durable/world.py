@@ -21,11 +21,12 @@ from tests.sim.raft.world import Trace
 from tests.unit.sched import invariants
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.run.step_calls import StepCalls
-from tiflow.master.leader.assignments import assignment_of
+from tiflow.master.admission import admission
+from tiflow.master.executors.assignments import assignment_of
+from tiflow.master.executors.task_events import record_event
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.watchers import Watchers
-from tiflow.master.sessions.task_events import record_event
-from tiflow.master.work import admission, steps
+from tiflow.master.translation import steps
 from tiflow.python import calls
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem

@@ -17,8 +17,8 @@ from tests.sim.sched.workflows import SIGNAL_NAME, draw_program, with_templates
 from tests.sim.sched.world import ACTIVITIES
 from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, Unavailable
+from tiflow.master.translation.options import with_values
 from tiflow.master.views.jobs import job_state
-from tiflow.master.work.options import with_values
 from tiflow.sched.actions import (
     app_versions,
     archive,

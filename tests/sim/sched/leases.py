@@ -3,7 +3,7 @@
 from functools import partial
 from math import ceil
 
-from tiflow.master.sessions.lease_deadlines import Leases
+from tiflow.master.executors.lease_deadlines import Leases
 from tiflow.sched.actions import executors
 from tiflow.sched.actions.recovery import long_leases
 

@@ -2,7 +2,7 @@
 
 from tests.sim.raft.planted import Edit, Plant
 from tests.sim.sched import catalog
-from tiflow.master.sessions.lease_deadlines import Leases
+from tiflow.master.executors.lease_deadlines import Leases
 from tiflow.sched import entries
 from tiflow.sched.actions import (
     attempts,

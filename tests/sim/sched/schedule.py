@@ -24,7 +24,7 @@ from tests.sim.sched.masters import Masters, Message
 from tests.sim.sched.oracle import Oracle, Violation, require
 from tests.sim.sched.workflows import SIGNAL_NAME
 from tests.sim.sched.world import Weather, World, crowded, draw, with_apis, with_long_leases, with_moves
-from tiflow.master.sessions import lease_deadlines
+from tiflow.master.executors import lease_deadlines
 from tiflow.sched import entries, leader
 from tiflow.sched.actions import app_versions, archive, maps, quotas
 from tiflow.sched.actions.admin.cluster import raise_format

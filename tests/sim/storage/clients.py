@@ -7,7 +7,7 @@ from functools import partial
 from tests.sim.raft.clients import Clients
 from tests.sim.raft.oracle import Violation
 from tiflow.errors import Internal, TiflowError
-from tiflow.master.work import admission
+from tiflow.master.admission import admission
 from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.repairs import manual_retries

@@ -7,7 +7,7 @@ from tests.sim.raft.oracle import Violation
 from tests.sim.storage.environment import MemoryArchive, SimPeers, ThreadedLoop
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.mirror import Mirror
+from tiflow.master.mirror.mirror import Mirror
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_expiry import Keep

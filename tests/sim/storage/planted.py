@@ -4,8 +4,8 @@ from tests.sim.raft.planted import Edit, Plant
 from tiflow.master.archive import copy
 from tiflow.master.archive.archive import Archive
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.mirror import Mirror
-from tiflow.master.archive.mirror_source import MirrorSource
+from tiflow.master.mirror.mirror import Mirror
+from tiflow.master.mirror.mirror_source import MirrorSource
 from tiflow.meta import archive_file, job_records
 from tiflow.meta.archive_file import ArchiveFile, Extent
 from tiflow.meta.projector import Projector

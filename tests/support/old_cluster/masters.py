@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from tests.support.old_cluster.copies import Copier, Copy, Original, Plan, version_of
 from tests.support.old_cluster.originals import APP, ENDED_KINDS, WAITING_KINDS
 from tiflow.master.archive import rows
-from tiflow.master.work.blobs import CODE_TABLES
+from tiflow.master.translation.blobs import CODE_TABLES
 from tiflow.meta.archive_file import FILE_NAME, ArchiveFile, ArchivePage
 from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.records import JobRecord

@@ -39,10 +39,10 @@ NO_START_REPORTS = "from tiflow.exec.agent import batches; batches.STARTED_AFTER
 COUNTING = """
 from tiflow.sched import entries
 from tiflow.master.api.watch import Watch
-from tiflow.master.leader.executors.task_reports import TaskReports
+from tiflow.master.executors.task_reports import TaskReports
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.replica.proposer import Proposer
-from tiflow.master.sessions.session import Session
+from tiflow.master.executors.session import Session
 
 record = open("counts", "ab", buffering=0)
 

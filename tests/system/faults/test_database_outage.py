@@ -20,8 +20,8 @@ from tests.support.mysql import Server
 from tests.system.storage.recovery import metadata
 from tiflow.client.client import Client
 from tiflow.errors import TiflowError
-from tiflow.master.archive.erasure import erase_arguments
 from tiflow.master.archive.rows import job_row, state_of, unpack
+from tiflow.master.mirror.erasure import erase_arguments
 from tiflow.master.views.history import job_events
 from tiflow.meta.connection import PlainConnection
 from tiflow.meta.job_records import read_records

@@ -16,7 +16,7 @@ import pytest
 import tiflow
 from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tiflow.master.archive import backup as backup_file
+from tiflow.master.backups import backup_file
 
 LONG_S = 60 * SLOWDOWN
 NOTE = "[tiflow: only the end of this log was kept with the job; "
@@ -116,7 +116,7 @@ def test_whole_logs_are_printed_and_stay_in_the_store_as_long_as_their_job(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
     store = {"results": {"store": f"file://{tmp_path}/store"}}
-    often = "from tiflow.master.leader.executors import session_reader; session_reader.SWEEP_S = 0"
+    often = "from tiflow.master.executors import session_reader; session_reader.SWEEP_S = 0"
     cluster = new_cluster(
         masters=1,
         executors=1,

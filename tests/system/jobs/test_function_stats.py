@@ -12,7 +12,7 @@ from tests.support.apps import write_app
 from tests.support.cluster import eventually
 from tests.support.rest import Http
 from tiflow.errors import InvalidArgument
-from tiflow.master.archive.backup import BackupReader
+from tiflow.master.backups.backup_file import BackupReader
 from tiflow.master.monitoring.function_stats import FunctionStats
 from tiflow.master.views.problems import similar_to
 

@@ -13,11 +13,11 @@ from tests.system.metadata.conftest import CLUSTER
 from tests.system.metadata.projectors import until
 from tests.unit.sched.support import Cluster
 from tiflow.daemon.tasks import Scope
+from tiflow.master.admission import admission
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.mirror import Mirror
+from tiflow.master.mirror.mirror import Mirror
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.master.work import admission
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from tests.system.metadata.conftest import listed
 from tests.system.metadata.masters import Master
-from tiflow.master.archive import backup as backup_file
-from tiflow.master.archive.backup_blobs import ExecutorAccess
 from tiflow.master.archive.copy import page_of
+from tiflow.master.backups import backup_file
+from tiflow.master.backups.backup_blobs import ExecutorAccess
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.raft import backup
 from tiflow.spec.model import Attachment, Blob

@@ -16,12 +16,12 @@ from tests.system.metadata.masters import Master, mirrored
 from tests.system.metadata.projectors import in_database, until
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, Unavailable
-from tiflow.master.archive import mirror_source
 from tiflow.master.archive.archive import Archive
+from tiflow.master.mirror import mirror_source
+from tiflow.master.translation.outcomes import encode_result
 from tiflow.master.views.history import job_events
 from tiflow.master.views.jobs import archived_info, job_info
 from tiflow.master.views.results import results_from
-from tiflow.master.work.outcomes import encode_result
 from tiflow.meta.archive_expiry import Keep
 from tiflow.meta.tables import JOB_ARCHIVES, PROJECTION, RECEIPTS
 from tiflow.sched.actions import cancel_and_pause
@@ -316,7 +316,7 @@ async def test_old_arguments_are_erased_in_slices_despite_a_damaged_row(master: 
     revert(url, saved)
     assert "hunter2" in repr(saved)
     monkeypatch.setattr("tiflow.meta.projector.ERASED_AT_ONCE", 2)
-    monkeypatch.setattr("tiflow.master.archive.erasure.FORMAT", master.state.cluster_row.format)
+    monkeypatch.setattr("tiflow.master.mirror.erasure.FORMAT", master.state.cluster_row.format)
 
     async with master.leading(url) as archive:
         await until(lambda: "hunter2" not in repr(backup(url)))

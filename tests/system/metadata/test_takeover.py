@@ -12,7 +12,7 @@ from tests.system.metadata.projectors import in_database, store_of
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, OutcomeUnknown
-from tiflow.master.archive.rebuild import Takeover
+from tiflow.master.mirror.rebuild import Takeover
 from tiflow.meta.rebuild import adopt, find
 from tiflow.meta.tables import JOB_ARCHIVES, open_engine
 from tiflow.meta.writer import ForeignWriter

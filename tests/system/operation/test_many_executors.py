@@ -9,7 +9,7 @@ from tests.support.cluster import REPOSITORY, SLOWDOWN, eventually
 
 COUNT = 110
 #: With this patch, fewer executors reach the limit.
-PATCH = "from tiflow.master.sessions import lease_deadlines; lease_deadlines.STRETCH_MS = 1_000"
+PATCH = "from tiflow.master.executors import lease_deadlines; lease_deadlines.STRETCH_MS = 1_000"
 
 
 def test_after_an_election_tasks_continue_and_none_runs_twice(new_cluster, tmp_path: Path):

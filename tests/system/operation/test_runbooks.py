@@ -10,7 +10,7 @@ import pytest
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import EARLY, Cluster, eventually
 from tests.system.storage.recovery import move
-from tiflow.master.archive import backup
+from tiflow.master.backups import backup_file
 from tiflow.sched.state.cluster import FORMAT
 
 NEWER = f"{EARLY}from tiflow.sched.state import cluster; cluster.FORMAT = {FORMAT + 1}"
@@ -154,7 +154,7 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
         cluster.wait_leader()
 
     def restore() -> None:
-        backup.restore([tmp_path / "backup"], master / "raft", name=address, members=(address,))
+        backup_file.restore([tmp_path / "backup"], master / "raft", name=address, members=(address,))
 
     saved = run("saved", 1)
     cluster.cli("cluster", "backup", str(tmp_path / "backup"), check=True)

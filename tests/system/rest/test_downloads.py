@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.memory import growth_mb
 from tests.system.rest.downloads import begin, get
 from tiflow.errors import InvalidArgument, Unavailable
-from tiflow.master.archive import backup as backup_file
+from tiflow.master.backups import backup_file
 from tiflow.rpc.api.read_relay import ReadExecutor
 from tiflow.rpc.executor_calls import REPLIES, call_executor
 

@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.principals import named
-from tiflow.base.values import parse_address
+from tiflow.base.addresses import parse_address
 from tiflow.raft.wire import raft_pb2, raft_pb2_grpc
 from tiflow.security import certificates
 from tiflow.security.tls import Tls, open_channel

@@ -263,7 +263,7 @@ def test_a_result_that_cannot_be_decoded_fails_its_task(attacked: Cluster):
 def test_a_master_starts_although_its_log_has_a_result_that_cannot_be_decoded():
     cluster = Cluster(masters=1, executors=0)
     unchecked = "task_events._success = lambda event, count: task_events.Outcome(values=(event.results,))"
-    cluster.patch("m1", f"from tiflow.master.sessions import task_events; {unchecked}")
+    cluster.patch("m1", f"from tiflow.master.executors import task_events; {unchecked}")
     with cluster:
         with Rogue(cluster) as rogue:
             job = answer_with_garbage(rogue, cluster.client())

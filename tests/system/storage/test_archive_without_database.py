@@ -13,7 +13,7 @@ import pytest
 import tiflow
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
-from tiflow.master.archive import backup as backup_file
+from tiflow.master.backups import backup_file
 from tiflow.sched.actions.calls import NOTES_KEPT
 
 ARCHIVE_AT_ONCE = {"metadata": {"retention": "0s"}}
@@ -25,7 +25,7 @@ driver.RaftLimits = functools.partial(driver.RaftLimits, kept_entries=0)
 """
 #: each backup breaks after its first parts
 FAILING = """
-import tiflow, tiflow.master.archive.backup as backup
+import tiflow, tiflow.master.backups.backup_file as backup
 def fail(*_): raise tiflow.errors.Unavailable("no answer")
 backup.page_parts = fail
 """

@@ -15,7 +15,7 @@ from tests.system.storage.archiving import ARCHIVE_ON_DEMAND, archive
 from tiflow.client.client import Client
 from tiflow.client.jobs import job as job_module
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
-from tiflow.master.archive import backup
+from tiflow.master.backups import backup_file
 from tiflow.rpc.api.starts import SubmitJob
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
@@ -81,7 +81,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
         client.job("good").retry()
     assert leader_overview(client).archived == 5
     cluster.cli("cluster", "backup", str(cluster.directory / "backup"), check=True)
-    restored, archived = backup.verify(cluster.directory / "backup", cluster.directory / "restored")
+    restored, archived = backup_file.verify(cluster.directory / "backup", cluster.directory / "restored")
     assert (len(restored.state.index.jobs), sum(restored.state.cluster_row.archived.values())) == (1, archived)
 
     mended.touch()

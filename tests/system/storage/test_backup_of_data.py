@@ -327,7 +327,7 @@ def test_the_newest_backup_and_its_outcome_survive_the_leader(new_cluster: Calla
         (tmp_path / name).mkdir()
         with (cluster.directory / f"{name}.toml").open("a") as file:
             file.write('\n[backup]\nto = "~/backups"\n')
-        quick = "from tiflow.master.archive import scheduled_backups as s; s.RETRY_S = s.REST_FACTOR = 0.1"
+        quick = "from tiflow.master.backups import scheduled_backups as s; s.RETRY_S = s.REST_FACTOR = 0.1"
         cluster.patch(name, f"import os; os.environ['HOME'] = '{tmp_path / name}'; {quick}")
         cluster.restart(name)
     eventually(lambda: len(leader_overview(client).metadata.backup_masters) == 3, within_s=60)

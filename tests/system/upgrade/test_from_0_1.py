@@ -1,4 +1,4 @@
-"""Release 0.1.0 leaves work behind. This release must finish that work after the cluster has passed each release."""
+"""Release 0.1.0 leaves work behind. This release must finish that work."""
 
 import subprocess
 import sys
@@ -98,17 +98,10 @@ class OldCluster:
         return cli(self.tree, "--master-addrs", self.cluster.master_addrs, *args)
 
     def upgrade(self) -> None:
-        """Restart the master with each later release, and then with this one. The executor stays down."""
+        """Restart the master with this release. The executor stays down."""
         cluster = self.cluster
         cluster.kill("e1", SIGTERM)
         cluster.patch("e1", "")
-        releases = [patch(extract(version, self.tree.with_name(version))) for version in ("0.2.0", "0.3.0")]
-        for format, release in enumerate(releases, 2):
-            restart(cluster, "m1", release)
-            cluster.wait_leader()
-            if format > 2:  # 0.2.0 finalizes its upgrade by itself
-                cluster.client().admin.finalize_upgrade()
-            eventually(lambda format=format: leader_overview(cluster.client()).format == format)
         restart(cluster, "m1", "")
         cluster.wait_leader()
 
@@ -260,25 +253,8 @@ def assert_nothing_is_lost(site: OldCluster) -> None:
     assert lines == [f"archived {OLD}", f"charged {OLD}", f"mailed {NEW}", f"queued {NEW}", f"soon {NEW}"]
 
 
-def assert_skipping_is_refused(site: OldCluster) -> None:
-    """Try this release on the data directory and on a backup. The master runs 0.1.0 before and afterwards."""
-    cluster, backup = site.cluster, str(site.book.with_name("backup"))
-    assert site.cli("cluster", "backup", backup).returncode == 0
-    place = ["--data-dir", str(site.book.with_name("restored")), "--advertise-addr", "127.0.0.1:1"]
-    assert "on tiflow 0.2 first" in cluster.cli("cluster", "restore", backup, *place).stderr
-
-    restart(cluster, "m1", "")
-    assert cluster.wait_exit("m1") == 5
-    assert "on tiflow 0.2 first" in cluster.log("m1").splitlines()[-1]
-
-    cluster.patch("m1", patch(site.tree))
-    cluster.restart("m1")
-    eventually(lambda: site.cli("job", "get", "order").returncode == 0, within_s=60)
-
-
 def test_an_upgraded_cluster_finishes_the_work_in_its_data_directories(old_cluster: Callable[..., OldCluster]):
     site = old_cluster()
-    assert_skipping_is_refused(site)
     site.upgrade()
 
     assert_nothing_is_lost(site)

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 import tiflow
-from tiflow.base.values import suggest
+from tiflow.base.suggestions import suggest
 from tiflow.spec.deployed.json_arguments import convert_arguments
 from tiflow.spec.deployed.signatures import VAR_POSITIONAL, Hint, Parameter, RecordField
 
@@ -47,4 +47,4 @@ def test_a_union_does_not_search_for_each_value(search):
 def test_no_other_module_uses_difflib():
     paths = Path(tiflow.__file__).parent.rglob("*.py")
 
-    assert [path.name for path in paths if "difflib" in path.read_text()] == ["values.py"]
+    assert [path.name for path in paths if "difflib" in path.read_text()] == ["suggestions.py"]

@@ -7,10 +7,10 @@ import pytest
 import structlog
 
 from tiflow.base import shared_store
-from tiflow.base.values import show
+from tiflow.base.text import show
 from tiflow.daemon.log import lines
 from tiflow.errors import NotFound, redact
-from tiflow.master.sessions.task_events import _interruption
+from tiflow.master.executors.task_events import _interruption
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec import failures, packages
 from tiflow.spec.model import ERROR_CHARS_MAX, Packages

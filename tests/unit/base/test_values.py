@@ -2,14 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiflow.base.values import (
-    format_address,
-    is_loopback,
-    parse_address,
-    parse_addresses,
-    parse_duration_ms,
-    show_duration,
-)
+from tiflow.base.addresses import format_address, is_loopback, parse_address, parse_addresses
+from tiflow.base.durations import parse_duration_ms, show_duration
 from tiflow.errors import InvalidArgument
 from tiflow.spec.parse import parse_labels
 

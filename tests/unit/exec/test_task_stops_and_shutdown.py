@@ -13,7 +13,7 @@ from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.linux import stop_limit
 from tiflow.exec.linux.gpus import Gpus
-from tiflow.exec.reports import convert
+from tiflow.exec.prepare import decode
 from tiflow.exec.run.python import PythonDriver
 from tiflow.rpc import tiflow_pb2 as pb
 
@@ -148,7 +148,7 @@ async def test_a_task_is_interrupted_although_earlier_tasks_of_its_batch_ignored
 @pytest.mark.parametrize("signum", [None, signal.SIGTERM, signal.SIGKILL])
 async def test_a_signal_that_comes_too_late_for_its_task_cannot_hit_the_next_batch(tmp_path, signum):
     driver = PythonDriver(context_in(tmp_path, gpus=Gpus()), Mock())
-    assignment = convert.assignment(python(1, "tasks:same", 2, keep_warm_ms=HOUR_MS))
+    assignment = decode.assignment(python(1, "tasks:same", 2, keep_warm_ms=HOUR_MS))
     driver.start(Run(0, 1, assignment, 0, 1, ()))
     first = driver.busy[0]
 

@@ -3,10 +3,7 @@
 import pytest
 
 from tests.unit.golden.recording import DIRECTORY, Schema, read_histories
-from tiflow.errors import FailedPrecondition
 from tiflow.exec.worker.loading.functions import Functions
-from tiflow.sched.actions.admin.cluster import raise_format
-from tiflow.sched.entries import check_not_outdated
 from tiflow.sched.machine import Machine
 from tiflow.sched.state.cluster import FORMAT, FORMAT_MIN
 from tiflow.sched.transaction import Transaction
@@ -40,20 +37,14 @@ def test_a_recorded_log_leads_to_the_state_in_its_snapshot(format: int):
             assert restored.apply(entry).bugs == []
 
 
-def test_a_state_of_0_1_is_refused_until_the_previous_release_has_raised_its_format():
+@pytest.mark.parametrize("format", range(1, FORMAT_MIN))
+def test_the_first_entry_raises_an_older_format(format: int):
     machine = Machine()
-    check_not_outdated(machine.state, "a new cluster")
-    machine.restore(read_histories(DIRECTORY / "format-1.log.gz")[0].snapshot)
-    state = machine.state
-    assert machine.apply(Transaction(state, state.clock).finish())
+    machine.restore(read_histories(DIRECTORY / f"format-{format}.log.gz")[0].snapshot)
 
-    with pytest.raises(FailedPrecondition, match=r"data/master: has the data of tiflow 0.1 .* tiflow 0.2 first"):
-        check_not_outdated(state, "data/master")
+    machine.apply(Transaction(machine.state, machine.state.clock).finish())
 
-    transaction = Transaction(state, state.clock)
-    transaction.run(raise_format, FORMAT_MIN)
-    machine.apply(transaction.finish())
-    check_not_outdated(state, "data/master")
+    assert machine.state.cluster_row.format == FORMAT_MIN
 
 
 @pytest.mark.parametrize(

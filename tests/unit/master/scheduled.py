@@ -3,7 +3,7 @@
 from typing import Any
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.work import admission
+from tiflow.master.admission import admission
 from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.state.schedules import Schedule
 from tiflow.sched.state.state import State

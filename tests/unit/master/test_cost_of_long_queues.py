@@ -18,18 +18,18 @@ from msgspec.structs import replace
 
 from tests.support.leader import Stage
 from tests.support.memory import CALL_BYTES_MAX, WORKFLOW_BYTES_MAX, allocated_bytes, own_bytes
-from tests.unit.master.work.support import PER_CUSTOMER, deploy, function
+from tests.unit.master.admission.support import PER_CUSTOMER, deploy, function
 from tests.unit.sched import invariants
 from tests.unit.sched.support import WALL_MS, Cluster, own
 from tiflow.base.ids import new_id
 from tiflow.client.starting.by_name import _of_one_call
 from tiflow.daemon import pacing
+from tiflow.master.admission import admission, named_calls
 from tiflow.master.archive import copy
 from tiflow.master.replica import proposer
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.views import job_index
 from tiflow.master.views.job_index import JobIndex
-from tiflow.master.work import admission, named_calls
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.python.encoding import plain_arguments
 from tiflow.sched.actions import cancel_and_pause, templates, workflows

@@ -13,13 +13,14 @@ from tests.unit.sched.support import Cluster
 from tiflow.errors import Internal, TiflowError
 from tiflow.exec.agent.actions import Action, Run
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.reports import convert as executors
+from tiflow.exec.prepare import decode
+from tiflow.exec.reports import convert
 from tiflow.exec.run.commands import InvalidCommand, expand_command
-from tiflow.master.leader.assignments import assignment_of
-from tiflow.master.sessions.task_events import record_event
+from tiflow.master.admission import admission
+from tiflow.master.executors.assignments import assignment_of
+from tiflow.master.executors.task_events import record_event
 from tiflow.master.views import jobs
 from tiflow.master.views.jobs import first_error
-from tiflow.master.work import admission
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.codec import decode_request
 from tiflow.rpc.api.starts import SubmitJob
@@ -58,7 +59,7 @@ def test_a_job_is_refused_or_can_run(sent: Any):
     for call in cluster.running():
         message, task = assignment_of(cluster.state, call)
         message.spec = task.data
-        start(agent.assign([executors.assignment(message)], 1.0))
+        start(agent.assign([decode.assignment(message)], 1.0))
 
 
 def start(actions: list[Action]) -> None:
@@ -85,14 +86,14 @@ def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assi
     agent = Agent(2)
     agent.grant(9.0, 0.0)
     try:
-        assignment = executors.assignment(message)
+        assignment = decode.assignment(message)
     except TiflowError as error:
         agent.refuse(message.fence, message.start, message.stop, str(error))
     else:
         start(agent.assign([assignment], 1.0))
     agent.drain(2.0)
     while agent.report_queue.sendable:
-        executors.events(agent.report_queue.take())
+        convert.events(agent.report_queue.take())
 
 
 EVENT = pb.TaskEvent(fence=1, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)

@@ -7,7 +7,7 @@ import pytest
 import yaml
 from msgspec import convert
 
-from tiflow.base.values import parse_bytes
+from tiflow.base.sizes import parse_bytes
 from tiflow.config.executor import ExecutorConfig
 from tiflow.config.master import MasterConfig
 from tiflow.master.main import bounds_of

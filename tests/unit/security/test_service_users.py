@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from tiflow.errors import TiflowError
-from tiflow.master.archive.backup import BackupReader, read_keys
+from tiflow.master.backups.backup_file import BackupReader, read_keys
 from tiflow.security.files import write_file
 from tiflow.security.service_users import as_user_of, each_as_user_of
 from tiflow.security.tokens import read_token

@@ -8,7 +8,7 @@ import click
 import msgspec
 from msgspec import Struct
 
-from tiflow.base.values import is_local_address, parse_addresses
+from tiflow.base.addresses import is_local_address, parse_addresses
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.names import PROJECT
 from tiflow.cli.common.options import complete_context

@@ -69,7 +69,7 @@ def set_(
     \b
     Example: tiflow project set research --slots 40 --tasks 1000000 --jobs 100 --weight 3
     """
-    from tiflow.base.values import parse_bytes
+    from tiflow.base.sizes import parse_bytes
 
     data_bytes = None if data_max is None else parse_bytes(data_max, "--data-max", minimum=0)
     memory_bytes = None if memory_max is None else parse_bytes(memory_max, "--memory-max", minimum=0)

@@ -74,7 +74,7 @@ def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | No
       tiflow token create e7 --role executor > e7.token
       tiflow token create --offline > metrics-token
     """
-    from tiflow.base.values import parse_duration_ms
+    from tiflow.base.durations import parse_duration_ms
     from tiflow.rpc.api.access import TTL_MS_MAX
     from tiflow.security.tokens import new_token
 

@@ -18,8 +18,8 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 from tiflow.security.service_users import as_user_of, each_as_user_of
 
 if TYPE_CHECKING:
-    from tiflow.master.archive.backup import BackupFindings
-    from tiflow.master.archive.scheduled_backups import Destination
+    from tiflow.master.backups.backup_file import BackupFindings
+    from tiflow.master.backups.scheduled_backups import Destination
     from tiflow.raft.backup import Backup
     from tiflow.sched.state.state import State
     from tiflow.security.tls import Credentials
@@ -90,8 +90,8 @@ def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], ver
 
 def offline_parts(data_dir: Path, executor_dirs: Iterable[Path]) -> Iterable[bytes]:
     from tiflow.exec.data.layout import public_dir
-    from tiflow.master.archive import backup as backup_file
-    from tiflow.master.archive.backup_blobs import ExecutorAccess
+    from tiflow.master.backups import backup_file
+    from tiflow.master.backups.backup_blobs import ExecutorAccess
 
     with as_user_of(data_dir):
         credentials = _credentials(data_dir, given().ca_path, given().cert_path, given().key_path)
@@ -127,7 +127,7 @@ def _credentials(data_dir: Path, ca_path: str, cert_path: str, key_path: str) ->
 
 def save(parts: Iterable[bytes], file: Path) -> int:
     """Write a backup, and show what it contains and what is missing. Return the exit code."""
-    from tiflow.master.archive import backup as backup_file
+    from tiflow.master.backups import backup_file
 
     with disk_errors(file), as_user_of(file):
         backup_file.save(parts, file)
@@ -143,7 +143,7 @@ def save(parts: Iterable[bytes], file: Path) -> int:
 
 
 def _verify(source: str, keys: Path | None) -> int:
-    from tiflow.master.archive import backup as backup_file
+    from tiflow.master.backups import backup_file
 
     with local_file(source) as file, TemporaryDirectory(prefix="tiflow-verify-") as scratch, disk_errors(scratch):
         restored, archived = backup_file.verify(file, Path(scratch), keys)
@@ -156,7 +156,7 @@ def _verify(source: str, keys: Path | None) -> int:
 @contextmanager
 def local_file(source: str) -> Iterator[Path]:
     """Return a backup as a local file. `source` is the path or URL of a backup, or of a directory of backups."""
-    from tiflow.master.archive.scheduled_backups import Destination
+    from tiflow.master.backups.scheduled_backups import Destination
 
     with TemporaryDirectory(prefix="tiflow-backup-") as scratch:
         try:

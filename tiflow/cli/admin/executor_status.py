@@ -36,7 +36,7 @@ label_option = click.option(
 
 
 def parse_label_option(labels: Iterable[str]) -> dict[str, str]:
-    from tiflow.base.values import split_commas
+    from tiflow.base.text import split_commas
     from tiflow.spec.parse import parse_labels
 
     pairs = list(labels)
@@ -205,7 +205,7 @@ def _conditions(info: ExecutorInfo) -> dict[str, str]:
 
 
 def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
-    from tiflow.base.values import show_offset
+    from tiflow.base.durations import show_offset
 
     resources, used = [], _used(info.usage, info.gpus)
     for name, amount in info.capacity.items():

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.base.values import is_local_address
+from tiflow.base.addresses import is_local_address
 from tiflow.cli.admin.backup import disk_errors, facts, keys_option, local_file, offline_parts, show_facts
 from tiflow.cli.common.command import command, only_on_linux
 from tiflow.cli.common.output import echo, note, print_data
@@ -127,7 +127,7 @@ def _restore(
     allow_loss: bool = False,
 ) -> None:
     from tiflow.config.master import load_master
-    from tiflow.master.archive import backup as backup_file
+    from tiflow.master.backups import backup_file
     from tiflow.security.files import check_trusted
 
     with as_user_of(data_dir):
@@ -162,7 +162,7 @@ def _grow(
     move: Path, data_dir: Path, advertise_addr: str, peers: tuple[str, ...], executor_dir: tuple[Path, ...]
 ) -> None:
     from tiflow.config.master import load_master
-    from tiflow.master.archive.backup import BackupReader
+    from tiflow.master.backups.backup_file import BackupReader
     from tiflow.raft.storage.identity import read_identity
 
     config = load_master(None, addr=advertise_addr, peers=peers, insecure=True)
@@ -208,7 +208,7 @@ def _grow(
 
 def _pack(data_dir: Path, executor_dirs: tuple[Path, ...], move: Path) -> None:
     """Create `move` with the backup and the keys of a stopped master. After an error, `move` does not exist."""
-    from tiflow.master.archive import backup as backup_file
+    from tiflow.master.backups import backup_file
 
     with disk_errors(move), TemporaryDirectory(prefix=".tiflow-grow-", dir=move.parent) as scratch:
         packed = Path(scratch, "move")

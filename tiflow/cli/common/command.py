@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tiflow.base.startup import importing
+from tiflow.base.suggestions import similar_names
 from tiflow.base.systems import require_linux
-from tiflow.base.values import similar_names
 from tiflow.cli.common.options import CONNECTION, FOLLOW, LONG_FORMAT, OUTPUT, STALE, WATCH, given
 
 if TYPE_CHECKING:

@@ -67,7 +67,7 @@ class DurationType(click.ParamType):  # type: ignore[type-arg]  # generic since 
         self._limits_ms = minimum_ms, maximum_ms
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        from tiflow.base.values import parse_duration_ms
+        from tiflow.base.durations import parse_duration_ms
 
         assert param is not None
         if value.replace(".", "", 1).isdecimal():

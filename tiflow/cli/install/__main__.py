@@ -9,7 +9,8 @@ from typing import Any
 
 import click
 
-from tiflow.base.values import format_address, normal_address, split_commas
+from tiflow.base.addresses import format_address, normal_address
+from tiflow.base.text import split_commas
 from tiflow.cli.common.output import echo
 from tiflow.cli.install.host import MASTER_PORT, Host
 from tiflow.cli.install.plan import EXECUTOR_ONLY, JOIN, MASTERS, REPLACE, Plan, Request

@@ -21,7 +21,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 _SHELL_SYNTAX = re.compile(r"""\s*(export\s|\w+=("[^"]*"|'[^']*'|[^"']*)\s+#)""")
 _PROBE = """
 import os, sys
-from tiflow.master.archive.scheduled_backups import Destination
+from tiflow.master.backups.scheduled_backups import Destination
 try:
     Destination(os.environ["DESTINATION"]).check()
 except Exception as error:

@@ -19,7 +19,7 @@ from tiflow.cli.install.host import EXECUTOR, MASTER, MASTER_PORT, Host
 from tiflow.client.client import Client
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.master.archive.backup import BackupReader
+from tiflow.master.backups.backup_file import BackupReader
 from tiflow.security import certificates
 from tiflow.security.files import write_file
 from tiflow.security.principal import ADMIN, USER, Principal

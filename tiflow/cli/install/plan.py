@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tiflow import __version__
-from tiflow.base.values import address_host, address_port, format_address, is_loopback, is_wildcard
+from tiflow.base.addresses import address_host, address_port, format_address, is_loopback, is_wildcard
 from tiflow.cli.install import accounts, backups, growth, services, settings
 from tiflow.cli.install.host import (
     BACKUPS,
@@ -29,7 +29,7 @@ from tiflow.config.master import load_master
 from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.linux import task_user
-from tiflow.master.archive.backup import SECRET_KEYS
+from tiflow.master.backups.backup_file import SECRET_KEYS
 from tiflow.security.files import controlling_user
 from tiflow.security.service_users import as_user_of
 

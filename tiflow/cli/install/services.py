@@ -15,7 +15,7 @@ from tiflow.client.client import Client
 from tiflow.client.connecting.contexts import edit_config, read_config
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, TiflowError
-from tiflow.master.archive.backup import SECRET_KEYS, read_keys
+from tiflow.master.backups.backup_file import SECRET_KEYS, read_keys
 from tiflow.sched.state.cluster import FORMAT
 from tiflow.security.files import write_file
 from tiflow.security.service_users import as_user_of

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import tomlkit
 
-from tiflow.base.values import address_host, address_port, format_address
+from tiflow.base.addresses import address_host, address_port, format_address
 from tiflow.cli.install.host import BACKUPS, EXECUTOR, EXECUTOR_PORT, HTTP_PORT, MASTER, RAFT_PORT, TASK_USER, Host
 from tiflow.config.executor import ExecutorConfig, load_executor
 from tiflow.config.master import MasterConfig, load_master

@@ -3,7 +3,7 @@
 import os
 
 from tiflow import __version__
-from tiflow.base.values import address_host, address_port, format_address, is_loopback
+from tiflow.base.addresses import address_host, address_port, format_address, is_loopback
 from tiflow.cli.install import services, settings
 from tiflow.cli.install.host import EXECUTOR_PORT, HTTP_PORT, MASTER, MASTER_PORT, RAFT_PORT, Host
 from tiflow.cli.install.plan import JOIN, MASTERS, REPLACE, UPGRADE, Plan, Request

@@ -48,7 +48,7 @@ def filter_options(function: F) -> F:
 
 def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of `Client.jobs` for the values of the options. Raises InvalidArgument."""
-    from tiflow.base.values import parse_pairs
+    from tiflow.base.text import parse_pairs
 
     labels = parse_pairs(filters["label"], "--label", "team=search")
     if len(labels) < len(set(filters["label"])):
@@ -79,7 +79,8 @@ def scope(filters: dict[str, Any]) -> str:
 
 
 def _time_ms(text: str | None, key: str) -> int:
-    from tiflow.base.values import parse_duration_ms, show
+    from tiflow.base.durations import parse_duration_ms
+    from tiflow.base.text import show
 
     if text is None:
         return 0

@@ -21,8 +21,8 @@ from typing import IO, Any
 
 import click
 
+from tiflow.base.addresses import DEFAULT_ADDRESS, address_port
 from tiflow.base.files import atomic_writer
-from tiflow.base.values import DEFAULT_ADDRESS, address_port
 from tiflow.cli.admin.ui import open_browser, write_login_page
 from tiflow.cli.common.command import command, only_on_linux
 from tiflow.cli.common.output import echo, print_data, print_table

@@ -5,7 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import duration_ms, split_commas
+from tiflow.base.durations import duration_ms
+from tiflow.base.text import split_commas
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc.api.access import CloseJoining, GetCaller, RevokeCertificates
 from tiflow.rpc.api.attempts import ListExecutorTasks

@@ -5,7 +5,7 @@ import ssl
 from collections.abc import Sequence
 from urllib.parse import quote, urlencode, urlsplit
 
-from tiflow.base.values import format_address, is_loopback, is_wildcard, parse_address
+from tiflow.base.addresses import format_address, is_loopback, is_wildcard, parse_address
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.rpc.metadata import AUTHORIZATION
 from tiflow.rpc.to_masters import MasterChannel

@@ -1,7 +1,7 @@
 """Management of projects: `client.projects`."""
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import parse_bytes
+from tiflow.base.sizes import parse_bytes
 from tiflow.errors import NotFound
 from tiflow.rpc.api.projects import DeleteProject, ListProjects, SetProject
 from tiflow.rpc.to_masters import MasterChannel

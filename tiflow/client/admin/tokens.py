@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import duration_ms
+from tiflow.base.durations import duration_ms
 from tiflow.errors import NotFound
 from tiflow.rpc.api.access import TTL_MS_MAX, CreateToken, GetAuthority, ListTokens, RevokeToken
 from tiflow.rpc.to_masters import MasterChannel

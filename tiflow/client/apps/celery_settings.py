@@ -5,7 +5,8 @@ from typing import Any, Literal
 from msgspec import Struct
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import show, suggest
+from tiflow.base.suggestions import suggest
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name
 from tiflow.spec.limit_option import parse_limits

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.base import ids
 from tiflow.base.arguments import check_type
-from tiflow.base.values import duration_ms
+from tiflow.base.durations import duration_ms
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.display.progress_bar import ProgressBar
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError

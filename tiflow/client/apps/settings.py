@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 from tiflow.base.arguments import check_type
+from tiflow.base.suggestions import suggest
+from tiflow.base.text import show
 from tiflow.base.toml import read_toml
-from tiflow.base.values import show, suggest
 from tiflow.client.apps.celery_settings import CELERY_KEYS, CelerySettings, parse_celery
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name

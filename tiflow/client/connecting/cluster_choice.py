@@ -24,7 +24,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.base.values import DEFAULT_ADDRESS, parse_address, parse_addresses
+from tiflow.base.addresses import DEFAULT_ADDRESS, parse_address, parse_addresses
 from tiflow.client.connecting.contexts import ClientContext, config_path, read_config
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir

@@ -12,7 +12,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from tiflow.base.values import parse_addresses, show
+from tiflow.base.addresses import parse_addresses
+from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir, write_file
 from tiflow.security.tokens import checked

@@ -14,7 +14,7 @@ from zlib import crc32
 
 from msgspec import msgpack
 
-from tiflow.base.values import elided
+from tiflow.base.text import elided
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import EndedAttempt

@@ -24,8 +24,8 @@ from typing import NamedTuple
 
 import structlog
 
-from tiflow.base.values import is_disk_filling
 from tiflow.config.executor import RetentionConfig
+from tiflow.daemon.disks import is_disk_filling
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import Unavailable
 from tiflow.exec.data.disk_monitor import CHECK_S, INODES_RECOVERED, missing_bytes

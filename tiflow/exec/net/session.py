@@ -29,6 +29,7 @@ from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.stream import SessionStream, connect
 from tiflow.exec.net.templates import ReceivedTemplates
 from tiflow.exec.net.timing import BACKOFF, SessionTiming
+from tiflow.exec.prepare import decode
 from tiflow.exec.reports import convert, reporter, spool
 from tiflow.exec.run.job_data import JobData
 from tiflow.exec.run.runner import AgentRunner
@@ -654,7 +655,7 @@ class LeaderSession:
         has_tentative = False
         for message in messages:
             try:
-                assignments.append(convert.assignment(message, self._secret_files, self._templates.find(message)))
+                assignments.append(decode.assignment(message, self._secret_files, self._templates.find(message)))
                 has_tentative |= message.tentative
             except errors.InvalidArgument as error:
                 log.error("assignment_rejected", job=message.job_id, reason=str(error))
@@ -670,7 +671,7 @@ class LeaderSession:
         assignments = []
         for one in message.assignments:
             try:
-                assignments.append(convert.assignment(one, self._secret_files))
+                assignments.append(decode.assignment(one, self._secret_files))
             except errors.InvalidArgument as error:
                 log.info("warm_up_failed", function=one.job_id, reason=str(error))
         self._runner.ready_apps.follow(message.app, message.version, assignments)

@@ -1,8 +1,8 @@
-"""The templates that the leader has sent in one session. `tiflow.master.sessions.templates` is the other end."""
+"""The templates that the leader has sent in one session. `tiflow.master.executors.templates` is the other end."""
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import DecodedTemplate
-from tiflow.exec.reports import convert
+from tiflow.exec.prepare import decode
 from tiflow.rpc import tiflow_pb2 as pb
 
 
@@ -16,12 +16,12 @@ class ReceivedTemplates:
         """Return the template that an assignment brings or names. Raises InvalidArgument."""
         number = message.template
         if not number:
-            return convert.template(message)
+            return decode.template(message)
         if message.spec:
             if number == 1:
                 self._templates.clear()
             try:
-                self._templates[number] = convert.template(message)
+                self._templates[number] = decode.template(message)
             except InvalidArgument as error:
                 self._templates[number] = str(error)
         found = self._templates.get(number)

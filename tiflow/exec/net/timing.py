@@ -1,4 +1,4 @@
-"""The timing of a session. In a large cluster, the leader stretches it: see `master.sessions.lease_deadlines`."""
+"""The timing of a session. In a large cluster, the leader stretches it: see `master.executors.lease_deadlines`."""
 
 from msgspec import Struct
 

@@ -1,5 +1,7 @@
 """Obtains what the tasks of an assignment need before they start. This code runs in the agent process.
 
+`decode.py` decodes an assignment, and `secret_files.py` reads its secrets that are files on this machine.
+
 An assignment with attachments, files, packages or an image is not ready when it arrives. The leader counts its
 lease, but the agent gives it no slot until `Preparer` in `pipeline.py` has run these steps in order. Each step
 returns the assignment with its own additions:

@@ -29,7 +29,7 @@ from tiflow.spec.deployed.apps import is_check
 from tiflow.spec.failures import CannotRun, cut
 from tiflow.spec.model import Command, Python
 
-ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
+ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.executors.session`
 
 NO_LEADER_S = 1.0
 NO_ROOM_S = 5.0  #: pause between attempts to prepare the tasks of a workflow

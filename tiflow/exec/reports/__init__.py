@@ -10,7 +10,6 @@ for the lease. If that fails, too, the next agent on the same data directory sen
     spool          the uncommitted reports, on disk
     reporter       the process that sends the final report
     salvage        in the reporter: recovers outcomes from the supervisor and from the memory of worker processes
-    convert        converts assignments and reports from and to protobuf
+    convert        converts reports to protobuf
     progress       collects the progress and resource usage of running tasks; unlike outcomes, both may be lost
-    secret_files   reads the secrets of an assignment that are files on this machine
 """

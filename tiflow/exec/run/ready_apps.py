@@ -2,8 +2,8 @@
 
 The executor remembers, also across restarts, which apps it has run or checked. It names these apps in its heartbeats.
 The leader answers for each app with the current version and with assignments that have no tasks, and answers again
-whenever that version changes (`tiflow.master.leader.warm_ups`). The executor prepares these assignments, keeps their
-fork servers, and lets the processes of other versions exit.
+whenever that version changes (`tiflow.master.executors.warm_ups`). The executor prepares these assignments, keeps
+their fork servers, and lets the processes of other versions exit.
 
 Such a warm-up takes no slot, and reports nothing. If it fails, the first call meets the same error.
 """

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import structlog
 
-from tiflow.base.values import show_bytes
+from tiflow.base.sizes import show_bytes
 from tiflow.daemon.eventloop import next_round
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk_monitor

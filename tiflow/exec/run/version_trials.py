@@ -23,8 +23,8 @@ from tiflow.exec.agent.actions import Action, Assignment, Perform, Run
 from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
+from tiflow.exec.prepare import decode
 from tiflow.exec.prepare.pipeline import Preparer
-from tiflow.exec.reports import convert
 from tiflow.exec.run.driver import batch_variables, interpreter_variables
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.workers.process import WorkerProcess
@@ -171,7 +171,7 @@ class VersionTrials:
         if encoded is None:
             return ""
         try:
-            assignment = convert.assignment(pb.Assignment.FromString(encoded), self._context.config.secrets.files)
+            assignment = decode.assignment(pb.Assignment.FromString(encoded), self._context.config.secrets.files)
         except InvalidArgument as refusal:
             return str(refusal)
         self.in_use[request.app, request.version] = assignment

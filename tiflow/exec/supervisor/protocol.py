@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from msgspec import Struct, convert, to_builtins
 
-from tiflow.base.values import show_bytes
+from tiflow.base.sizes import show_bytes
 from tiflow.exec.agent.actions import Container
 from tiflow.exec.ends import Cause, TaskEnd
 from tiflow.exec.supervisor.isolation.entry import SandboxSpec

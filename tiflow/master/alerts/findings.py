@@ -6,7 +6,7 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.base.values import OFFSET_MS_MAX
+from tiflow.base.durations import OFFSET_MS_MAX
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.context import Context
 from tiflow.master.views.problems import subject_of

@@ -9,7 +9,7 @@ from urllib.parse import quote
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.base.values import format_address, is_wildcard, parse_address
+from tiflow.base.addresses import format_address, is_wildcard, parse_address
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import TiflowError, redact
 from tiflow.master.alerts.findings import Finding, owner_of

@@ -5,19 +5,20 @@ from msgspec.structs import asdict, replace
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound
+from tiflow.master.admission import apps
+from tiflow.master.admission.apps import AdmittedVersion, find_app
+from tiflow.master.admission.named_calls import find_function
 from tiflow.master.api.jobs import JobService
 from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.context import Context
 from tiflow.master.monitoring.function_stats import SCALES, FunctionStats, Period, call_stats, total
 from tiflow.master.monitoring.trends import trend_of
+from tiflow.master.translation import payloads
 from tiflow.master.views.apps import functions as views
 from tiflow.master.views.apps import versions as app_views
 from tiflow.master.views.apps.deploy_warnings import check_waiting_calls, deploy_warnings, load_warnings
 from tiflow.master.views.apps.versions import app_info, changes, function_info, running_calls
 from tiflow.master.views.celery_queues import has_id, listed_message, stage_of
-from tiflow.master.work import apps, payloads
-from tiflow.master.work.apps import AdmittedVersion, find_app
-from tiflow.master.work.named_calls import find_function
 from tiflow.rpc.api.apps import (
     LISTED_MESSAGES_MAX,
     DeleteApp,

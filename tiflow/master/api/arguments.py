@@ -6,9 +6,9 @@ from contextlib import suppress
 
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.master.context import Context
+from tiflow.master.translation import payloads
+from tiflow.master.translation.outcomes import decode_result
 from tiflow.master.views.jobs import job_info
-from tiflow.master.work import payloads
-from tiflow.master.work.outcomes import decode_result
 from tiflow.python import previews
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview, JobArguments
 from tiflow.sched.state.calls import Code, Kind

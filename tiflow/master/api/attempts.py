@@ -14,6 +14,8 @@ from tiflow.daemon.pacing import in_slices, next_slice
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.auth.redaction import shown_tasks
 from tiflow.master.context import Context
+from tiflow.master.translation import payloads
+from tiflow.master.translation.locations import location_of, running_call
 from tiflow.master.views import attempts as views
 from tiflow.master.views import history, usage
 from tiflow.master.views.error_groups import job_errors
@@ -22,8 +24,6 @@ from tiflow.master.views.jobs import check_task
 from tiflow.master.views.placed import placed_tasks
 from tiflow.master.views.tasks import LIST_MAX, list_tasks
 from tiflow.master.views.values import TaskValues
-from tiflow.master.work import payloads
-from tiflow.master.work.locations import location_of, running_call
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetStack, GetTimeline, ListExecutorTasks, ListTasks
 from tiflow.rpc.executor_calls import EXPECTED_UID

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
+from tiflow.master.admission import data_calls
 from tiflow.master.auth import callers
 from tiflow.master.context import ID_CHARS_MAX, Context
-from tiflow.master.work import data_calls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.access import CreateToken
 from tiflow.rpc.api.alerts import AddDestination

@@ -26,8 +26,8 @@ from tiflow.errors import (
 from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
+from tiflow.master.translation import payloads
 from tiflow.master.views.results import result_at
-from tiflow.master.work import payloads
 from tiflow.rpc.api.blobs import (
     CopyBlobs,
     ExpectBlobs,

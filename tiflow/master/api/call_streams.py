@@ -9,20 +9,20 @@ from typing import Any
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument, NoSpace, NotLeader, OutcomeUnknown, Rejected, TiflowError
+from tiflow.master.admission import admission
 from tiflow.master.api.authorization import with_allowed_waiter
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.starts import start_jobs
 from tiflow.master.api.watch import Watch
 from tiflow.master.auth.audit import ANY
 from tiflow.master.context import Context
+from tiflow.master.executors.session import Session
 from tiflow.master.leader.clients import actions
 from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
-from tiflow.master.sessions.session import Session
+from tiflow.master.translation.input_jobs import find_sources
+from tiflow.master.translation.outcomes import plain_result
 from tiflow.master.views.naming import with_names
-from tiflow.master.work import admission
-from tiflow.master.work.input_jobs import find_sources
-from tiflow.master.work.outcomes import plain_result
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.call_streams import OPEN_JOBS_MAX, CallsNews, CallsPart, OpenCalls, ReadParts, SubmitCalls
 from tiflow.rpc.api.jobs import WatchJob

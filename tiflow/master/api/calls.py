@@ -9,9 +9,10 @@ from msgspec.structs import replace
 from tiflow.base.counting import VALUES_MAX, has_more_values, has_too_many_values
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
 from tiflow.errors import InvalidArgument
-from tiflow.master.work import admission, data_calls, payloads
-from tiflow.master.work.admission import Admitted
-from tiflow.master.work.named_calls import admit_call, check_has_times, find_function
+from tiflow.master.admission import admission, data_calls
+from tiflow.master.admission.admission import Admitted
+from tiflow.master.admission.named_calls import admit_call, check_has_times, find_function
+from tiflow.master.translation import payloads
 from tiflow.python import previews
 from tiflow.python.encoding import json_item
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments

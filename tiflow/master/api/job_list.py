@@ -5,13 +5,12 @@ from contextlib import aclosing
 from functools import partial
 from heapq import merge
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
-from tiflow.master.archive.archive import Archive
+from tiflow.master.archive.archive import Archive, Mirror
 from tiflow.master.context import Context
 from tiflow.master.views.job_matcher import JobMatcher
 from tiflow.master.views.jobs import archived_info, job_info, job_state, listed_info
@@ -23,9 +22,6 @@ from tiflow.rpc.api.jobs import ListJobs
 from tiflow.spec.model import NOTIFICATION
 from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ENDED, JobInfo, JobPage
-
-if TYPE_CHECKING:  # it loads SQLAlchemy
-    from tiflow.master.archive.mirror import Mirror
 
 LISTED_ENTRIES_MAX = 10_000  #: maximum number of jobs and labels in a page: about 1 MB
 QUERY_ROWS_MAX = 250
@@ -87,7 +83,7 @@ class _JobSearch:
     async def in_state(self, before_uid: int) -> JobPage:
         return await self._first(((uid, self._current(uid)) for uid in self._uids(before_uid)), WALKED_MAX)
 
-    async def with_archived(self, page: JobPage, archive: "Archive | Mirror", before_uid: int) -> JobPage:
+    async def with_archived(self, page: JobPage, archive: Archive | Mirror, before_uid: int) -> JobPage:
         """Add the archived or expired jobs that belong on a page. Raises Unavailable."""
         wanted, after_uid = self._wanted, 0
         if isinstance(archive, Archive) and (wanted.submitted_after_ms or wanted.submitted_before_ms):
@@ -96,7 +92,7 @@ class _JobSearch:
             before_uid = min(before_uid or highest + 1, highest + 1)
         return await self._with_range(page, archive, newest_first(max(after_uid, page.next - 1), before_uid))
 
-    async def _with_range(self, page: JobPage, archive: "Archive | Mirror", uids: range) -> JobPage:
+    async def _with_range(self, page: JobPage, archive: Archive | Mirror, uids: range) -> JobPage:
         query = partial(MirrorReader.search, like=replace(self._wanted, state=self.ended_states))
         left = UID_MAX if self._wanted.has_only_states else SEARCHED_MAX
         size = min(self._limit, QUERY_ROWS_MAX)

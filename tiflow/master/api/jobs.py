@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Rejected, Unavailable
+from tiflow.master.admission import admission, signal_types
+from tiflow.master.admission.admission import Admitted
 from tiflow.master.api import starts
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
@@ -22,8 +24,11 @@ from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.audit import ANY
 from tiflow.master.auth.redaction import check_may_search, shown_job, shown_spec
 from tiflow.master.context import Context, check_job_id, job_not_found
+from tiflow.master.executors.session import preparations
 from tiflow.master.monitoring.wait_reasons import WaitReason, WaitReasons, explanations
-from tiflow.master.sessions.session import preparations
+from tiflow.master.translation import payloads
+from tiflow.master.translation.input_jobs import find_sources
+from tiflow.master.translation.outcomes import plain_result
 from tiflow.master.views import history, usage
 from tiflow.master.views import jobs as views
 from tiflow.master.views.apps.functions import signal_type
@@ -33,10 +38,6 @@ from tiflow.master.views.published import with_previews
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.values import with_outcome
 from tiflow.master.views.why_waiting import explain_job, explain_silence
-from tiflow.master.work import admission, payloads, signal_types
-from tiflow.master.work.admission import Admitted
-from tiflow.master.work.input_jobs import find_sources
-from tiflow.master.work.outcomes import plain_result
 from tiflow.rpc.api.jobs import (
     ENDED_JOBS_MAX,
     UNKNOWN_JOB,
@@ -62,11 +63,11 @@ from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start
 from tiflow.rpc.api.workflows import GetSignalTypes, SendSignal, WatchReply
 from tiflow.sched.actions import archive as archiving
-from tiflow.sched.actions import cancel_and_pause, workflows
+from tiflow.sched.actions import cancel_and_pause, delays, workflows
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.inputs import InputSource, failed_inputs
 from tiflow.sched.actions.lookup import options_of
-from tiflow.sched.actions.repairs import manual_retries, run_now
+from tiflow.sched.actions.repairs import manual_retries
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Receipt
@@ -326,11 +327,11 @@ class JobService:
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         context, job_id, uid = self._context, request.id, request.uid
         try:
-            await self._proposer.propose(run_now.run_now, job_id, uid, token=request.token, by=caller.name)
+            await self._proposer.propose(delays.run_now, job_id, uid, token=request.token, by=caller.name)
         except NotFound:  # the job may be archived
             _, job = await context.find(await context.read(), job_id, uid)
-            if not run_now.has_run_now(job, request.token):
-                raise run_now.nothing_to_end(job) from None
+            if not delays.has_run_now(job, request.token):
+                raise delays.nothing_to_end(job) from None
         return job_info(*await context.find(context.state, job_id, uid))
 
     async def _control(

@@ -1,9 +1,9 @@
 """Runs a task again when a reader has found that its result is lost. See `RerunLost`."""
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.master.translation.outcomes import decode_result
 from tiflow.master.views import results
 from tiflow.master.views.jobs import early_error
-from tiflow.master.work.outcomes import decode_result
 from tiflow.rpc.api.jobs import RerunLost
 from tiflow.sched.actions.lookup import find_job, live_executor
 from tiflow.sched.actions.repairs import manual_retries

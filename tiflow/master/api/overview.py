@@ -24,6 +24,8 @@ from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.monitoring.stuck_jobs import StuckJobs
+from tiflow.master.translation.locations import location_of
+from tiflow.master.translation.outcomes import ENDINGS
 from tiflow.master.views.executors import count_unhealthy, trouble_of
 from tiflow.master.views.failed_jobs import full_failure
 from tiflow.master.views.job_index import JobIndex
@@ -42,8 +44,6 @@ from tiflow.master.views.problems import (
 )
 from tiflow.master.views.schedules import is_blocked, problem_of
 from tiflow.master.views.tasks import LIST_MAX
-from tiflow.master.work.locations import location_of
-from tiflow.master.work.outcomes import ENDINGS
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.rpc.api.overview import Acknowledge, AcknowledgeAll, AcknowledgeExecutor, GetOverview
 from tiflow.sched.actions.admin.cluster import acknowledge

@@ -9,8 +9,8 @@ from tiflow.errors import NotLeader, PermissionDenied, Unavailable
 from tiflow.master.api.watch import quiet_s
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
+from tiflow.master.translation import published
 from tiflow.master.views.published import has_value, page_of
-from tiflow.master.work import published
 from tiflow.rpc.api.published import GetCheckpoint, Publish, WatchValues
 from tiflow.security.principal import CALLER, TASK, Caller
 from tiflow.spec.published import CHECKPOINTS, NEWEST, Author, ValuePage, outdated

@@ -13,23 +13,25 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from tiflow.master.admission import admission
 from tiflow.master.api.jobs import JobService
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_steps
 from tiflow.master.context import Context
+from tiflow.master.translation import payloads, steps
+from tiflow.master.translation.input_jobs import responsible_input, with_results
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.retry_plan import describe_retry
 from tiflow.master.views.step_pages import capture, step_page
-from tiflow.master.work import admission, payloads, repairs, steps
-from tiflow.master.work.input_jobs import responsible_input, with_results
-from tiflow.master.work.repairs import Plan, WorkflowRepair
+from tiflow.master.workflows import repairs
+from tiflow.master.workflows.repairs import Plan, WorkflowRepair
 from tiflow.rpc.api.jobs import DeleteJob, WaitJobs
 from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.workflows import ListSteps
+from tiflow.sched.actions.delays import can_run_now
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.repairs import manual_retries, upgrading
-from tiflow.sched.actions.repairs.run_now import can_run_now
 from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry, id_is_still_taken
 from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.state import State

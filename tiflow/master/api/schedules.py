@@ -8,12 +8,12 @@ from msgspec.structs import replace
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, Unavailable
+from tiflow.master.admission import admission
 from tiflow.master.api.calls import scheduled_call
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.schedule_grid import Grids
 from tiflow.master.context import Context
 from tiflow.master.views.schedules import schedule_info
-from tiflow.master.work import admission
 from tiflow.rpc.api.schedules import (
     CreateSchedule,
     DeleteSchedule,

@@ -14,17 +14,17 @@ from msgspec.structs import replace
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import next_slice
 from tiflow.errors import NotFound, OutcomeUnknown, PermissionDenied, Rejected, TiflowError, Unavailable
+from tiflow.master.admission import admission
+from tiflow.master.admission.admission import Admitted
 from tiflow.master.api.authorization import authorized
 from tiflow.master.api.calls import admit_by_name
 from tiflow.master.auth.audit import ANY, UNKNOWN
 from tiflow.master.context import Context
 from tiflow.master.leader.quota_reserve import is_running_task
 from tiflow.master.replica.proposer import log_time_of, request_bytes
+from tiflow.master.translation.input_jobs import find_sources
+from tiflow.master.translation.payloads import is_deployed
 from tiflow.master.views.naming import restore_name, with_keys
-from tiflow.master.work import admission
-from tiflow.master.work.admission import Admitted
-from tiflow.master.work.input_jobs import find_sources
-from tiflow.master.work.payloads import is_deployed
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start, StartCall, SubmitJob
 from tiflow.sched.actions.duplicates.repeated_starts import Token

@@ -21,7 +21,8 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.api.repairs import RepairService
 from tiflow.master.api.starts import archived_holder
 from tiflow.master.context import Context
-from tiflow.master.work import payloads, repairs, steps
+from tiflow.master.translation import payloads, steps
+from tiflow.master.workflows import repairs
 from tiflow.python import previews
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.rpc.api.jobs import DeleteJob, GetJob, WaitJobs

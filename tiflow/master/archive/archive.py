@@ -1,10 +1,10 @@
 """Archived and expired jobs, as the leader of one term uses them."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 import structlog
 from msgspec import Struct
@@ -32,9 +32,6 @@ from tiflow.sched.state.state import State
 from tiflow.spec.model import Millis
 from tiflow.spec.names import shown
 
-if TYPE_CHECKING:  # it loads SQLAlchemy
-    from tiflow.master.archive.mirror import Mirror
-
 EXPIRE_INTERVAL_S = 5.0
 EXPIRE_PAUSE_S = 0.05
 REMOVED_AT_ONCE = 200  #: jobs that one action expires or deletes
@@ -53,6 +50,17 @@ class Retention(Struct, frozen=True):
     in_archive: Keep
     archive_bytes_max: int
     trusts_clock: Callable[[], bool]  #: no job expires while the other masters disagree with this master's clock
+
+
+class Mirror(Protocol):
+    """What the archive needs of `tiflow.master.mirror`, which only a master with a metadata database imports."""
+
+    @property
+    def refused(self) -> Container[int]: ...
+    async def run(self) -> None: ...
+    async def read(self, work: Callable[[MirrorReader], T]) -> T: ...
+    async def confirm(self, jobs: list[ArchivedJob]) -> list[ArchivedJob]: ...
+    def status(self) -> dict[str, Any]: ...
 
 
 class _Cached(Struct, frozen=True):
@@ -105,7 +113,7 @@ class Archive:
         machine: ReplicaMachine,
         proposer: Proposer,
         copy: ArchiveCopy,
-        mirror: "Mirror | None",
+        mirror: Mirror | None,
         retention: Retention,
     ) -> None:
         self.mirror = mirror
@@ -145,7 +153,7 @@ class Archive:
         return bool(lost_at_ms) and self._proposer.wall_ms() < lost_at_ms + max(keep.succeeded_ms, keep.failed_ms)
 
     @property
-    def mirror_of_expired(self) -> "Mirror | None":
+    def mirror_of_expired(self) -> Mirror | None:
         """The metadata database if it may have jobs that the masters lack, and otherwise None."""
         cluster = self._machine.state.cluster_row
         return self.mirror if cluster.expired_total or cluster.restored_from else None
@@ -412,8 +420,8 @@ class _Needed:
     A thread reads it while the state changes, so it is only a hint. A copy would take too long.
     """
 
-    def __init__(self, state: State, mirror: "Mirror | None") -> None:
-        self._tables = state.calls, state.unarchivings, {} if mirror is None else mirror.projector.refused
+    def __init__(self, state: State, mirror: Mirror | None) -> None:
+        self._tables = state.calls, state.unarchivings, {} if mirror is None else mirror.refused
 
     def __contains__(self, uid: object) -> bool:
         calls, unarchivings, refused = self._tables

@@ -12,10 +12,10 @@ from msgspec import MsgspecError, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import Unavailable
+from tiflow.master.translation import blobs
+from tiflow.master.translation.blobs import CODE_TABLES
+from tiflow.master.translation.outcomes import encode_result, has_returned_none
 from tiflow.master.views.jobs import job_info, job_state, pack_info
-from tiflow.master.work import blobs
-from tiflow.master.work.blobs import CODE_TABLES
-from tiflow.master.work.outcomes import encode_result, has_returned_none
 from tiflow.meta.records import JobRecord, JobRow, SharedCode
 from tiflow.sched.actions.archive import counted_as
 from tiflow.sched.actions.data.results import decode_result

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from tiflow.base import bitsets
 from tiflow.errors import NotLeader, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import MasterIdentity
-from tiflow.master.work.locations import location_of
+from tiflow.master.translation.locations import location_of
 from tiflow.sched.actions.calls import stop_by_owner
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.machine import Machine

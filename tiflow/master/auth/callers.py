@@ -1,7 +1,7 @@
 """The fields that the role `caller` may set in the requests that a viewer may not send.
 
 A request that is missing here is refused, whatever its `Right` says, and so is a field that is missing here unless it
-has its default. `tiflow.master.work.data_calls` checks the contents of calls and signals.
+has its default. `tiflow.master.admission.data_calls` checks the contents of calls and signals.
 """
 
 from functools import cache

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from tiflow.base.values import is_loopback, is_wildcard, parse_address
+from tiflow.base.addresses import is_loopback, is_wildcard, parse_address
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, InvalidArgument

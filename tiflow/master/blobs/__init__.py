@@ -1,8 +1,8 @@
 """The leader's bookkeeping of blobs: data that is too large for the log, such as uploaded files and large values.
 
 A blob is named by its SHA-256, and is stored by holders, which are executors and masters (`tiflow.store`). The
-replicated state and the archive say which jobs need which blobs (`master.work.blobs`), so every leader knows that.
-Where the copies are is not replicated: each holder reports its blobs to every new leader.
+replicated state and the archive say which jobs need which blobs (`master.translation.blobs`), so every leader knows
+that. Where the copies are is not replicated: each holder reports its blobs to every new leader.
 
 A new leader learns about all blobs in the background, in pages. After that, its work depends only on what changes:
 each source of references marks the blobs that it has changed as dirty, and a sweep visits only those blobs.

@@ -6,7 +6,7 @@ from contextlib import aclosing
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound, TiflowError
-from tiflow.master.archive.backup_blobs import Download
+from tiflow.master.backups.backup_blobs import Download
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc.to_peers import Channels

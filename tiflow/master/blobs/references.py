@@ -14,8 +14,8 @@ from tiflow.daemon.pacing import in_slices, next_slice
 from tiflow.master.blobs.catalog import BlobId
 from tiflow.master.blobs.uses import UNUSED, Need, UseCounts, counted, highest
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.master.work import blobs
-from tiflow.master.work.blobs import PART_TABLES
+from tiflow.master.translation import blobs
+from tiflow.master.translation.blobs import PART_TABLES
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import ENDED, Call, CallRequest, Kind, Phase
 from tiflow.sched.state.cluster import Release, Template

@@ -14,7 +14,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base import terminal
-from tiflow.base.values import address_host, is_loopback
+from tiflow.base.addresses import address_host, is_loopback
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope, first
@@ -27,10 +27,10 @@ from tiflow.master.blobs.copies import CopyTarget, Places, UnsafeGroups
 from tiflow.master.blobs.needs import BlobNeeds
 from tiflow.master.blobs.pace import PAGE_S, QUESTIONS_PER_SWEEP, RECOVERY_S, ListingPace
 from tiflow.master.blobs.transfers import Transfers
+from tiflow.master.executors.session import Session
+from tiflow.master.executors.tickets import ticket_for
 from tiflow.master.replica.replica import Replica
-from tiflow.master.sessions.session import Session
-from tiflow.master.sessions.tickets import ticket_for
-from tiflow.master.work import blobs, payloads
+from tiflow.master.translation import blobs, payloads
 from tiflow.rpc.api.blobs import CopyBlobs, PutBlobs, ReportBlobs
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State

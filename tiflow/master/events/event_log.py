@@ -7,10 +7,10 @@ from itertools import takewhile
 
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.master.translation.outcomes import ENDINGS
 from tiflow.master.views import history
 from tiflow.master.views.jobs import full_error
 from tiflow.master.views.schedules import firing_note, is_blocked
-from tiflow.master.work.outcomes import ENDINGS
 from tiflow.raft.node import RaftNode
 from tiflow.rpc.api.status import WatchEvents
 from tiflow.sched.machine import Applied

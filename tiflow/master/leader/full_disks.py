@@ -4,10 +4,10 @@ deploy from executors that lack its environment."""
 import time
 from collections.abc import Callable
 
-from tiflow.master.leader.term import Term
+from tiflow.master.executors.term import Term
 from tiflow.master.leader.waiting_tasks import Waits
-from tiflow.master.work import payloads
-from tiflow.master.work.locations import location_of
+from tiflow.master.translation import payloads
+from tiflow.master.translation.locations import location_of
 from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.plan import fit
 from tiflow.sched.plan.demands import Conditions, Demand

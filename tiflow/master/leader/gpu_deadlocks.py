@@ -6,7 +6,7 @@ A blocked task gives up its slot, but it keeps its devices, because its data is 
 from collections.abc import Mapping
 
 from tiflow.errors import FailedPrecondition
-from tiflow.master.work.locations import location_of
+from tiflow.master.translation.locations import location_of
 from tiflow.sched.actions.lookup import call_with_fence, options_of, template_of
 from tiflow.sched.plan import fit
 from tiflow.sched.plan.demands import Demand

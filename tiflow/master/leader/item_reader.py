@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument, Unavailable
-from tiflow.master.leader.term import Term
-from tiflow.master.work import payloads
+from tiflow.master.executors.term import Term
+from tiflow.master.translation import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.actions.lookup import project_uid

@@ -6,8 +6,8 @@ from typing import NoReturn
 import structlog
 
 from tiflow.errors import Rejected, TiflowError, Unavailable
+from tiflow.master.executors.term import Term
 from tiflow.master.leader.item_reader import ItemReader
-from tiflow.master.leader.term import Term
 from tiflow.sched.actions.schedules.due_runs import supply_items
 from tiflow.sched.actions.schedules.runs import Items
 from tiflow.sched.machine import Applied

@@ -16,24 +16,24 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.executors.dispatch import Dispatcher
+from tiflow.master.executors.lease_renewal import ExecutorLeases
+from tiflow.master.executors.registration import Registration
+from tiflow.master.executors.session_reader import SessionReader
+from tiflow.master.executors.term import Term
+from tiflow.master.executors.trials import Trials
+from tiflow.master.executors.warm_ups import WarmUps
 from tiflow.master.leader.clients.registry import Clients
-from tiflow.master.leader.dispatch import Dispatcher
-from tiflow.master.leader.executors.lease_renewal import ExecutorLeases
-from tiflow.master.leader.executors.registration import Registration
-from tiflow.master.leader.executors.session_reader import SessionReader
 from tiflow.master.leader.full_disks import Refusals
 from tiflow.master.leader.item_reader import ItemReader
 from tiflow.master.leader.item_supplier import ItemSupplier
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.quota_reserve import Reserve
 from tiflow.master.leader.steps import StepRequests
-from tiflow.master.leader.term import Term
-from tiflow.master.leader.trials import Trials
 from tiflow.master.leader.waiting_tasks import Waits
-from tiflow.master.leader.warm_ups import WarmUps
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.replica import Replica
-from tiflow.master.work import payloads, releases
+from tiflow.master.translation import payloads, releases
 from tiflow.sched.actions.admin.secrets import is_usable
 from tiflow.sched.actions.submissions import expire_client, expire_job
 from tiflow.sched.machine import Applied
@@ -106,7 +106,9 @@ class Leader:
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
         steps = StepRequests(term, self.watchers, archive, self.waits)
-        self.session_reader = SessionReader(term, self.leases, steps, self.progress, archive, warm_ups)
+        self.session_reader = SessionReader(
+            term, self.leases, warm_ups, steps.take, self.progress.take, archive.deleted
+        )
 
     @property
     def planner(self) -> Planner:

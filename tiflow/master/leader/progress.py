@@ -11,10 +11,10 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.master.executors.session import Session
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.machine import ReplicaMachine
-from tiflow.master.sessions.session import Session
-from tiflow.master.work.locations import location_of
+from tiflow.master.translation.locations import location_of
 from tiflow.python.progress import AMOUNT_MAX, MESSAGE_BYTES_MAX, WITHDRAWN
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.lookup import call_with_fence

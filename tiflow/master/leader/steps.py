@@ -21,14 +21,15 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.master.archive.archive import Archive
-from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
+from tiflow.master.executors.session import Session
+from tiflow.master.executors.task_events import keep_log_ends
+from tiflow.master.executors.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.leader.waiting_tasks import Waits
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.proposer import BRIEF_HOLD_S
-from tiflow.master.sessions.session import Session
-from tiflow.master.sessions.task_events import keep_log_ends
-from tiflow.master.work import payloads, repairs, step_requests
-from tiflow.master.work.step_requests import CheckedSteps
+from tiflow.master.translation import payloads
+from tiflow.master.workflows import repairs, step_requests
+from tiflow.master.workflows.step_requests import CheckedSteps
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import workflows
 from tiflow.sched.actions.lookup import call_with_fence, key_of

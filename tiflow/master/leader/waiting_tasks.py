@@ -24,9 +24,9 @@ import structlog
 from msgspec import Struct
 
 from tiflow.errors import NoSpace, ResourceExhausted
+from tiflow.master.executors.term import NO_SPACE_PAUSE_S, Term
 from tiflow.master.leader.gpu_deadlocks import GpuDeadlocks, queued_calls
-from tiflow.master.leader.term import NO_SPACE_PAUSE_S, Term
-from tiflow.master.work.locations import location_of, running_call
+from tiflow.master.translation.locations import location_of, running_call
 from tiflow.rpc.api.jobs import UNKNOWN_JOB
 from tiflow.rpc.api.request import CallingTask
 from tiflow.sched.actions import attempts, limits

@@ -8,9 +8,9 @@ from typing import Any
 
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.executors.session import Session
+from tiflow.master.executors.usage import total_used
 from tiflow.master.leader.leader import Leader
-from tiflow.master.sessions.session import Session
-from tiflow.master.sessions.usage import total_used
 from tiflow.master.views.executors import executor_state, requested_of
 from tiflow.master.views.schedules import problem_of
 from tiflow.raft.node import RaftNode

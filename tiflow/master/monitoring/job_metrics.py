@@ -20,12 +20,12 @@ from tiflow.master.monitoring.functions import FunctionMetrics
 from tiflow.master.monitoring.projects import ProjectMetrics
 from tiflow.master.monitoring.waiting import WaitingCalls
 from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.master.translation.outcomes import TASK_FAILURES
 from tiflow.master.views.apps.functions import function_of, function_of_step
 from tiflow.master.views.history import outcome_name
 from tiflow.master.views.jobs import continued_as
 from tiflow.master.views.schedules import firing_outcome
 from tiflow.master.views.task_states import is_task
-from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.sched.actions.data import results
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.machine import Applied

@@ -6,7 +6,7 @@ from typing import Final
 
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.wait_reasons import explanations
-from tiflow.master.work.locations import location_of
+from tiflow.master.translation.locations import location_of
 from tiflow.views.records import Explanation
 
 INTERVAL_S: Final = 10.0

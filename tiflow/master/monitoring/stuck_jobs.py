@@ -7,14 +7,14 @@ that snooze are tracked, and an overview reads only the first few jobs of each d
 from collections.abc import Iterable, Iterator
 from itertools import islice, repeat, zip_longest
 
-from tiflow.base.values import show_duration
+from tiflow.base.durations import show_duration
 from tiflow.daemon.pacing import in_slices, next_slice
 from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.master.translation.locations import location_of
+from tiflow.master.translation.payloads import is_deployed
 from tiflow.master.views.job_properties import update_sets
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.why_waiting import waiting_call
-from tiflow.master.work.locations import location_of
-from tiflow.master.work.payloads import is_deployed
 from tiflow.sched.actions.calls import has_job_options
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.limit_costs import misfits

@@ -18,7 +18,7 @@ import structlog
 from msgspec import Struct
 
 from tiflow.base.clock import TimeSource, proven_offset_ms
-from tiflow.base.values import OFFSET_MS_MAX
+from tiflow.base.durations import OFFSET_MS_MAX
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import FailedPrecondition, TiflowError

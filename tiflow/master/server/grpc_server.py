@@ -15,7 +15,7 @@ from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
 from tiflow.master.api.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.context import Context
-from tiflow.master.leader.executors.registration import LeaseNotEnded
+from tiflow.master.executors.registration import LeaseNotEnded
 from tiflow.master.server.duplex import DuplexServer
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.session_relay import SessionRelay

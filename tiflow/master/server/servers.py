@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 from starlette.routing import Route
 
-from tiflow.base.values import address_host
+from tiflow.base.addresses import address_host
 from tiflow.daemon import connections
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
@@ -16,12 +16,12 @@ from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.sso.routes import SingleSignOn
 from tiflow.master.auth.web_gate import WebGate
 from tiflow.master.context import Context
+from tiflow.master.executors.message_limits import session_handler
 from tiflow.master.server.grpc_server import SERVER_OPTIONS, ClientServer, SessionServer
 from tiflow.master.server.metrics import MasterMonitoring
 from tiflow.master.server.public import PublicServer
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.session_relay import SessionRelay
-from tiflow.master.sessions.message_limits import session_handler
 from tiflow.rpc.server import GuardedServer
 from tiflow.security.tls import add_port
 from tiflow.web.dashboard import dashboard_routes

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
+from tiflow.master.translation import payloads
+from tiflow.master.translation.outcomes import TASK_FAILURES
 from tiflow.master.views import task_states
 from tiflow.master.views.jobs import task_counts
 from tiflow.master.views.results import ROWS_PER_PAGE, ended_of, outcome_at
 from tiflow.master.views.tasks import executor_name
 from tiflow.master.views.values import TaskValues
-from tiflow.master.work import payloads
-from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.sched.actions.data import results
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.parts import CHUNK_ITEMS, ResultRange, Step

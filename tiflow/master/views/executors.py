@@ -4,9 +4,9 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from tiflow.master.sessions.session import Session
-from tiflow.master.work.outcomes import ENDINGS
-from tiflow.master.work.releases import is_needed
+from tiflow.master.executors.session import Session
+from tiflow.master.translation.outcomes import ENDINGS
+from tiflow.master.translation.releases import is_needed
 from tiflow.sched.actions.executor_exclusion import FREE_CRASHES, UNSTARTED_FUNCTIONS
 from tiflow.sched.state.cluster import Executor, Faults
 from tiflow.sched.state.state import State

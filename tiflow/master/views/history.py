@@ -12,12 +12,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from tiflow.base import bitsets
+from tiflow.master.translation.outcomes import TASK_FAILURES, attempt_text, code_text, tasks_text
+from tiflow.master.translation.steps import rows_of, warnings_of
 from tiflow.master.views import task_states
 from tiflow.master.views.jobs import check_task, cleanup_warnings, early_error, task_counts
 from tiflow.master.views.schedules import no_items_warning
 from tiflow.master.views.tasks import executor_name
-from tiflow.master.work.outcomes import TASK_FAILURES, attempt_text, code_text, tasks_text
-from tiflow.master.work.steps import rows_of, warnings_of
 from tiflow.sched.actions.data import results
 from tiflow.sched.state import calls
 from tiflow.sched.state.calls import ENDED_STATES, Call, Code, Event, Kind, Note, Phase

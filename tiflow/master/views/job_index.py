@@ -10,12 +10,12 @@ from msgspec import Struct, msgpack
 
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.replica.machine import ReplicaMachine
+from tiflow.master.translation import payloads
+from tiflow.master.translation.round_versions import arguments_of_round
 from tiflow.master.views.celery_queues import CeleryQueues
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.job_properties import Change, JobProperties, update_sets
 from tiflow.master.views.jobs import is_snoozed, job_state, job_type
-from tiflow.master.work import payloads
-from tiflow.master.work.round_versions import arguments_of_round
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.calls import Call, CallRequest, Kind, Phase
 from tiflow.sched.state.loads import add_to

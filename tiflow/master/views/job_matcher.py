@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
+from tiflow.master.translation import payloads
 from tiflow.master.views.jobs import job_function, job_info, job_type, listed_info, with_running_retry
 from tiflow.master.views.problems import has_signature
-from tiflow.master.work import payloads
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State

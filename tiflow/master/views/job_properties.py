@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import TypeVar
 
+from tiflow.master.translation import payloads
 from tiflow.master.views.jobs import job_function, job_type
-from tiflow.master.work import payloads
 from tiflow.meta import job_terms
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.loads import add_to

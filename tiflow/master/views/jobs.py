@@ -5,12 +5,12 @@ from msgspec.structs import asdict, astuple, replace
 
 from tiflow.base import bitsets
 from tiflow.errors import NotFound
+from tiflow.master.translation import payloads
+from tiflow.master.translation.input_jobs import responsible_input
+from tiflow.master.translation.outcomes import TASK_FAILURES, code_text, error_text
+from tiflow.master.translation.round_versions import version_warnings
+from tiflow.master.translation.steps import warnings_of
 from tiflow.master.views.results import next_row, outcome_at, results_from, task_error
-from tiflow.master.work import payloads
-from tiflow.master.work.input_jobs import responsible_input
-from tiflow.master.work.outcomes import TASK_FAILURES, code_text, error_text
-from tiflow.master.work.round_versions import version_warnings
-from tiflow.master.work.steps import warnings_of
 from tiflow.meta.records import JobRow
 from tiflow.python import previews
 from tiflow.sched.actions.calls import OUTCOME_IS_LOST, has_lost_steps, missed_job

@@ -13,13 +13,13 @@ from itertools import islice
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from tiflow.base.durations import show_duration
 from tiflow.base.secret_patterns import masked_text
-from tiflow.base.values import show_duration
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import MASK
+from tiflow.master.translation import payloads
+from tiflow.master.translation.locations import location_of
 from tiflow.master.views.values import work_text
-from tiflow.master.work import payloads
-from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.jobs import end_of_delay
 from tiflow.sched.actions.limit_costs import costs_of
 from tiflow.sched.actions.limits import is_key_hidden, keys_of, limit_of

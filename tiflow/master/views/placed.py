@@ -4,11 +4,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from tiflow.base import bitsets
-from tiflow.master.sessions.session import Session
+from tiflow.master.executors.session import Session
+from tiflow.master.translation import payloads
+from tiflow.master.translation.locations import location_of
 from tiflow.master.views.usage import measured
 from tiflow.master.views.values import work_text
-from tiflow.master.work import payloads
-from tiflow.master.work.locations import location_of
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.plan.reservations import Reservations
 from tiflow.sched.state.calls import Call, Kind

@@ -9,8 +9,8 @@ from tiflow.base.counting import has_more_values
 from tiflow.base.parts import in_parts
 from tiflow.base.terminal import size
 from tiflow.errors import FailedPrecondition
+from tiflow.master.translation import payloads
 from tiflow.master.views.jobs import full_error, job_state
-from tiflow.master.work import payloads
 from tiflow.python import previews
 from tiflow.sched.actions.data import published
 from tiflow.sched.state.calls import Call

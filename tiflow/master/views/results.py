@@ -11,7 +11,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from tiflow.base import bitsets
-from tiflow.master.work.outcomes import TASK_FAILURES, decode_result, error_text, exception_of, results_of
+from tiflow.master.translation.outcomes import TASK_FAILURES, decode_result, error_text, exception_of, results_of
 from tiflow.sched.actions.data import results
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import CHUNK_ITEMS, ResultRange

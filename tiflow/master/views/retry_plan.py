@@ -5,8 +5,8 @@ Nothing here or elsewhere proposes a step from which to repeat. Only the user kn
 
 from collections import Counter
 
-from tiflow.master.work.outcomes import TASK_FAILURES
-from tiflow.master.work.repairs import Plan, WorkflowRepair, path_text, version_of
+from tiflow.master.translation.outcomes import TASK_FAILURES
+from tiflow.master.workflows.repairs import Plan, WorkflowRepair, path_text, version_of
 from tiflow.sched.actions.repairs import repeated_steps
 from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.parts import Step

@@ -1,8 +1,8 @@
 """Converts schedules to the values that clients see."""
 
+from tiflow.master.translation import payloads
+from tiflow.master.translation.outcomes import code_text
 from tiflow.master.views.jobs import job_state
-from tiflow.master.work import payloads
-from tiflow.master.work.outcomes import code_text
 from tiflow.sched.actions.schedules import history, runs
 from tiflow.sched.actions.schedules.due_runs import STUCK_MS
 from tiflow.sched.state.calls import ENDED_STATES, Call, Code, Outcome, Role

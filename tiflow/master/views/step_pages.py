@@ -17,11 +17,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
-from tiflow.base.values import elided
+from tiflow.base.text import elided
+from tiflow.master.translation.outcomes import code_text
+from tiflow.master.translation.steps import record_of, rows_of, unreceived_signals
 from tiflow.master.views.jobs import end_of_backoff
-from tiflow.master.work.outcomes import code_text
-from tiflow.master.work.step_requests import size_of
-from tiflow.master.work.steps import record_of, rows_of, unreceived_signals
+from tiflow.master.workflows.step_requests import size_of
 from tiflow.sched.state import parts
 from tiflow.sched.state.calls import Call, Code, Phase
 from tiflow.sched.state.state import Clock, State

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import Unavailable
+from tiflow.master.translation.outcomes import TASK_FAILURES
 from tiflow.master.views.results import items_in_chunk, unqueued_items
-from tiflow.master.work.outcomes import TASK_FAILURES
 from tiflow.sched.actions.data import results
 from tiflow.sched.actions.lookup import newest_step, rows_of_items
 from tiflow.sched.state.calls import Call, Code, Kind, Outcome, PastAttempt, Phase

@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.sessions.session import Session
-from tiflow.master.work.locations import Location, location_of, running_call
+from tiflow.master.executors.session import Session
+from tiflow.master.translation.locations import Location, location_of, running_call
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.views.records import TaskInfo

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from tiflow.base.counting import has_more_values
 from tiflow.base.secret_patterns import masked_text
+from tiflow.master.translation import payloads, steps
+from tiflow.master.translation.outcomes import decode_result
 from tiflow.master.views.task_states import last_pages, rows_between
-from tiflow.master.work import payloads, steps
-from tiflow.master.work.outcomes import decode_result
 from tiflow.python import previews
 from tiflow.sched.actions.data import results
 from tiflow.sched.state.calls import Call, Code, Kind

@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from tiflow.base.durations import show_duration
 from tiflow.base.terminal import size, span
-from tiflow.base.values import show_duration
-from tiflow.master.sessions.lease_deadlines import Leases
+from tiflow.master.executors.lease_deadlines import Leases
+from tiflow.master.translation.input_jobs import responsible_input
+from tiflow.master.translation.locations import location_of
+from tiflow.master.translation.outcomes import limit_text
 from tiflow.master.views.jobs import rebuild_pause_reason, task_counts
-from tiflow.master.work.input_jobs import responsible_input
-from tiflow.master.work.locations import location_of
-from tiflow.master.work.outcomes import limit_text
 from tiflow.sched.actions.busy import grace
 from tiflow.sched.actions.limits import buckets_of, keys_of, limit_of
 from tiflow.sched.actions.lookup import earlier_call, find_project, options_of, template_of

@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 from google.protobuf.message import DecodeError
 
-from tiflow.base.values import address_host, address_port
+from tiflow.base.addresses import address_host, address_port
 from tiflow.daemon.connections import ConnectionLimit, accept, disconnect
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition

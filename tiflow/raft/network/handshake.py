@@ -57,6 +57,8 @@ def refusal(own: Greeting, peer: pb.Hello) -> str | None:
             f"{peer.name} supports protocol {_version_range(oldest, peer.protocol)}, {own.name} supports "
             f"{_version_range(PROTOCOL_OLDEST, PROTOCOL)}; upgrade {behind}"
         )
+    if peer.format < own.format - 1:  # it could not read the first entry that this member writes as a leader
+        return f"{peer.name} supports only format {peer.format}, and {own.name} has {own.format}; upgrade {peer.name}"
     if peer.cluster_id and own.cluster_id and peer.cluster_id != own.cluster_id:
         return f"{peer.name} belongs to cluster {peer.cluster_id}, {own.name} to cluster {own.cluster_id}"
     if peer.cluster_id and own.cluster_id and peer.origin != own.origin:

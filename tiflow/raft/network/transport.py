@@ -17,7 +17,7 @@ from typing import Any, Final
 import grpc
 import structlog
 
-from tiflow.base.values import address_host
+from tiflow.base.addresses import address_host
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import TiflowError

@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from tiflow.base.values import is_disk_filling
+from tiflow.daemon.disks import is_disk_filling
 
 #: errors that mean that a write ran out of space; the disk itself is healthy
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})

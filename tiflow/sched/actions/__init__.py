@@ -23,4 +23,5 @@ archive. `busy` has the rules for workflows that find no room.
 
 No action takes time in proportion to the number of waiting calls. Where many rows must change, the action changes one
 row and leaves a chore, which `timers_and_chores` does in slices. That module also handles the timers.
+`delays` ends a delay or a backoff, when its timer is due or when a user asks for it.
 """

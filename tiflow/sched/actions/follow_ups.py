@@ -6,7 +6,7 @@ from tiflow.errors import Rejected
 from tiflow.sched.actions import calls, jobs
 from tiflow.sched.actions.lookup import handler_key, handlers_above, key_of, on_failure_of, options_of
 from tiflow.sched.actions.quotas import Level
-from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Event, FollowedCall, Kind, Outcome, Phase
+from tiflow.sched.state.calls import Call, CallRequest, Code, Event, FollowedCall, FollowUpCause, Kind, Outcome, Phase
 from tiflow.sched.state.options import CallOptions, FollowUp, Overrides
 from tiflow.sched.state.state import State
 from tiflow.spec.follow_ups import DEPTH_MAX
@@ -72,10 +72,10 @@ def _start_after(state: State, job: Call, follow_up: FollowUp, trigger: str, cou
     return state.calls.put(calls.with_note(state, job, Event.FOLLOWED_UP, text=started.request.id))
 
 
-def _cause_of(job: Call) -> Cause:
+def _cause_of(job: Call) -> FollowUpCause:
     request, outcome = job.request, job.outcome
     assert outcome is not None
-    return Cause(
+    return FollowUpCause(
         request.id,
         Outcome(outcome.code, message=outcome.message, exit_code=outcome.exit_code, caused_by=outcome.caused_by),
         request.schedule,
@@ -112,7 +112,7 @@ def _with_values_of(job: Call, request: CallRequest) -> CallRequest:
     return replace(request, cause=replace(request.cause, call=call), blobs=blobs)
 
 
-def request_of(follow_up: FollowUp, followed: CallRequest, key: str, cause: Cause) -> CallRequest:
+def request_of(follow_up: FollowUp, followed: CallRequest, key: str, cause: FollowUpCause) -> CallRequest:
     """Return the request of a follow-up, without its id."""
     if follow_up.takes_event:
         cause = replace(cause, call=FollowedCall(followed.function))

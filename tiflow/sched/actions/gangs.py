@@ -11,7 +11,7 @@ peer. So nothing is decided until every member is accounted for, and a failure c
 
 from msgspec.structs import replace
 
-from tiflow.base.values import parse_address
+from tiflow.base.addresses import parse_address
 from tiflow.sched.actions import calls, retries
 from tiflow.sched.actions.lookup import leased_call
 from tiflow.sched.state.calls import Call, Code, Outcome, Phase

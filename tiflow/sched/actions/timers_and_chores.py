@@ -9,6 +9,7 @@ from tiflow.sched.actions import (
     app_versions,
     archive,
     calls,
+    delays,
     executor_exclusion,
     executors,
     gangs,
@@ -20,7 +21,6 @@ from tiflow.sched.actions import (
 )
 from tiflow.sched.actions.busy import held_workflows, spare_quantum
 from tiflow.sched.actions.recovery import long_leases, outages
-from tiflow.sched.actions.repairs import run_now
 from tiflow.sched.actions.schedules import backfills, due_runs, runs
 from tiflow.sched.state.index import ChoreKey, Timer
 from tiflow.sched.state.parts import Work
@@ -62,7 +62,7 @@ def do_chore(state: State, key: ChoreKey) -> None:
         case Work.REWIND_SCHEDULES:
             due_runs.rewind_slice(state)
         case Work.END_BACKOFFS:
-            run_now.end_backoffs_slice(state, chore)
+            delays.end_backoffs_slice(state, chore)
         case Work.COUNT_OUTAGE:
             outages.count_outage_slice(state, chore)
 
@@ -73,8 +73,8 @@ def _end_avoidance(state: State, uid: int) -> None:
 
 #: Each handler receives the key of a row, and must change or delete the row so that its timer is no longer due.
 TIMER_HANDLERS: dict[int, Callable[[State, Any], object]] = {
-    Timer.DELAY: run_now.end_delay,
-    Timer.RETRY: run_now.end_backoff,
+    Timer.DELAY: delays.end_delay,
+    Timer.RETRY: delays.end_backoff,
     Timer.AVOIDANCE: _end_avoidance,
     Timer.DEADLINE: calls.stop_if_overdue,
     Timer.EXPIRY: calls.stop_if_overdue,

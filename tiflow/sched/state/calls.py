@@ -163,7 +163,7 @@ class FollowedCall(Record, frozen=True):
     exception: bytes = b""  #: the only one of `Outcome.values`, if the call has raised an exception
 
 
-class Cause(Record, frozen=True):
+class FollowUpCause(Record, frozen=True):
     """The event that has started a follow-up."""
 
     job_id: str = ""  #: "" if a schedule could not start its run
@@ -198,7 +198,7 @@ class CallRequest(Record, frozen=True):
     key: str = ""  #: the idempotency key; "" if `actions.lookup.key_of` derives it
     client: str = ""  #: for SUBMISSIONS, the connection whose session keeps them alive
     client_ttl_ms: Millis = 0  #: the timeout of that session
-    cause: Cause | None = None
+    cause: FollowUpCause | None = None
     schedule: str = ""  #: for a run of a schedule, the name of the schedule
     scheduled: ScheduledTime | None = None  #: also set in the steps, children and follow-ups of a run
     is_replayed: bool = False  #: whether a workflow has started this job; see `TaskSpec.is_replayed`

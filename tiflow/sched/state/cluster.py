@@ -15,10 +15,10 @@ from tiflow.spec.model import DEFAULT_PROJECT, Blob, Dedication, Millis
 from tiflow.spec.names import project_in
 from tiflow.spec.record import Record, Since
 
-FORMAT = 4  #: the newest format of rows that this release can read; see `tiflow.spec.record`
-#: The format of the previous release, and the oldest one in which a cluster may be; see `entries.check_not_outdated`.
-#: Older rows still load, because the log of such a cluster may begin with them.
-FORMAT_MIN = 3
+FORMAT = 5  #: the newest format of rows that this release can read; see `tiflow.spec.record`
+#: The format of the previous release, and the oldest one that this release writes. The rows of older formats load,
+#: and the first entry raises their cluster to this format.
+FORMAT_MIN = 4
 Subject: TypeAlias = tuple[str, str, str]  #: the kind, the name and the state of a problem
 
 

@@ -25,7 +25,9 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from tiflow.base.counting import TOO_DEEP, is_too_deep
-from tiflow.base.values import elided, parse_duration_ms, suggest
+from tiflow.base.durations import parse_duration_ms
+from tiflow.base.suggestions import suggest
+from tiflow.base.text import elided
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.deployed.model_fields import restored
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField, match_arguments

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import Raw, Struct, json
 from msgspec.structs import asdict
 
-from tiflow.base.values import parse_duration_ms
+from tiflow.base.durations import parse_duration_ms
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.rpc.api.arguments import JsonArguments
 from tiflow.rpc.api.jobs import GetJob

@@ -10,8 +10,8 @@ from msgspec import Meta, Struct, defstruct, json, msgpack
 from msgspec.structs import asdict, fields, replace
 
 from tiflow.base.clock import SystemClock
+from tiflow.base.durations import parse_duration_ms
 from tiflow.base.ids import new_id
-from tiflow.base.values import parse_duration_ms
 from tiflow.errors import (
     AlreadyExists,
     FailedPrecondition,

@@ -13,9 +13,9 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct, json
 from msgspec.structs import asdict, replace
 
+from tiflow.base.durations import parse_duration_ms
 from tiflow.base.parts import in_parts
 from tiflow.base.secret_patterns import masked_text
-from tiflow.base.values import parse_duration_ms
 from tiflow.errors import MASK, FailedPrecondition, Throttled, Unavailable
 from tiflow.rpc.api.published import WatchValues
 from tiflow.rpc.api.workflows import WatchReply

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Raw, Struct
 
-from tiflow.base.values import parse_duration_ms
+from tiflow.base.durations import parse_duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.python.encoding import encode_plain
 from tiflow.rpc.api.request import Count

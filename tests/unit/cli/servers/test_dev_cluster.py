@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from tiflow import Client
-from tiflow.base.values import parse_address
+from tiflow.base.addresses import parse_address
 from tiflow.cli.main import main
 from tiflow.cli.servers import dev
 from tiflow.cli.servers.dev import DevCluster, _plan

@@ -22,7 +22,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, field
 import tiflow
 from tiflow.client.shipping import data
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.master.work import data_calls, signal_types
+from tiflow.master.admission import data_calls, signal_types
 from tiflow.python import calls, running
 from tiflow.python.signatures import describe_signal, from_json, parameters_of
 from tiflow.spec.deployed.json_arguments import convert_arguments, json_digest, parse_arguments

@@ -14,7 +14,7 @@ from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.session import LeaderSession
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.version_trials import VersionTrials
-from tiflow.master.sessions.templates import EncodedTaskSpec
+from tiflow.master.executors.templates import EncodedTaskSpec
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.server import Connections
 from tiflow.spec.model import TaskSpec

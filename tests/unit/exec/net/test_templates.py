@@ -12,10 +12,10 @@ from tests.unit.exec.fake_leader import eventually, python
 from tests.unit.exec.net.support import shorten
 from tiflow.errors import InvalidArgument
 from tiflow.exec.net.templates import ReceivedTemplates
+from tiflow.exec.prepare import decode
 from tiflow.exec.prepare.pipeline import Preparer
-from tiflow.exec.reports import convert
-from tiflow.master.sessions import templates
-from tiflow.master.sessions.templates import SentTemplates
+from tiflow.master.executors import templates
+from tiflow.master.executors.templates import SentTemplates
 from tiflow.spec.model import Attachment, Blob
 
 DATA = (Attachment(Blob("a" * 64, 1)),)
@@ -41,7 +41,7 @@ def test_projects_never_share_a_template():
     for project in ("shop", "bank", "shop", "bank"):
         message = python(1, "tasks:same", project=project)
         shorten(sent, message)
-        assert convert.assignment(message, (), received.find(message)).project == project
+        assert decode.assignment(message, (), received.find(message)).project == project
 
 
 def test_each_assignment_of_an_unusable_template_is_refused():
@@ -62,7 +62,7 @@ async def prepared_template(tmp_path, **fields):
     preparer.blobs.fetch = AsyncMock()
     preparer.blobs.store = Mock(directory=str)
     preparer._images.prepare = AsyncMock(side_effect=lambda assignment: assignment)
-    first = convert.assignment(python(1, "tasks:same", attachments=DATA, project="shop", **fields))
+    first = decode.assignment(python(1, "tasks:same", attachments=DATA, project="shop", **fields))
     preparer.begin(replace(first, secrets={"DB": "first"}))
     await eventually(lambda: preparer._context.agent.prepared.called)
     await asyncio.sleep(0)

@@ -14,7 +14,7 @@ from tests.unit.exec.fake_leader import eventually
 from tests.unit.exec.net.support import shorten
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Kill, Run, Skip
 from tiflow.exec.ends import Cause, TaskEnd
-from tiflow.master.sessions.templates import SentTemplates
+from tiflow.master.executors.templates import SentTemplates
 from tiflow.security.task_tokens_and_tickets import task_token
 from tiflow.spec.model import Program, Python, TaskSpec
 

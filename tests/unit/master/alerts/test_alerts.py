@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from tests.unit.master.api.support import Master
 from tests.unit.master.views.support import Viewed
 from tests.unit.views.overviews import HEALTHY, NOBODY
-from tiflow.base.values import is_disk_filling
 from tiflow.client.admin.alerts import Alerts
+from tiflow.daemon.disks import is_disk_filling
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.master.alerts import messages, rules
 from tiflow.master.alerts.delivery import without_url
 from tiflow.master.alerts.findings import Finding, findings_of
-from tiflow.master.archive import backup_check
+from tiflow.master.backups import backup_check
 from tiflow.sched.actions import workflows
 from tiflow.sched.actions.admin import destinations, projects, secrets
 from tiflow.sched.actions.inputs import InputSource

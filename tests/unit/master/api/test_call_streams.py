@@ -43,8 +43,8 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.api.starts import start_jobs
 from tiflow.master.server.grpc_server import ClientServer, ServerCounts
 from tiflow.master.server.requests import RequestRouter
-from tiflow.master.work import payloads
-from tiflow.master.work.outcomes import encode_result
+from tiflow.master.translation import payloads
+from tiflow.master.translation.outcomes import encode_result
 from tiflow.python import calls
 from tiflow.python.encoding import CALL, call_parts
 from tiflow.python.pickling import versions

@@ -5,7 +5,7 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.api.lost_results import is_replaced, rerun
-from tiflow.master.work.outcomes import encode_result
+from tiflow.master.translation.outcomes import encode_result
 from tiflow.rpc.api.jobs import RerunLost
 from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.state.calls import Phase

@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session
 import tiflow
 from tests.unit.sched.support import Cluster
 from tiflow.errors import OutcomeUnknown, Rejected, ResourceExhausted, Unavailable
+from tiflow.master.admission import admission
 from tiflow.master.replica.proposer import log_time_of
-from tiflow.master.work import admission
 from tiflow.outbox import delivery, writing
 from tiflow.rpc.api.request import Refusal
 from tiflow.rpc.api.starts import StartAnswer, StartCall

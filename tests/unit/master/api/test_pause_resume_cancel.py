@@ -4,8 +4,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.unit.sched.support import Cluster
+from tiflow.master.admission import admission
 from tiflow.master.api.jobs import JobService
-from tiflow.master.work import admission
 from tiflow.rpc.api.jobs import PauseJob
 from tiflow.sched.actions.lookup import find_job
 from tiflow.sched.state.state import State

@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.master.work.support import ADA, deploy
+from tests.unit.master.admission.support import ADA, deploy
 from tests.unit.sched.support import Cluster
+from tiflow.master.admission import admission, named_calls
 from tiflow.master.api import jobs as handlers
-from tiflow.master.archive import mirror_source
-from tiflow.master.work import admission, named_calls
+from tiflow.master.mirror import mirror_source
 from tiflow.meta.records import Position
 from tiflow.rpc.api.jobs import CheckJob
 from tiflow.sched.actions.duplicates.repeated_starts import Token

@@ -15,7 +15,7 @@ from tiflow.master.views.step_pages import capture, step_page
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.data import published
-from tiflow.sched.actions.repairs.run_now import run_now
+from tiflow.sched.actions.delays import run_now
 from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.parts import Published
 from tiflow.security.principal import USER, Principal

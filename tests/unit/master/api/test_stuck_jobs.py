@@ -11,7 +11,6 @@ from tests.unit.sched.planning import keys, limit
 from tests.unit.sched.runs import Run
 from tests.unit.sched.scheduled import Scheduled
 from tests.unit.sched.support import own
-from tiflow.errors import FailedPrecondition
 from tiflow.master.monitoring.stuck_jobs import StuckJobs
 from tiflow.master.views.jobs import listed_info
 from tiflow.rpc.api.overview import GetOverview
@@ -81,16 +80,6 @@ async def test_an_hour_of_snoozes_needs_attention_under_any_leader(kind: str):
     assert await cluster.problems(2) == [("job", "snoozing")]  # the next attempt alone does not end the problem
     assert not (await cluster.overview()).snoozed_jobs
     assert not await cluster.problems(15)
-
-
-async def test_calls_snooze_before_an_upgrade_is_finalized():
-    cluster = Watched(format=3)
-    cluster.start()
-    for _ in range(2):
-        cluster.snooze(1)
-        assert not await cluster.problems(1)
-    with pytest.raises(FailedPrecondition, match=r"warn_after.*finalize-upgrade"):
-        cluster.start(overrides=own(warn_after_ms=1))
 
 
 async def test_a_job_is_overdue_after_its_delay_and_anew_after_a_retry():

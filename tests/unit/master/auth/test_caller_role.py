@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from tests.support import code_attacks
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from tiflow.master.admission import data_calls
 from tiflow.master.api import calls
 from tiflow.master.auth import callers
-from tiflow.master.work import data_calls, payloads
+from tiflow.master.translation import payloads
 from tiflow.python.encoding import json_item
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
 from tiflow.rpc.api.bulk import BulkSignal

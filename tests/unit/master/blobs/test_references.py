@@ -7,7 +7,7 @@ import pytest
 
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import Cluster, own
-from tiflow.master.archive.backup_check import needs_of
+from tiflow.master.backups.backup_check import needs_of
 from tiflow.master.blobs import references
 from tiflow.master.blobs.references import BlobRows
 from tiflow.master.replica.machine import ReplicaMachine

@@ -7,8 +7,8 @@ from msgspec import msgpack
 
 from tests.unit.sched.support import Cluster
 from tiflow.master.leader.clients.registry import Clients
-from tiflow.master.work import payloads
-from tiflow.master.work.outcomes import encode_result
+from tiflow.master.translation import payloads
+from tiflow.master.translation.outcomes import encode_result
 from tiflow.python.encoding import call_parts
 from tiflow.sched.state.calls import Kind
 from tiflow.security.principal import SUBMITTER, USER, Principal

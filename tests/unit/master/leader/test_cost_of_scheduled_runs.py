@@ -8,13 +8,13 @@ from unittest.mock import Mock
 from tests.support.leader import WITHIN_S, FixedClocks, LoneRaft
 from tests.support.replica import lone_replica
 from tests.unit.master.scheduled import MINUTE_MS, put_schedule
+from tiflow.master.executors.term import Term
 from tiflow.master.leader.item_reader import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
 from tiflow.master.leader.item_supplier import ItemSupplier
-from tiflow.master.leader.term import Term
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.translation import payloads
 from tiflow.master.views.schedules import firing_note
-from tiflow.master.work import payloads
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
 from tiflow.sched.actions.admin.projects import set_project

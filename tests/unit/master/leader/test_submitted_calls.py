@@ -18,12 +18,13 @@ from tiflow.client.futures.link import _is_decided
 from tiflow.client.futures.templates import ClientTemplate
 from tiflow.client.jobs.outcomes import TaskOutcome
 from tiflow.errors import CallCanceled, NotFound, ResourceExhausted, Unavailable
+from tiflow.master.admission import admission
 from tiflow.master.leader.clients import actions, feed
 from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
-from tiflow.master.work import admission, payloads
-from tiflow.master.work.locations import location_of
-from tiflow.master.work.outcomes import encode_result
+from tiflow.master.translation import payloads
+from tiflow.master.translation.locations import location_of
+from tiflow.master.translation.outcomes import encode_result
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.call_streams import CallsNews, CallsOfJob, OpenCalls, ReadParts, SubmitCalls
 from tiflow.sched.actions import cancel_and_pause, submissions

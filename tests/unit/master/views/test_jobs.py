@@ -5,11 +5,11 @@ from msgspec import msgpack
 
 from tests.unit.master.views.support import Viewed, value
 from tiflow.errors import NotFound
+from tiflow.master.translation import outcomes
 from tiflow.master.views import history, results
 from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.jobs import full_error, placed_count
 from tiflow.master.views.values import with_outcome
-from tiflow.master.work import outcomes
 from tiflow.sched.actions import cancel_and_pause, workflows
 from tiflow.sched.actions.executors import expire
 from tiflow.sched.actions.repairs import manual_retries

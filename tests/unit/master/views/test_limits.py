@@ -7,10 +7,10 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import MASK
+from tiflow.master.admission import admission
 from tiflow.master.api.limits import LimitService
 from tiflow.master.views.limits import READS_MAX, LimitViews
 from tiflow.master.views.why_waiting import explain_job
-from tiflow.master.work import admission
 from tiflow.rpc.api.limits import ListLimits
 from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.duplicates import repeated_starts

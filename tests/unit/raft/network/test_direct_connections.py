@@ -107,7 +107,7 @@ async def test_a_direct_connection_sends_the_current_hello(make_cluster, monkeyp
 
     async def changed(self, link, introduction):
         node = cluster.nodes[self._name]
-        node._config = structs.replace(node._config, format=7)
+        node._config = structs.replace(node._config, format=2)
         return await connects(self, link, introduction)
 
     monkeypatch.setattr(transport.PeerTransport, "_connect_directly", changed)
@@ -117,4 +117,4 @@ async def test_a_direct_connection_sends_the_current_hello(make_cluster, monkeyp
     await cluster.start("m1", "m2")  # without m3 no cluster forms, which would send a new Hello, too
 
     await until(lambda: "m1" in cluster.nodes["m2"]._transport.greetings(), "m2 has received m1's Hello")
-    await until(lambda: cluster.nodes["m2"]._transport.greetings()["m1"].format == 7, "m2 has the new Hello")
+    await until(lambda: cluster.nodes["m2"]._transport.greetings()["m1"].format == 2, "m2 has the new Hello")

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from tests.unit.sched.support import Cluster, own
 from tests.unit.sched.takeover import take_over
 from tiflow.errors import FailedPrecondition
-from tiflow.master.leader.dispatch import Dispatcher
+from tiflow.master.executors.dispatch import Dispatcher
+from tiflow.master.translation.outcomes import cause_text
 from tiflow.master.views.jobs import full_error
-from tiflow.master.work.outcomes import cause_text
 from tiflow.sched.actions import executors
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.recovery import backups

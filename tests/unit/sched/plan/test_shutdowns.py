@@ -9,7 +9,7 @@ from tests.unit.sched.support import Cluster, own
 from tiflow.sched.actions import attempts, cancel_and_pause, executors
 from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.lookup import ORIGINS_MAX, started_by
-from tiflow.sched.state.calls import Code, Phase
+from tiflow.sched.state.calls import Code
 from tiflow.sched.state.cluster import FORMAT
 from tiflow.sched.state.options import FollowUp
 from tiflow.spec.limits import LimitSpec, Rate
@@ -198,14 +198,6 @@ def test_a_request_keeps_only_a_few_origins_that_still_run():
     origins = cluster[cluster.start_in(line[-1])].request.origins
 
     assert origins == tuple(cluster[uid].lease.fence for uid in line[-ORIGINS_MAX:])
-
-
-def test_nothing_is_recorded_before_the_upgrade_is_final():
-    cluster = Shutdown(is_upgraded=False)
-
-    child = cluster[cluster.start_in(cluster.parent)]
-
-    assert (child.phase, child.request.origins) == (Phase.QUEUED, ())
 
 
 def test_a_cancellation_reaches_a_call_that_a_drain_is_already_stopping():

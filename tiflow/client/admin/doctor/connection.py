@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from tiflow.base.values import OFFSET_MS_MAX, show_offset
+from tiflow.base.durations import OFFSET_MS_MAX, show_offset
 from tiflow.client.admin.doctor.facts import Contact, Facts
 from tiflow.views.alerts import CRITICAL, WARNING
 from tiflow.views.health import describe_expiry

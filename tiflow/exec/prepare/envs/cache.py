@@ -23,8 +23,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.files import sync_directory
+from tiflow.base.sizes import show_bytes
 from tiflow.base.task_variables import DEV_VENV, INTERPRETER
-from tiflow.base.values import show_bytes
 from tiflow.daemon.tasks import first
 from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment

@@ -20,7 +20,7 @@ from typing import IO
 from msgspec import Struct, json
 
 from tiflow.base.files import sync_directory
-from tiflow.base.values import show_bytes
+from tiflow.base.sizes import show_bytes
 from tiflow.exec.linux import recipes, syscalls
 from tiflow.exec.linux.trees import remove_tree
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import timedelta
 from fnmatch import fnmatchcase
 
-from tiflow.base.values import is_loopback, parse_address
+from tiflow.base.addresses import is_loopback, parse_address
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from tiflow.master.context import Context
 from tiflow.rpc.api.access import GetAuthority, IssueCertificate

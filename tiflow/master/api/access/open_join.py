@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from tiflow.base.values import parse_address
+from tiflow.base.addresses import parse_address
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.master.api.access.executor_certificates import calls_from

@@ -1,7 +1,7 @@
 """Issues the tickets that clients and executors need to call executors."""
 
 from tiflow.master.context import Context
-from tiflow.master.sessions.tickets import ticket_for
+from tiflow.master.executors.tickets import ticket_for
 from tiflow.rpc.api.access import GetTicket
 from tiflow.security.principal import Caller
 

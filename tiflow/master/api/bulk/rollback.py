@@ -9,9 +9,9 @@ import re
 from typing import NamedTuple
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, NotLeader, Rejected, Unavailable
+from tiflow.master.admission.apps import find_app
 from tiflow.master.api.repairs import RepairService
 from tiflow.master.context import Context
-from tiflow.master.work.apps import find_app
 from tiflow.rpc.api.apps import MoveRuns
 from tiflow.rpc.api.repairs import UpgradeJob
 from tiflow.sched.actions.app_versions import deploys_of, withdrawn_versions

@@ -6,7 +6,7 @@ from tiflow.master.views.celery_queues import app_of, stage_of
 from tiflow.master.views.job_matcher import JobMatcher
 from tiflow.master.views.jobs import job_state
 from tiflow.rpc.api.bulk import ChangeJobs
-from tiflow.sched.actions.repairs.run_now import can_run_now
+from tiflow.sched.actions.delays import can_run_now
 from tiflow.sched.actions.workflows.signals import accepts_signals
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State

@@ -21,8 +21,7 @@ from tiflow.rpc.api.jobs import WaitJobs
 from tiflow.rpc.api.repairs import RetryJob
 from tiflow.rpc.api.workflows import SendSignal
 from tiflow.sched.actions import archive as archiving
-from tiflow.sched.actions import cancel_and_pause
-from tiflow.sched.actions.repairs import run_now
+from tiflow.sched.actions import cancel_and_pause, delays
 from tiflow.sched.leader import REQUEST_WRITES_MAX
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
@@ -121,7 +120,7 @@ def _action_of(request: ChangeJobs, by: str) -> Callable[..., None]:
     if request.action == "delete":
         return archiving.delete_job
     if request.action == "run_now":
-        return partial(run_now.run_now, token=f"cutoff-{request.cutoff}", by=by)
+        return partial(delays.run_now, token=f"cutoff-{request.cutoff}", by=by)
     if request.action == "cancel":
         return partial(
             cancel_and_pause.cancellation(force=request.force, running=request.running), by=by, reason=request.reason

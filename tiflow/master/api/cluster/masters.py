@@ -3,13 +3,13 @@
 import os
 
 from tiflow import __version__
-from tiflow.base.values import normal_address
+from tiflow.base.addresses import normal_address
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 from tiflow.master.api.cluster.storage import StorageService
-from tiflow.master.archive.rebuild_report import rebuild_report
 from tiflow.master.context import Context
+from tiflow.master.executors.lease_deadlines import margin_s
+from tiflow.master.mirror.rebuild_report import rebuild_report
 from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
-from tiflow.master.sessions.lease_deadlines import margin_s
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc.api.cluster import (
     FinalizeUpgrade,

@@ -5,7 +5,7 @@ import os
 import signal
 from pathlib import Path
 
-from tiflow.base.values import normal_address
+from tiflow.base.addresses import normal_address
 from tiflow.config.master import NEW_PEERS_FILE
 from tiflow.errors import FailedPrecondition
 from tiflow.master.context import Context

@@ -14,11 +14,11 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
 from tiflow.daemon.threads import in_daemon_thread
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, NotLeader, PermissionDenied, Unavailable
-from tiflow.master.archive import backup as backup_file
 from tiflow.master.archive.archive import Archive, Retention
-from tiflow.master.archive.backup_download import as_file
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.scheduled_backups import ScheduledBackups
+from tiflow.master.backups import backup_file
+from tiflow.master.backups.backup_download import as_file
+from tiflow.master.backups.scheduled_backups import ScheduledBackups
 from tiflow.master.blobs import for_backup
 from tiflow.master.context import Context
 from tiflow.meta.archive_expiry import Keep
@@ -54,7 +54,7 @@ class StorageService:
         self._restore = restore
         self._database = None
         if config.metadata.url:
-            from tiflow.master.archive.database import MetadataDatabase  # only now, because SQLAlchemy needs memory
+            from tiflow.master.mirror.database import MetadataDatabase  # only now, because SQLAlchemy needs memory
 
             self._database = MetadataDatabase(replica, copy)
         self._retention = Retention(

@@ -22,7 +22,8 @@ from joserfc.jwk import KeySet
 from joserfc.jws import JWSRegistry
 from msgspec import Struct, json
 
-from tiflow.base.values import is_loopback, show
+from tiflow.base.addresses import is_loopback
+from tiflow.base.text import show
 from tiflow.config.sso import SsoConfig, is_protected_url
 from tiflow.errors import FailedPrecondition, Unauthenticated, Unavailable
 

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
+from tiflow.master.admission import admission, named_calls
+from tiflow.master.admission.admission import Admitted
 from tiflow.master.leader.quota_reserve import is_running_task
 from tiflow.master.replica.disk_reserve import ends_work
-from tiflow.master.work import admission, named_calls
-from tiflow.master.work.admission import Admitted
 from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.rpc.api.call_streams import (
     PART_CALLS_MAX,

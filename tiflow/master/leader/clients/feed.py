@@ -8,9 +8,9 @@ from msgspec import Meta, msgpack
 from msgspec.structs import replace
 
 from tiflow.base import bitsets
+from tiflow.master.translation.outcomes import error_text
 from tiflow.master.views.jobs import job_state
 from tiflow.master.views.results import ended_of, results_from
-from tiflow.master.work.outcomes import error_text
 from tiflow.rpc.api.call_streams import CallsOfJob
 from tiflow.sched.actions import calls, inputs
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome

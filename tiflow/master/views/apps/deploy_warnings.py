@@ -10,10 +10,10 @@ from itertools import chain
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition
-from tiflow.master.sessions.session import Session
+from tiflow.master.admission.apps import AdmittedVersion
+from tiflow.master.executors.session import Session
+from tiflow.master.translation import payloads
 from tiflow.master.views.job_index import JobIndex, Shape, shape_of
-from tiflow.master.work import payloads
-from tiflow.master.work.apps import AdmittedVersion
 from tiflow.sched.state.cluster import Release, Template
 from tiflow.sched.state.state import State
 from tiflow.spec.deployed.apps import SHARING_VARIABLE, STARTABLE_VARIABLE, AppVersion, class_changes

@@ -12,10 +12,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from tiflow.base.secret_patterns import masked
+from tiflow.master.translation import payloads, steps
+from tiflow.master.translation.outcomes import code_text
 from tiflow.master.views.error_groups import failed_rows, similar_rows
 from tiflow.master.views.jobs import full_error
-from tiflow.master.work import payloads, steps
-from tiflow.master.work.outcomes import code_text
 from tiflow.sched.actions.repairs import repeated_steps
 from tiflow.sched.actions.schedules import history
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Phase

@@ -11,9 +11,9 @@ from msgspec import Raw, msgpack
 
 from tiflow.base import terminal
 from tiflow.errors import NotFound, escape
+from tiflow.master.admission.apps import AdmittedVersion
+from tiflow.master.translation import payloads
 from tiflow.master.views.job_index import JobIndex
-from tiflow.master.work import payloads
-from tiflow.master.work.apps import AdmittedVersion
 from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State

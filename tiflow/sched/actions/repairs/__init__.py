@@ -12,6 +12,4 @@ A workflow may have 50,000 steps and as many children, so the actions change onl
 `Rewind`, and a chore then deletes the steps in slices (`workflows.rewinding`). The replay begins these steps again,
 and the children continue only when the replay reaches them (`workflows.children`). An upgrade deletes nothing: the
 replay gives the waiting calls their new code (`workflows.moved_calls`). Each child of an upgrade has its own action.
-
-`run_now` is a simpler repair for any kind of job, which ends a backoff or a delay early (decisions/jobs.md).
 """

@@ -8,7 +8,7 @@ from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.schedules import backfills, history, runs
 from tiflow.sched.actions.schedules.definitions import find_schedule, planned
 from tiflow.sched.actions.schedules.runs import Items
-from tiflow.sched.state.calls import Call, CallRequest, Cause, Code, Outcome, Phase, Role
+from tiflow.sched.state.calls import Call, CallRequest, Code, FollowUpCause, Outcome, Phase, Role
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.sched.state.parts import Chore, Work
@@ -198,7 +198,7 @@ def _report(state: State, schedule: Schedule, run: CallRequest, failure: Outcome
     previous = state.calls.get(state.index.jobs.get(schedule.follow_up, 0))
     if follow_up is None or (previous is not None and previous.outcome is None):
         return
-    cause = Cause(outcome=failure, schedule=schedule.name, ended_at_ms=state.clock.wall_ms, reason="other")
+    cause = FollowUpCause(outcome=failure, schedule=schedule.name, ended_at_ms=state.clock.wall_ms, reason="other")
     request = follow_ups.request_of(follow_up, run, derive_key(run.key, "not-started", 1), cause)
     started = follow_ups.start(state, request, f"{schedule.name}.on-failure")
     if started is not None:

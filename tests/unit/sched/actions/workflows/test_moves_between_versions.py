@@ -11,7 +11,7 @@ from tests.unit.sched import invariants
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import Cluster, own
 from tiflow.errors import FailedPrecondition
-from tiflow.master.work.steps import step_after_move
+from tiflow.master.translation.steps import step_after_move
 from tiflow.python.workflows import WorkflowItem
 from tiflow.sched.actions import limits, workflows
 from tiflow.sched.actions.admin import projects

@@ -1,0 +1,40 @@
+"""Finds the deployed version in whose environment a call runs. Its steps and submitted calls do not name it."""
+
+from tiflow.master.translation import payloads
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Release
+from tiflow.sched.state.state import State
+from tiflow.spec.deployed.apps import app_of_code, is_check
+from tiflow.spec.model import Python, TaskSpec
+
+
+def release_of(state: State, task: TaskSpec, project: str) -> Release | None:
+    """Return the deployed app version whose code and environment a task uses. Return None if there is no such
+    version, or if the task has its own packages or image."""
+    if not isinstance(task.work, Python) or is_check(task):
+        return None
+    release = state.releases.get((app_of_code(task, project), task.work.program.id))
+    if release is None:
+        return None
+    code = payloads.code_of(release).code
+    if task.packages != code.packages or task.image != code.image:
+        return None
+    return release
+
+
+def key_of_call(state: State, call: Call) -> tuple[str, str] | None:
+    """Return the app and the version whose environment a call needs, or None. A deploy's check has version ""."""
+    task, project = payloads.task_spec_of(state, call), call.request.project
+    if is_check(task):
+        return app_of_code(task, project), ""
+    release = release_of(state, task, project)
+    return None if release is None else (release.app, release.version)
+
+
+def is_needed(state: State, release: Release) -> bool:
+    """Whether a version is current, or workflows may still be running with it."""
+    app = state.apps.get(release.app)
+    if app is not None and app.versions[0] == release.version:
+        return True
+    keys = ((function, release.version) for function in release.functions)
+    return any(key in state.index.template_uses and state.templates[key].is_workflow for key in keys)
