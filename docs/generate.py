@@ -21,7 +21,7 @@ from sphinx.pycode import ModuleAnalyzer
 
 import tiflow
 from tiflow.cli.main import cli
-from tiflow.client import stored_names
+from tiflow.compat import pickled_names
 from tiflow.spec import options
 from tiflow.spec.option_kinds import KINDS, On, Steps
 from tiflow.web.routes import ROUTES
@@ -426,7 +426,7 @@ def type_text(annotation: object) -> str:
 
 def attribute_docs(cls: type) -> dict[str, str]:
     """Return the `#:` comments of the attributes of a class."""
-    module_name = stored_names.MOVED.get(cls.__module__, cls.__module__)
+    module_name = pickled_names.MOVED.get(cls.__module__, cls.__module__)
     found = ModuleAnalyzer.for_module(module_name).find_attr_docs()
     return {name: "\n".join(lines).strip() for (owner, name), lines in found.items() if owner == cls.__qualname__}
 

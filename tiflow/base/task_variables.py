@@ -13,12 +13,12 @@ CALL_TOKEN = "TIFLOW_CALL_TOKEN"
 #: Names a file with every value of TIFLOW_MASTER_ADDRS that the executor has given to tasks, one per line. The last
 #: line is the current value, so a process that started before the cluster moved can find the new masters.
 MASTERS_FILE = "TIFLOW_MASTERS_FILE"
-#: The format of the cluster's log, which tells a task's client which fields of requests all masters accept.
-CLUSTER_FORMAT = "TIFLOW_CLUSTER_FORMAT"
 #: Set under `tiflow dev`; see `tiflow.exec.dev.protocol.DevSettings`.
 DEV_DEBUGGER, DEV_VENV = "TIFLOW_DEV_DEBUGGER", "TIFLOW_DEV_VENV"
 #: Set if the task's worker starts as a new interpreter: the Python of its environment, or "" for the executor's.
 INTERPRETER = "TIFLOW_INTERPRETER"
+#: Set if CELERY_BROKER_URL has its value only from `AppSpec.broker_url`.
+HAS_DEFAULT_BROKER = "TIFLOW_HAS_DEFAULT_BROKER"
 
 call_variables: ContextVar[Mapping[str, str] | None] = ContextVar("call_variables", default=None)
 

@@ -11,11 +11,11 @@ from msgspec import json, msgpack
 from tiflow.celery import aborts, attempts, beat, deploy_checks, waits
 from tiflow.celery.catalog import build_catalog, rate_limit_of
 from tiflow.celery.worker import CeleryWorker
-from tiflow.client.apps.celery_settings import CELERY_VARIABLE, CelerySettings
+from tiflow.client.apps.celery_settings import CelerySettings
 from tiflow.errors import InvalidArgument
 from tiflow.python import middleware, running
 from tiflow.sdk.task import task
-from tiflow.spec.deployed.apps import APP_VARIABLE, DEFAULTS_VARIABLE
+from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.deployed.celery_messages import REVOKE, digest, function_name
 from tiflow.spec.deployed.description import Integration
 
@@ -94,15 +94,15 @@ def _define(name: str, function: Callable[..., Any], **options: Any) -> object:
         raise InvalidArgument(f"{name}: is the name of both a Celery task and a schedule; rename one of them")
     function.__name__ = function.__qualname__ = attribute
     # The app's defaults are for native tasks. With `retries`, for example, each Celery retry would run twice.
-    options = dict.fromkeys(json.decode(os.environ.get(DEFAULTS_VARIABLE, "{}"))) | options
+    options = dict.fromkeys(json.decode(running.own_app().defaults)) | options
     globals()[attribute] = defined = task(function, name=function_name(name), **options)
     return defined
 
 
-if CELERY_VARIABLE in os.environ:
+if running.own_app().celery:
     deploy_checks.check_version()
     middleware.installing_modules[__name__] = None  # native tasks need the application too, to send Celery tasks
-    _settings = json.decode(os.environ[CELERY_VARIABLE], type=CelerySettings)
+    _settings = json.decode(running.own_app().celery, type=CelerySettings)
     _worker = CeleryWorker(os.environ[APP_VARIABLE], _settings)
     waits.install(_worker.url)
     _define_all()

@@ -22,6 +22,7 @@ from celery.exceptions import Retry
 from celery.result import denied_join_result
 from celery.utils.log import LoggingProxy, get_logger
 
+from tiflow.base.task_variables import HAS_DEFAULT_BROKER
 from tiflow.celery import threads
 from tiflow.celery.bootsteps import Bootsteps
 from tiflow.celery.broker import Broker, broker_for
@@ -29,7 +30,7 @@ from tiflow.client.apps.celery_settings import CelerySettings
 from tiflow.errors import TaskStopped
 from tiflow.python import middleware, running
 from tiflow.sdk.current import stop_reason
-from tiflow.spec.deployed.apps import BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE
+from tiflow.spec.deployed.apps import BROKER_VARIABLE
 
 
 class CeleryWorker:
@@ -42,7 +43,7 @@ class CeleryWorker:
         self.app_name = app_name
         self.url = f"tiflow://{app_name}"
         self.hostname = f"celery@{socket.gethostname()}"
-        if USES_DEFAULT_BROKER_VARIABLE in os.environ:
+        if HAS_DEFAULT_BROKER in os.environ:
             _keep_own_brokers(self.url)
         self.app = app = find_app(settings.target)
         self._initialized_pid = 0

@@ -13,6 +13,6 @@
 All of them reach the cluster through `Client.services`, which is defined in `cluster/`. `display/` shows progress.
 """
 
-from tiflow.client import stored_names
+from tiflow.compat import pickled_names
 
-stored_names.register()
+pickled_names.register()

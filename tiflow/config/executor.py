@@ -62,13 +62,6 @@ _OVERRIDES = SHARED_OVERRIDES | {
 }
 
 
-class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """The worker processes that run `python` tasks, one per slot."""
-
-    #: has no effect; it is accepted because the settings files of 0.1 and 0.2 contain it
-    growth_max: Annotated[Size, SettingRange("1MiB", "1024TiB")] = Size("512MiB")
-
-
 class RetentionConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Limits for the disk. Within them, logs and results are kept as long as their job."""
 
@@ -93,14 +86,11 @@ class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Restrictions of tasks on the executor's machine."""
 
-    level: str = "on"  #: "on" or "off"; see `_check_removed_protections` for the values of older releases
+    level: Annotated[str, rules.OneOf(("on", "off"))] = "on"
     require: bool = False  #: whether the executor refuses to start if the sandbox is incomplete
     user: str = ""  #: account of the project `default`; "": all projects run as the executor's user
     users: dict[str, str] = {}  #: accounts by project; other projects get a uid from the masters
     hide: tuple[str, ...] = ()  #: additional paths to hide from tasks
-    #: The settings files of 0.3 contain these two keys. Only their defaults are accepted.
-    task_uids: str = ""
-    network: str = "host"
 
 
 class GpusConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -141,7 +131,6 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     pass_env: tuple[str, ...] = ()  #: the executor's variables that tasks inherit besides `PASS_ENV`; ["*"]: all
     env: dict[str, str] = {}  #: additional environment variables of tasks
     dedicated: DedicatedConfig = DedicatedConfig()
-    worker: WorkerConfig = WorkerConfig()
     packages: PackagesConfig = PackagesConfig()
     images: ImagesConfig = ImagesConfig()
     limits: LimitsConfig = LimitsConfig()
@@ -229,29 +218,7 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     return replace(config, http_addr=http_addr)
 
 
-def _check_removed_protections(sandbox: SandboxConfig, where: Where) -> None:
-    """Refuse the settings of release 0.3 that demand more than the sandbox offers. Its other levels mean "on"."""
-    remedy = 'with sandbox.user = "tiflow-task" or another account, each project has its own Unix user'
-    if sandbox.level == "strict" or (sandbox.level == "user" and not sandbox.user):
-        raise InvalidArgument(
-            f'{where("sandbox.level")} = {show(sandbox.level)}: this level was removed, so write "on"; {remedy}'
-        )
-    if sandbox.task_uids:
-        raise InvalidArgument(
-            f"{where('sandbox.task-uids')} = {show(sandbox.task_uids)}: this setting was removed, so delete it; "
-            f"{remedy}"
-        )
-    if sandbox.network != "host":
-        raise InvalidArgument(
-            f"{where('sandbox.network')} = {show(sandbox.network)}: this setting was removed, so delete it, and let "
-            "a firewall block the users of tasks"
-        )
-
-
 def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
-    _check_removed_protections(sandbox, where)
-    if sandbox.level not in ("on", "off", "", "basic", "user"):
-        raise InvalidArgument(f'{where("sandbox.level")} = {show(sandbox.level)}: must be "on" or "off"')
     if sandbox.users and not sandbox.user:
         raise InvalidArgument(f"{where('sandbox.users')}: needs sandbox.user; set that to a separate account")
     for project in sandbox.users:

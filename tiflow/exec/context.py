@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass, field
 
-from tiflow.base.task_variables import CLUSTER_FORMAT
 from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.core import Agent
@@ -29,16 +28,11 @@ class JoinedCluster:
     id: str = ""
     masters: tuple[str, ...] = ()
     authorities: bytes = b""  #: see `Access.authorities` in tiflow.proto
-    format: int = 0  #: the format that all masters can read, according to the last grant; 0 if it is unknown
 
     @property
     def variables(self) -> dict[str, str]:
         """The environment variables with which tasks find their cluster."""
-        return {
-            "TIFLOW_CLUSTER_ID": self.id,
-            "TIFLOW_MASTER_ADDRS": ",".join(self.masters),
-            CLUSTER_FORMAT: str(self.format),
-        }
+        return {"TIFLOW_CLUSTER_ID": self.id, "TIFLOW_MASTER_ADDRS": ",".join(self.masters)}
 
 
 @dataclass(frozen=True, kw_only=True)

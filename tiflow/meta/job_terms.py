@@ -4,8 +4,8 @@ A *term* is a number that stands for a state together with one more property of 
 schedule, one of its labels, or the day on which it ended. Most terms are hashes, and the index may list jobs that are
 gone, so a search must still check each job that it finds.
 
-The table `job_terms` lists the ended jobs of each term. Release 0.2.0 has written jobs without updating
-this table. So the single row of `term_index` records the position of the database at which the index was last
+The table `job_terms` lists the ended jobs of each term. A database may hold jobs that were written
+without this table. So the single row of `term_index` records the position of the database at which the index was last
 updated. If the database has another position, all jobs are indexed again, a few at a time and the newest first.
 """
 

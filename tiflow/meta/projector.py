@@ -6,7 +6,7 @@ leader has not written, or which a revert of the database to a backup has remove
 compares the checksums of all jobs in the state with those in the database, one slice between any two batches.
 
 The projector also deletes the jobs that the database has kept for long enough, one slice at a time. In the same
-way, it erases the arguments of the ended jobs that an earlier release has written.
+way, it erases any arguments that the rows of ended jobs still hold.
 """
 
 import asyncio
@@ -55,8 +55,8 @@ class ChangeSource(Protocol):
     def origin(self) -> str:
         """Return `Cluster.origin`."""
 
-    def eraser(self) -> Callable[[Iterable[JobRecord]], tuple[JobRecord, ...]] | None:
-        """Return the function that erases the arguments of ended jobs; None while the cluster can go back to 0.3."""
+    def erase(self, records: Iterable[JobRecord]) -> tuple[JobRecord, ...]:
+        """Return records without the arguments of ended jobs. This runs in a thread."""
 
     async def batch(self, after: Position) -> ChangeBatch:
         """Return the next changes. They are returned again until `note_written` is called."""
@@ -213,9 +213,8 @@ class Projector:
         self.position = found
 
     async def _write(self, batch: ChangeBatch) -> None:
-        erase = self._source.eraser()
-        if erase is not None and batch.records:
-            batch = replace(batch, records=await asyncio.to_thread(erase, batch.records))
+        if batch.records:
+            batch = replace(batch, records=await asyncio.to_thread(self._source.erase, batch.records))
         position = await asyncio.to_thread(self._store.write, self.position, batch)
         if position is None:
             raise Unavailable("the database has been changed by another writer, or was reverted")
@@ -280,8 +279,6 @@ class Projector:
 
     async def _erase_slice(self) -> bool:
         """Write some old rows again, which erases their arguments. Return whether that has made progress."""
-        if self._source.eraser() is None:
-            return False
         records = await asyncio.to_thread(self._store.unerased, ERASED_AT_ONCE)
         if not records:
             return False

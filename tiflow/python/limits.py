@@ -11,7 +11,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.runner import Function, layers, name_of, options_of
 from tiflow.spec import names
-from tiflow.spec.deployed.apps import APP_VARIABLE, QUALIFIED_VARIABLE, qualified_name
+from tiflow.spec.deployed.apps import APP_VARIABLE, qualified_name
 from tiflow.spec.limit_option import (
     item_key_reader,
     key_of,
@@ -51,7 +51,7 @@ def _limit_name(function: Any) -> str:
         raise InvalidArgument("concurrency: a lambda has no name for its limit; use def, or a tiflow.Limit")
     if app := os.environ.get(APP_VARIABLE):
         deployed = qualified_name(module, name_of(function))
-        if deployed not in os.environ.get(QUALIFIED_VARIABLE, "").split():
+        if deployed not in running.own_app().qualified:
             original = getattr(function, "_origin", function)  # a copy may have the name of a step
             deployed = options_of(original).get("name", name_of(function))
         return f"{names.bare(app)}/{deployed}"

@@ -29,10 +29,10 @@ from tiflow.base.startup import if_imported
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.python.scheduled import with_scheduled
-from tiflow.spec.deployed.apps import APP_VARIABLE, DEFAULTS_VARIABLE
+from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Parameter, check_fit
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import Millis
+from tiflow.spec.model import NO_APP, Millis
 from tiflow.spec.option_kinds import CALL_KINDS
 from tiflow.spec.options import FOLLOW_UPS, NEED_RETRIES, STEP, Place, retry_functions
 from tiflow.spec.steps import WAIT_MS_MAX
@@ -367,9 +367,9 @@ def options_for(function: Function, place: Place) -> dict[str, Any]:
 
 def app_defaults() -> Mapping[str, Any]:
     """Return the `defaults` of the app. Only the app's own processes and eager mode know them."""
-    if running.task_spec is not None and DEFAULTS_VARIABLE in running.task_spec.env:
-        return json.decode(running.task_spec.env[DEFAULTS_VARIABLE], type=dict)
-    return eager_defaults
+    if running.own_app().defaults == NO_APP.defaults:
+        return eager_defaults
+    return json.decode(running.own_app().defaults, type=dict)
 
 
 def _with_follow_ups(defaults: dict[str, Any], function: Function) -> dict[str, Any]:

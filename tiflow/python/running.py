@@ -15,7 +15,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.python import progress
 from tiflow.python.exiting import exit_process
 from tiflow.python.scheduled import with_scheduled
-from tiflow.spec.model import Attachment, Packages, Python, TaskSpec
+from tiflow.spec.model import NO_APP, AppSpec, Attachment, Packages, Python, TaskSpec
 from tiflow.spec.steps import StepSpec
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
@@ -170,7 +170,7 @@ class AttemptRecord(NamedTuple):
             progress.writer.write((self.fence, self.task_index), done, total, message, at_end)
 
 
-CurrentAttempt = AttemptRecord  #: the name of the class in values that 0.1.0 has pickled
+CurrentAttempt = AttemptRecord  #: see `tiflow.compat.pickled_names`
 
 
 class SharedCall(Protocol):
@@ -246,6 +246,11 @@ def own_task_spec() -> TaskSpec | None:
     """Return the spec of the task that runs this code; None outside of worker processes."""
     call = shared_call.get()
     return task_spec if call is None else call.task_spec
+
+
+def own_app() -> AppSpec:
+    """Return what the deployed version of this process says about its tasks."""
+    return NO_APP if task_spec is None else task_spec.app
 
 
 def app_task_spec() -> TaskSpec | None:

@@ -15,7 +15,7 @@ from msgspec import json
 from tiflow.errors import InvalidArgument
 from tiflow.python import running
 from tiflow.python.encoding import NoJson
-from tiflow.spec.model import INLINE_BYTES_MAX, RULES_0_4, Python
+from tiflow.spec.model import INLINE_BYTES_MAX, UNSET_FIELDS, Python
 from tiflow.spec.steps import SUBJECT_SEPARATOR, check_name
 
 T = TypeVar("T")
@@ -111,9 +111,9 @@ def _has_same_types(value: Any, converted: Any) -> bool:
 
 
 def _follows_old_rules() -> bool:
-    """A run that began with an older release may have passed the converted value to a step."""
+    """A run with older rules may have passed the converted value to a step."""
     spec = running.own_task_spec()
-    return spec is not None and isinstance(spec.work, Python) and spec.work.rules < RULES_0_4
+    return spec is not None and isinstance(spec.work, Python) and spec.work.rules < UNSET_FIELDS
 
 
 def load_data(text: bytes) -> Any:

@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from tiflow.compat import wire
 from tiflow.errors import InvalidArgument
 from tiflow.python import running
 from tiflow.python.pickling import versions
-from tiflow.spec.deployed.apps import inherited_env
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.model import Command, Files, Program, Python, TaskSpec, Work
@@ -84,13 +84,14 @@ def dependent_task_spec(owner: TaskSpec, work: Work, options: Mapping[str, Any])
     task = replace(
         task,
         selectors=(*owner.work.program.selectors, *task.selectors),
+        app=owner.app,
         files=owner.files,
         directory="" if task.outputs else owner.directory,
         packages=packages,
         attachments=tuple(one for one in owner.attachments if not one.stop and one.role in roles),
         **_inherited_fields(owner, task, options),
     )
-    return with_selector(task)
+    return wire.task_to_send(with_selector(task))
 
 
 def _inherited_fields(owner: TaskSpec, task: TaskSpec, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -99,9 +100,7 @@ def _inherited_fields(owner: TaskSpec, task: TaskSpec, options: Mapping[str, Any
     for name, field in INHERITED_FIELDS.items():
         if isinstance(task.work, Command) and name not in COMMAND.options:
             continue
-        if name == "env":
-            fields[field] = inherited_env(owner.env, task.env)
-        elif name in MERGED:
+        if name in MERGED:
             fields[field] = getattr(owner, field) | getattr(task, field)
         elif options.get(name) in (None, ""):
             fields[field] = getattr(owner, field)

@@ -22,6 +22,7 @@ an ordinary call. `tiflow.master.workflows.step_requests` is the leader's side o
     anyio_threads   the refusal of threads that bypass that loop
     history         the recorded steps, the requests to the leader, and the check that a replay takes the same steps
     arguments       compares the arguments of a step with the recorded ones, and names the one that differs
+    earlier_rules   the digests and the orders of steps that earlier releases have recorded
     upgrade_check   a history that takes no new steps, used to try new code against a recorded run
     whole_values    such a history that converts the result or the arguments of one step for a user
     async_mistakes  the errors for common mistakes in async workflows, such as a call that is never awaited

@@ -6,14 +6,14 @@ version has added or removed `tiflow.unchecked`.
 """
 
 import marshal
-from collections.abc import Collection, Mapping, Sequence
-from itertools import product
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from tiflow.python.pickling.digests import Digest, DigestOfPython
+from tiflow.python.pickling.digests import Digest
 from tiflow.python.pickling.exact_digests import MARSHAL_VERSION
 from tiflow.python.workflows import Unchecked
+from tiflow.replay import earlier_rules
 from tiflow.spec.steps import COMPARED_ARGUMENTS_MAX, UNCHECKED_DIGEST_BITS, StepSpec
 
 _UNCHECKED = b"tiflow.unchecked"  #: takes the place of such an argument in the digest
@@ -88,7 +88,9 @@ class StepArguments:
 
     def compare(self, recorded: StepSpec, root: str) -> Difference:
         """Compare the call with a step that has another digest. `root`: see `WorkflowHistory.local_root`."""
-        if self._had_digest_elsewhere(recorded.digest, recorded.uncompared, root):
+        if recorded.digest in map(
+            self.number_of, earlier_rules.other_digests(self.values, recorded.uncompared, root)
+        ):
             return Difference()
         before, now = recorded.argument_digests, self.short_digests(Digest(self.values, recorded.uncompared, root))
         if not before:
@@ -99,15 +101,8 @@ class StepArguments:
         differing = [at for at, (old, new) in enumerate(pairs) if old != new and _SKIPPED not in (old, new)]
         return self._difference_in(differing)
 
-    def _had_digest_elsewhere(self, number: int, skipped: Collection[str], root: str) -> bool:
-        """Whether another version of Python, or a worker in another directory, computes this digest."""
-        for minor, directory in product(DigestOfPython.MINORS, {root, ""}):
-            if self.number_of(DigestOfPython(minor, self.values, skipped, directory)) == number:
-                return True
-        return False
-
     def _compare_as_whole(self, recorded: StepSpec) -> Difference:
-        """Compare the call with a step that has only one argument, or that was recorded beside release 0.3."""
+        """Compare the call with a step that has no `argument_digests`."""
         if self.has_unchecked != recorded.has_unchecked:
             return Difference(is_by_name_only=self._count > 1)
         if self._count == 1:

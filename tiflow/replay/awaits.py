@@ -26,7 +26,7 @@ from tiflow.python.pickling.closures import SCALARS
 from tiflow.python.runner import Arguments, Function, awaited_call
 from tiflow.python.running import Continuing, Leaving
 from tiflow.python.workflows import SavedValue
-from tiflow.replay import handlers
+from tiflow.replay import earlier_rules, handlers
 from tiflow.replay.async_mistakes import UnawaitedCalls, check_function, first_in
 from tiflow.replay.clock import Clock
 from tiflow.replay.futures import SignalFuture, StepFuture, Waiter
@@ -276,7 +276,7 @@ class Awaits:
     def cancel(self, future: StepFuture) -> bool:
         """See `futures.AsyncWaits`."""
         self._history.check_caller()
-        if self._is_call_or_child(future) and self._history.next_step_of_0_1() is None:
+        if self._is_call_or_child(future) and not earlier_rules.cancels_in_steps(self._history.upcoming):
             self._request_stop(future)
             return future.number in self._stopping
         self._waiter.cancel(future, force=False)
@@ -416,14 +416,13 @@ class Awaits:
                     stopped.set_result(None)
 
         for future in sorted(futures, key=hash, reverse=True):
-            self._match_cancel_of_0_1(future.number)
+            self._match_recorded_cancel(future.number)
             self._add_callback(future, note_end)
         self._waiter.abandon(numbers)
 
-    def _match_cancel_of_0_1(self, number: int) -> None:
-        """Release 0.1 took a step for each canceled `await`, unless the job's cancellation had stopped the call."""
+    def _match_recorded_cancel(self, number: int) -> None:
         history = self._history
-        if history.next_step_of_0_1() is None:
+        if not earlier_rules.cancels_in_steps(history.upcoming):
             return
         if not history.has_raised or history.steps[number].spec.is_cleanup:
             history.next(CANCEL, FORCE, number)
@@ -518,8 +517,8 @@ class Awaits:
                 raise _deadlock(has_generators=bool(self._loop.generators))
             self._waiter.wait_for_any([*self._steps, *self._offered])
         if self._stopping and number not in self._stopping:
-            old = history.next_step_of_0_1()  # that release has paused all branches until the steps had stopped
-            if old is not None:
+            old = history.upcoming
+            if old is not None and earlier_rules.cancels_in_steps(old):
                 history.diverge(old, f"the reaction to step {number}")
         self._deliver(number)
 

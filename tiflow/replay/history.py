@@ -14,6 +14,7 @@ from tiflow.base.decoders import decoder
 from tiflow.errors import Canceled
 from tiflow.python.runner import NO_EVENT_LOOP, ONLY_OWN_THREAD, running_loop
 from tiflow.python.running import WorkflowHost
+from tiflow.replay import earlier_rules
 from tiflow.replay.arguments import Difference
 from tiflow.replay.callers import Callers
 from tiflow.spec.model import Millis
@@ -50,10 +51,6 @@ _FOR_STEPS = (
 _FOR_ARGUMENTS = (
     "an argument must be the same each time, so compute it in a task or with tiflow.now() and tiflow.uuid(); if its "
     "changes do not matter, such as a library's timestamps, wrap it in tiflow.unchecked(...)"
-)
-_NEW_RULES = (
-    "tiflow 0.1 has recorded that step, so the cause may be that async workflows now cancel as asyncio does, or that "
-    "loop.time() now includes the time of all steps; continue the run with `tiflow job retry --from STEP`"
 )
 
 Compare = Callable[[StepSpec, str], Difference]  #: see `StepArguments.compare`
@@ -261,9 +258,9 @@ class WorkflowHistory:
         """Whether the function's next step, called `name`, refuses the value that the signal step `number` holds.
 
         The recorded steps overrule `fits`, because a validator may answer differently in a replay, and because
-        release 0.2 has handed every value to the function.
+        a stored run may have handed every value to the function.
         """
-        known = self.steps.get(self.count + 1)
+        known = self.upcoming
         if known is not None:
             return (known.spec.kind, known.spec.name, known.spec.digest) == (REPLY, name, number)
         return not fits and self.count >= self._recorded
@@ -280,7 +277,7 @@ class WorkflowHistory:
     def diverge(self, recorded: RecordedStep, instead: str, *, in_arguments: bool = False) -> Never:
         advice = _FOR_ARGUMENTS if in_arguments else _FOR_STEPS
         if self.is_async and not recorded.spec.is_async:
-            advice = f"{_NEW_RULES}. Otherwise, {advice}"
+            advice = f"{earlier_rules.ASYNC_ADVICE}. Otherwise, {advice}"
         self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {advice}")
 
     def show_arguments(self, parameters: tuple[str, ...], args: Any, kwargs: Any) -> None:
@@ -290,12 +287,10 @@ class WorkflowHistory:
         """Fail the job without a step, and without an exception that the function could catch."""
         self._process.leave(error)
 
-    def next_step_of_0_1(self) -> RecordedStep | None:
-        """Return the next step of an async function, if release 0.1 has recorded it."""
-        step = self.steps.get(self.count + 1)
-        if step is None or step.spec.is_async or step.spec.kind == END:
-            return None
-        return step
+    @property
+    def upcoming(self) -> RecordedStep | None:
+        """The record of the function's next step, if there is one."""
+        return self.steps.get(self.count + 1)
 
     def record(self, spec: StepSpec, outcome: StepOutcome, run_us: int = 0) -> None:
         """Record a step together with its outcome, and wait until it is durable."""

@@ -198,7 +198,9 @@ class EventLoop(asyncio.AbstractEventLoop):
         #: returns a future for the end of the steps that have just been canceled; None if there are no such steps
         self.when_stopped: Callable[[], asyncio.Future[None] | None] = lambda: None
         self.serials = itertools.count(1)
-        self.gather_serials = itertools.count(1)  #: see `gathers`; counted apart, so that runs of 0.1 still replay
+        self.gather_serials = itertools.count(
+            1
+        )  #: see `gathers`; counted apart, because recorded runs depend on the other serials
         self.scope_serials = itertools.count(1)  #: see `anyio_scopes`
         self.new_timers: list[LoopTimer] = []  #: those that have no step yet
         # The loop keeps its tasks and async generators alive, so that the garbage collector never runs their code.

@@ -7,13 +7,12 @@ import time
 from _thread import _count as _count_threads  # of the threads other than the main thread
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Never
 
 from msgspec import Raw
 from msgspec.structs import replace
 
-from tiflow.base.task_variables import CLUSTER_FORMAT, task_variables
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, InvalidArgument, TaskStopped
 from tiflow.python import commands, middleware, previews, progress, running, workflows
 from tiflow.python.calls import encode
@@ -353,7 +352,7 @@ class Replay:
             digest = scalars_digest(values)
         if digest and (known is None or known.spec.digest == digest):
             spec = history.next(kind, traits.name, digest)
-            if len(values) > 3 and known is None and self._has_format_4:
+            if len(values) > 3 and known is None:
                 spec = replace(spec, argument_digests=short_digests(values))
         else:
             compared = StepArguments(traits.parameters, values)
@@ -381,16 +380,11 @@ class Replay:
         digest = Digest.reliable(compared.values) if known is None else Digest(compared.values, known.spec.uncompared)
         spec = history.next(kind, name, compared.number_of(digest), compare=compared.compare)
         waiter.add_receiver(spec.number, inputs)
-        if known is None and self._has_format_4:
+        if known is None:
             spec = replace(spec, argument_digests=compared.short_digests(digest))
         if digest.uncompared:
             return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
         return spec
-
-    @cached_property
-    def _has_format_4(self) -> bool:
-        """Whether all masters accept `StepSpec.argument_digests` and `StepRequest.digest`."""
-        return int(task_variables().get(CLUSTER_FORMAT, "0")) >= 4
 
     def _dump(self, spec: StepSpec, function: Any, given: tuple[Any, ...]) -> tuple[bytes, tuple[int, ...]] | None:
         """Pickle a tuple that begins with the args and the kwargs of a step. Return None if the step has failed."""
@@ -540,7 +534,7 @@ class Replay:
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:
-            is_comparable = spec.kind == START and child.id != id and self._has_format_4
+            is_comparable = spec.kind == START and child.id != id
             self._send_child(spec, child, (tuple(args), dict(kwargs)) if is_comparable else None)
 
     def _send_child(self, spec: StepSpec, child: JobSpec, arguments: Arguments | None) -> None:

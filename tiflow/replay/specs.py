@@ -16,13 +16,14 @@ from tiflow.python.runner import Function, callable_of, options_for
 from tiflow.python.running import WorkflowAttempt
 from tiflow.python.specs import dependent_task_spec
 from tiflow.python.workflows import WorkflowItem, dump, job_arguments, name_of, with_items, with_jobs
+from tiflow.replay import earlier_rules
 from tiflow.replay.local_steps import StepTraits
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.call_options import argument_keys, recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import RULES_0_2, Blob, CallDetails, JobSpec, Python, TaskSpec, Work
+from tiflow.spec.model import Blob, CallDetails, JobSpec, Python, TaskSpec, Work
 from tiflow.spec.options import STEP, WORKFLOW, check_options, plain
 from tiflow.spec.steps import ROUND_ARGUMENTS_MAX, Data, RoundArguments
 from tiflow.spec.validate import check_starts_at_once
@@ -30,8 +31,7 @@ from tiflow.spec.validate import check_starts_at_once
 
 def check_files(attempt: WorkflowAttempt, traits: StepTraits) -> None:
     """Raise InvalidArgument if a step would lose the `outputs` of its decorator, or run without its `inputs`."""
-    assert isinstance(attempt.spec.work, Python)
-    if attempt.spec.work.rules < RULES_0_2:
+    if earlier_rules.has_first_rules(attempt.spec):
         return
     check_options({"outputs": traits.given.get("outputs") or None}, STEP)
     for pattern in plain(traits.given.get("inputs") or ()):
@@ -120,9 +120,7 @@ def started(
 
 def with_key(attempt: WorkflowAttempt, function: Function, args: Any, kwargs: Any) -> Function:
     """Fill in the `unique` key of a job that a workflow starts. Raises InvalidArgument."""
-    work = attempt.spec.work
-    assert isinstance(work, Python)
-    if work.rules < RULES_0_2:
+    if earlier_rules.has_first_rules(attempt.spec):
         return function
     return with_filled_key(function, args, kwargs)
 

@@ -46,7 +46,7 @@ class Transaction:
         self.previous_clock = state.clock
         self._previous_uid = state.next_uid
         self._checks_each_action = checks_each_action
-        self._format = state.cluster.get(0, cluster.Cluster()).format
+        self._format = state.cluster_row.format
         self._checked_bytes = _OVERHEAD_BYTES
         state.set_clock(clock)
 
@@ -89,9 +89,10 @@ class Transaction:
             UnfitForLog: The masters could not read a row, or the entry is too large. The state is restored too.
         """
         state = self.state
-        # The first entry raises the format of a new cluster, and of the data of an older release.
-        if self._format < cluster.FORMAT_MIN and state.cluster_row.format < cluster.FORMAT_MIN:
+        if state.cluster_row.format < cluster.FORMAT_MIN:  # the data has skipped a release
             state.cluster.put(replace(state.cluster_row, format=cluster.FORMAT_MIN))
+        elif not state.cluster:
+            state.cluster.put(state.cluster_row)
         changes = state.changes()
         try:
             return entries.encode_entry(state, changes)

@@ -17,7 +17,7 @@ from msgspec import json
 from tiflow.base.durations import show_duration
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 from tiflow.spec.rules import Between, Length, check_fields
 
 NAME_CHARS_MAX = 300
@@ -99,9 +99,9 @@ class LimitSpec(Record, frozen=True):
     ordered: bool = False  #: whether the calls of each key run in the order in which the cluster has accepted them
     #: the argument that each start counts as in `rate`; "" if each start counts as 1
     cost: Annotated[str, Length(0, NAME_CHARS_MAX)] = ""
-    #: Whether `key` consists of `Placeholders`. Masters of 0.3 would take it for the name of one argument, and this
-    #: field makes them refuse the limit instead.
-    key_has_placeholders: Annotated[bool, Since(4)] = False
+    key_has_placeholders: bool = (
+        False  #: whether `key` consists of `Placeholders`, and is not the name of an argument
+    )
 
     __added_fields__ = ("cost", "key_has_placeholders")  # see `digests._record_values`
 

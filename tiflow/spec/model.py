@@ -182,19 +182,19 @@ class CheckedRun(Record, frozen=True):
     from_step: int = 0  #: the first step to leave out, along with all later steps; 0 keeps all steps
     input_jobs: tuple[InputJob, ...] = ()  #: with the results that the masters have kept for the workflow
     #: if set, the check converts this value for a user, and reports a `steps.Verdict` only if that is impossible
-    reads: Annotated[StepPart | None, Since(4)] = None
+    reads: StepPart | None = None
 
     __added_fields__ = ("reads",)  # see `digests._record_values`
 
 
-RULES_0_1 = 1  #: see `Python.rules`
-RULES_0_2 = 2  #: the `unique` keys of decorators have placeholders, and steps must not lose `inputs` or `outputs`
-RULES_0_4 = 3  #: the models within the value of a typed signal keep their unset fields
-CURRENT_RULES = RULES_0_4
+FIRST_RULES = 1  #: see `Python.rules`
+FILLED_KEYS = 2  #: the `unique` keys of decorators have placeholders, and steps must not lose `inputs` or `outputs`
+UNSET_FIELDS = 3  #: the models within the value of a typed signal keep their unset fields
+CURRENT_RULES = UNSET_FIELDS
 
 
 #: "never" is `fork = false`. Executors treat the other two alike, but stored versions contain both.
-#: See `deployed.apps.SHARING_VARIABLE` for the rest of this setting.
+#: See `AppSpec` for the rest of this setting.
 ForkMode: TypeAlias = Literal["never", "auto", "shared"]
 
 
@@ -230,9 +230,9 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     deployed: str = ""
     checks: CheckedRun | None = None  #: if set, this workflow runs no steps and only records a `steps.Verdict`
     input_jobs: tuple[InputJob, ...] = ()  #: see `tiflow.python.pickling.input_jobs`
-    #: The release whose rules the code follows, so that older code keeps working after an upgrade. It is set for
-    #: deployed code and for workflows, and the work that a workflow starts inherits it.
-    rules: int = RULES_0_1
+    #: The newest rules that the code follows, so that stored code keeps its behavior. It is set for deployed code and
+    #: for workflows, and the work that a workflow starts inherits it.
+    rules: int = FIRST_RULES
     #: Tells functions with the same name apart, for example in two scripts; see `tiflow.python.identity`. It is
     #: set only if an option needs it.
     identity: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
@@ -248,7 +248,7 @@ CONTAINERS_LABEL = "containers"  #: set on executors that can run tasks with an 
 IMAGES_LABEL = "images.allowed"  #: the patterns of the setting with this name, separated by spaces
 IMAGES_LABEL_CHARS_MAX = 4_096
 USERS_LABEL = "sandbox.users"  #: "per-project", or "shared" if all tasks run as the user of their executor
-INTERPRETERS_LABEL = "python.of-apps"  #: set on executors that can start the interpreter of an app's environment
+INTERPRETERS_LABEL = "python.of-apps"  #: every executor has this label, because stored versions select it
 
 
 def is_automatic(label: str) -> bool:
@@ -414,6 +414,29 @@ class ScheduledTime(Record, frozen=True):
     until_ms: Millis = 0  #: the next time of the schedule after this one
 
 
+class AppSpec(Record, frozen=True):
+    """What a deployed version says about its tasks, and their decorators do not. The work that these tasks start
+    inherits it, and no option changes it."""
+
+    defaults: bytes = b"{}"  #: the app's `defaults`, as JSON
+    modules: tuple[str, ...] = ()  #: the modules with the app's functions, which a fork server imports
+    middleware: tuple[str, ...] = ()  #: the modules that install middleware or Sentry, which every worker imports
+    qualified: tuple[str, ...] = ()  #: the names of functions that include a module; see `apps.qualified_name`
+    startable: tuple[str, ...] | None = None  #: the functions that the version's workflows may start; None: any
+    shared_as: str = ""  #: the name of the app whose directories the workers share; "": each has its own
+    #: whether workers are forks even of a process that seems unsafe; "prefork": only if Celery would fork it too
+    forks_anyway: Literal["", "always", "prefork"] = ""
+    #: The `requires-python` of an app with `packages`, and "" for other apps. With None, the tasks never run in an
+    #: interpreter of their own. See decisions/interpreters.md.
+    requires_python: str | None = None
+    celery: bytes = b""  #: for a Celery application, its `CelerySettings` as JSON
+    broker_url: str = ""  #: the value of CELERY_BROKER_URL, unless something else sets that variable
+    is_converted: bool = False  #: whether `tiflow.compat.versions` has read this record from another form
+
+
+NO_APP = AppSpec()
+
+
 class TaskSpec(Record, frozen=True):
     """The description that `count` tasks have in common. A job with a `count` of 0 succeeds at once."""
 
@@ -470,8 +493,9 @@ class TaskSpec(Record, frozen=True):
     #: how long an attempt may continue without the masters; 0 means that the option is not set
     lease_ms: Annotated[Millis, Between(0, LEASE_MS_MAX)] = 0
     at_most_once: bool = False  #: whether an interrupted attempt fails instead of running again
+    app: Annotated[AppSpec, Since(5)] = NO_APP
 
-    __added_fields__ = ("lease_ms", "at_most_once")  # see `digests._record_values`
+    __added_fields__ = ("lease_ms", "at_most_once", "app")  # see `digests._record_values`
 
     @property
     def threads(self) -> int:
@@ -599,7 +623,7 @@ class JobSpec(Record, frozen=True):
     if_exists: IfExists = "join"  #: what happens if an unfinished job has the same `unique` key
     signal: StartSignal | None = None  #: a signal for the workflow that is started or joined
     #: time from when the job is due until it needs attention, unless it has ended; 0 means never
-    warn_after_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX), Since(4)] = 0
+    warn_after_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
 
     __added_fields__ = ("warn_after_ms",)  # see `digests._record_values`
 

@@ -5,15 +5,16 @@ record, field or value. The leader rejects such records until the upgrade is fin
 record, field or value must therefore declare the format that introduced it:
 
     class Ulimits(Record, frozen=True):
-        nice: Annotated[int, Since(3)] = 0
+        nice: Annotated[int, Since(5)] = 0
 
     class Http(Record, frozen=True, tag="http", tag_field="work"):
-        since: ClassVar[int] = 3
+        since: ClassVar[int] = 5
 
-    strategy: Annotated[str, Since(3, ("random",))] = "spread"
+    strategy: Annotated[str, Since(5, ("random",))] = "spread"
 
 Defaults are part of the format: a default must never change, and each new field needs one. The marks of a format are
-deleted once it is `FORMAT_MIN`, because every master can then read it.
+deleted once it is `FORMAT_MIN`, because every master can then read it. To remove a field, list it in
+`tiflow.compat.rows`.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -28,7 +29,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 
 #: Levels of records in a row. Encoding, decoding and comparing all recurse, so without a limit the leader could
 #: accept a row that no master can read back from a snapshot.
-DEPTH_MAX = 32
+DEPTH_MAX = 52
 
 #: short keys for the fields that are written most often; other fields are written with their names
 _KEYS = {
@@ -79,8 +80,8 @@ def check_format(record: Record, format: int) -> None:
     """
     for needed, what in _introduced_after(record, format):
         raise FailedPrecondition(
-            f"{what} needs format {needed}, and the cluster has {format}; upgrade all masters, then run "
-            "`tiflow cluster finalize-upgrade`"
+            f"{what} needs format {needed}, and the cluster has {format}; upgrade all masters and executors, then "
+            "run `tiflow cluster finalize-upgrade`"
         )
 
 

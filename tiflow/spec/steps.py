@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.arguments import ARGUMENT_CLASSES_MAX
@@ -25,7 +24,7 @@ from tiflow.spec.model import (
     ScheduledTime,
     TaskSpec,
 )
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 T = TypeVar("T")
 
@@ -164,15 +163,15 @@ class StepSpec(Record, frozen=True):
     clock_origin_ms: Millis | None = None
     round_arguments: RoundArguments | None = None  #: for CONTINUE in the workflow of an app
     #: Whether an async function has begun the step. The cancellation of the job leaves it to that function to stop
-    #: the step. Release 0.1 has never set this field.
+    #: the step.
     is_async: bool = False
     #: two bytes for each argument of a call or a job that has several; see `tiflow.replay.arguments`
-    argument_digests: Annotated[bytes, Meta(max_length=2 * COMPARED_ARGUMENTS_MAX), Since(4)] = b""
+    argument_digests: Annotated[bytes, Meta(max_length=2 * COMPARED_ARGUMENTS_MAX)] = b""
 
     @property
     def has_unchecked(self) -> bool:
-        """Whether a call or a job has an unchecked argument. The digest of such a step is short, which needs no field
-        that release 0.3 would refuse. One in eight million other digests is as short."""
+        """Whether a call or a job has an unchecked argument. The digest of such a step is short, as it is in stored
+        steps. One in eight million other digests is as short."""
         return self.kind in (CALL, JOB, START) and 0 < self.digest < 1 << UNCHECKED_DIGEST_BITS and self.name != INPUT
 
     @property
@@ -299,11 +298,6 @@ def outcome_if_skipped(inputs: Iterable[RecordedStep]) -> StepOutcome | None:
     return None
 
 
-def for_release_0_3(steps: Iterable[RecordedStep]) -> tuple[RecordedStep, ...]:
-    """Return steps without the field that executors and clients of release 0.3 refuse."""
-    return tuple(replace(step, spec=replace(step.spec, argument_digests=b"")) for step in steps)
-
-
 class Renewal(Record, frozen=True):
     """Steps with the ordinals [start, stop) that a retry repeats on purpose, so they get new keys."""
 
@@ -425,8 +419,7 @@ class StepRequest(Record, frozen=True):
     #: nothing from it but the outcomes of these steps.
     abandons: Annotated[tuple[Number, ...], Meta(max_length=BEGIN_MAX)] = ()
     abandoned_at: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: the number of steps that it had taken by then
-    #: For a START with the option `id`, the `EncodedArguments.digest` that the same start has outside a workflow. It
-    #: is 0 until the upgrade from 0.3 is finalized, because the masters of 0.3 refuse this field.
+    #: For a START with the option `id`, the `EncodedArguments.digest` that the same start has outside a workflow.
     digest: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
 
 

@@ -11,14 +11,13 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, TypeVar
 
-from tiflow.base.task_variables import CLUSTER_FORMAT, call_variables
+from tiflow.base.task_variables import call_variables
 from tiflow.python import calls, middleware, running
 from tiflow.python.exiting import is_successful_exit
 from tiflow.python.pickling import input_jobs
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.replay.data import WorkerStore, read_input_job
 from tiflow.rpc.pending import Pending
-from tiflow.sched.state.cluster import FORMAT
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob, TaskSpec
 from tiflow.spec.steps import Data
 
@@ -76,7 +75,6 @@ def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> di
         "TIFLOW_INDEX": str(index),
         "TIFLOW_ATTEMPT": str(attempt),
         "TIFLOW_FENCE": "0",
-        CLUSTER_FORMAT: str(FORMAT),
     }
 
 

@@ -10,12 +10,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.sched.actions import executors
-from tiflow.sched.actions.admin.cluster import raise_format, set_origin
+from tiflow.sched.actions.admin.cluster import set_origin
 from tiflow.sched.leader import Action, SchedulerLeader
 from tiflow.sched.machine import Machine
 from tiflow.sched.plan.demands import Conditions
 from tiflow.sched.state.calls import Call
-from tiflow.sched.state.cluster import FORMAT, Bounds, Executor
+from tiflow.sched.state.cluster import Bounds, Executor
 from tiflow.sched.state.index import Timer
 from tiflow.sched.state.state import Clock
 from tiflow.spec.model import DAY_MS, JobSpec, Millis, Python, RetryPolicy, TaskSpec
@@ -45,7 +45,6 @@ class Scheduler:
         self._machine = Machine(_BOUNDS)
         self.state = self._machine.state
         self._leader = SchedulerLeader(self.state, Conditions((EXECUTOR,)))
-        self.commit(lambda state: raise_format(state, FORMAT), deque())
         self.commit(lambda state: set_origin(state, os.urandom(16).hex()), deque())
         self.commit(lambda state: executors.register(state, Executor(EXECUTOR, EXECUTOR, "", 1 << 30)), deque())
 

@@ -93,11 +93,11 @@ def record(job: Job[Any]) -> bytes:
         PermissionDenied: The caller does not have the submitter role.
     """
     client = job._client
-    page = client.services.masters.call(ListSteps(job.id, job.uid, with_input=True, with_digests=True))
+    page = client.services.masters.call(ListSteps(job.id, job.uid, with_input=True))
     input, steps = page.input, list(page.steps)
     assert input is not None
     while page.next:
-        page = client.services.masters.call(ListSteps(job.id, job.uid, page.next, with_digests=True))
+        page = client.services.masters.call(ListSteps(job.id, job.uid, page.next))
         steps += page.steps
     project = job.info().project
     store = client.services.new_upload(project).blobs

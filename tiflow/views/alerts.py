@@ -204,8 +204,13 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
             level = WARNING
             text += f"; not confirmed by {names}"
         yield Alert(level, "hold", text, "tiflow status -o wide")
-    if overview.format and not overview.stale and (upgrade := pending_upgrade(overview.format, overview.masters)):
-        command = "tiflow raft status -o wide" if obstacles(upgrade) else "tiflow cluster finalize-upgrade"
+    upgrade = None
+    if overview.format and not overview.stale:
+        upgrade = pending_upgrade(overview.format, overview.masters, overview.old_executors)
+    if upgrade is not None:
+        command = "tiflow executor list" if upgrade.old_executors else "tiflow cluster finalize-upgrade"
+        if upgrade.old or upgrade.down:
+            command = "tiflow raft status -o wide"
         yield Alert(INFO, "upgrade", f"upgrade {describe_upgrade(upgrade)}", command)
     current = {one.version for one in overview.masters if one.reachable}
     others = [f"{count} on {name or 'unknown'}" for name, count in overview.versions.items() if name not in current]

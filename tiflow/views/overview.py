@@ -122,6 +122,7 @@ class Overview(Struct, frozen=True):
     destination_errors: dict[str, str] = {}  #: why alerts do not reach a destination, by its name
     projects_sharing_user: tuple[str, ...] = ()  #: the projects that still have the Unix user of `default`
     snoozed_jobs: int = 0  #: how many of the running `jobs` are snoozed; see `JobInfo.is_snoozed`
+    old_executors: tuple[str, ...] = ()  #: the executors that an upgrade waits for before it can be finalized
 
 
 class RebuildReport(Struct, frozen=True):

@@ -169,8 +169,8 @@ class StepCounts(Struct, frozen=True):
 
 
 class _NewerJobFields(Struct, frozen=True, kw_only=True):
-    """The fields that `JobInfo` has gained since 0.1.0. Stored pickles of its subclass `JobDetails` list their values
-    by position, so new fields must be keyword-only."""
+    """The keyword-only fields of `JobInfo`. Stored pickles of its subclass `JobDetails` list their values by
+    position, so each new field belongs here."""
 
     retrying: RetryInfo | None = None  #: the call that waits for its next attempt; only from `Job.info` and lists
     step_counts: StepCounts | None = None  #: the progress of an unfinished workflow; only from `Job.info` and lists
@@ -180,7 +180,7 @@ class _NewerJobFields(Struct, frozen=True, kw_only=True):
     snoozed_until_ms: Millis | None = None
     #: whether a call snoozes and no other call of the job runs; `state` is "running". Only from `Job.info` and lists
     is_snoozed: bool = False
-    warn_after_ms: Millis = 0  #: the option `warn_after`, which `spec` omits; 0 if unset. Only from `Job.info`
+    warn_after_ms: Millis = 0  #: the option `warn_after`; 0 if unset. Only from `Job.info`
 
     # see `digests._record_values`
     __added_fields__ = ("retrying", "step_counts", "continued_as", "snoozed_until_ms", "is_snoozed", "warn_after_ms")
@@ -703,6 +703,7 @@ class UpgradeInfo(Struct, frozen=True):
     down: tuple[str, ...] = ()  #: addresses of the masters that cannot be reached
     #: time until the upgrade is finalized automatically; None if that is not planned
     finalize_in_ms: int | None = None
+    old_executors: tuple[str, ...] = ()  #: names of the executors that run an older release
 
 
 class HoldInfo(Struct, frozen=True):

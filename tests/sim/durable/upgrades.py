@@ -11,13 +11,11 @@ from tiflow.errors import Rejected, Unavailable
 from tiflow.master.admission import admission, apps
 from tiflow.master.workflows import repairs
 from tiflow.python.signatures import parameters_of
-from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.actions.repairs import manual_retries, upgrading, workflow_retries
 from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
 from tiflow.sched.state.calls import Call
-from tiflow.sched.state.cluster import FORMAT
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.deployed.apps import AppFunction, AppVersion
 from tiflow.spec.model import JobSpec, Python, TaskSpec
@@ -31,7 +29,6 @@ class Upgrades:
     def __init__(self, world: World) -> None:
         self._world, self._rng = world, world.rng
         self._pending: dict[int, tuple[repairs.Plan, list[str]]] = {}
-        world.apply(raise_format, FORMAT)
         self._deploy()
         world.deployed = WORK.deployed
 

@@ -27,14 +27,13 @@ from tests.sim.sched.world import Weather, World, crowded, draw, with_apis, with
 from tiflow.master.executors import lease_deadlines
 from tiflow.sched import entries, leader
 from tiflow.sched.actions import app_versions, archive, maps, quotas
-from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.data import results
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.plan import planner
 from tiflow.sched.state import sorted_set
 from tiflow.sched.state.calls import Phase
-from tiflow.sched.state.cluster import FORMAT, Project
+from tiflow.sched.state.cluster import Project
 from tiflow.spec.model import DAY_MS
 
 STEP_MS = 10
@@ -98,9 +97,6 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         slots_max = 1 if weather.is_crowded else 3
         executors = [Executor(world, masters, uid, slots=rng.randint(1, slots_max)) for uid in catalog.MACHINES]
         clients, faults = Clients(world, masters), Faults(world, masters, executors)
-        while (weather.has_apis or weather.has_moves) and masters.state.cluster_row.format < FORMAT:
-            masters.receive(Message(partial(raise_format, format=FORMAT)))
-            world.advance(100)
         masters.receive(setting_project(Project(catalog.PROJECTS[1])))
         clients.spawn(clients.deploy())
         draining = Draining(world, masters)

@@ -174,8 +174,8 @@ class State:
     def histories(self) -> tuple[cluster.History, ...]:
         return self.restores
 
-    def eraser(self) -> None:
-        return None
+    def erase(self, records):
+        return tuple(records)
 
     async def batch(self, after: Position) -> ChangeBatch:
         self._sent, self.changed = self._sent | self.changed, set()

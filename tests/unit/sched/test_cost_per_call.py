@@ -12,10 +12,8 @@ import pytest
 import tiflow
 from tests.unit.sched.support import Cluster, own
 from tiflow.sched.actions import submissions
-from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.leader import Action
 from tiflow.sched.state.calls import CallRequest
-from tiflow.sched.state.cluster import FORMAT
 from tiflow.sched.transaction import Reply
 from tiflow.spec.limits import LimitSpec
 
@@ -26,7 +24,6 @@ LIMIT = LimitSpec("default:api", 5)
 def finalized_cluster() -> Cluster:
     """Return a cluster with one executor. During an upgrade, the leader would also check the format of each row."""
     cluster = Cluster(checks=False)
-    cluster.run(raise_format, FORMAT)
     cluster.join(slots=2)
     return cluster
 

@@ -48,7 +48,7 @@ def project() -> None:
 @click.option(
     "--own-user",
     is_flag=True,
-    help="Give a project from before release 0.4 its own Unix user, as new projects have. Its tasks lose their "
+    help="Give a project that shares the user of `default` its own Unix user. Its tasks lose their "
     "access to the files of the shared user. This cannot be undone.",
 )
 def set_(

@@ -28,9 +28,9 @@ def cluster() -> None:
 def finalize_upgrade() -> None:
     """Finalize an upgrade and enable its new features.
 
-    Afterwards, masters can no longer be downgraded to the previous release. All masters must be running the new
-    release. Without this command, the upgrade is finalized automatically after [raft] finalize-after (24 hours by
-    default).
+    Afterwards, masters can no longer be downgraded to the previous release. All masters and all connected
+    executors must be running the new release, and older executors are refused afterwards. Without this command, the
+    upgrade is finalized automatically after [raft] finalize-after (24 hours by default).
 
     \b
     Example: tiflow cluster finalize-upgrade

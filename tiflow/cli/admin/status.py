@@ -246,7 +246,7 @@ def _show_storage(overview: "ClusterOverview") -> None:
 
 
 def _automatic_upgrade(overview: "ClusterOverview") -> str:
-    upgrade = pending_upgrade(overview.format or 0, overview.masters)
+    upgrade = pending_upgrade(overview.format or 0, overview.masters, overview.old_executors)
     if upgrade is None or upgrade.finalize_in_ms is None:
         return ""
     return f"run `tiflow cluster finalize-upgrade`, or wait {span(upgrade.finalize_in_ms / 1_000)}"

@@ -347,8 +347,6 @@ class Plan:
             if MASTER not in self.services or self._is_converted:
                 raise FailedPrecondition("--backup-to: this machine runs no master now; omit the option")
             backups.check_destination(host, request.backup_to)
-            if host.is_active(MASTER) and self._config and self._config.backup.to != request.backup_to != BACKUPS:
-                services.check_upgrade_is_final(host)
             self._add(f"check that the master can write to {request.backup_to}", backups.probe, request.backup_to)
         if request.restore:
             keys, own = request.keys or host.saved_keys, self._own_address()

@@ -16,7 +16,6 @@ from tiflow.client.connecting.contexts import edit_config, read_config
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.master.backups.backup_file import SECRET_KEYS, read_keys
-from tiflow.sched.state.cluster import FORMAT
 from tiflow.security.files import write_file
 from tiflow.security.service_users import as_user_of
 from tiflow.security.tokens import read_token
@@ -75,17 +74,6 @@ def check_other_masters(host: Host) -> None:
         raise FailedPrecondition(
             f"restarting this master would stop the cluster, because {', '.join(down)} cannot vote; wait until "
             "`tiflow raft status` shows all masters, and repeat the command"
-        )
-
-
-def check_upgrade_is_final(host: Host) -> None:
-    """Raise FailedPrecondition if the masters may still go back to 0.3, which cannot start with a bucket."""
-    with connect(host) as client:
-        overview = client.admin.overview()
-    if not overview.stale and overview.format and overview.format < FORMAT:
-        raise FailedPrecondition(
-            "--backup-to: release 0.3 cannot start with this setting; first upgrade all masters without the option, "
-            "and run `tiflow cluster finalize-upgrade`"
         )
 
 

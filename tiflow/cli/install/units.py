@@ -1,13 +1,9 @@
 """Installs the systemd units in systemd's directory for local packages, so that /etc is left to the operator."""
 
-import hashlib
 from pathlib import Path
 
 from tiflow.cli.install.host import Host
 from tiflow.security.files import write_file
-
-#: The documentation of 0.1 and 0.2 had operators copy the units to /etc. These are the `_digest`s of those units.
-_RELEASED = {"85d57845d2091d7d", "9cda32289b87e30a", "ed1a90d3906af503"}
 
 
 class Unit:
@@ -31,9 +27,8 @@ class Unit:
             self.copy.unlink()
 
     def _has_unedited_copy(self) -> bool:
-        return self.copy.exists() and _digest(self.copy.read_text()) in {*_RELEASED, _digest(self._text)}
+        return self.copy.exists() and _settings(self.copy.read_text()) == _settings(self._text)
 
 
-def _digest(text: str) -> str:
-    lines = [line for line in text.splitlines() if not line.startswith("#")]
-    return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
+def _settings(text: str) -> list[str]:
+    return [line for line in text.splitlines() if not line.startswith("#")]

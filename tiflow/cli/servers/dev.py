@@ -71,9 +71,8 @@ _START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary 
 )
 @click.option(
     "--sandbox",
-    type=click.Choice(("on", "off", "basic")),  # release 0.3 called it "basic"
+    type=click.Choice(("on", "off")),
     default="on",
-    metavar="on|off",
     help="Whether the kernel restricts tasks. Default: on.",
 )
 @click.option("--open", "opens", is_flag=True, help="Open the dashboard in a browser, and log in.")

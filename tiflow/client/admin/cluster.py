@@ -213,10 +213,12 @@ class Admin:
     def finalize_upgrade(self) -> int:
         """Finalize a pending upgrade, if there is one, and return the format version of the log.
 
-        This enables the new features. Afterwards, masters can no longer be downgraded to the previous release.
+        This enables the new features. Afterwards, masters can no longer be downgraded to the previous release,
+        and older executors are refused.
 
         Raises:
-            FailedPrecondition: A master runs an older release or is unreachable. Nothing has changed.
+            FailedPrecondition: A master or a connected executor runs an older release, or a master is unreachable.
+                Nothing has changed.
         """
         return self._masters.call(FinalizeUpgrade())
 

@@ -46,7 +46,7 @@ class Projects:
             memory_max: How much of the masters' memory the project's jobs, results, steps, schedules and secrets may
                 use, in the same format as `data_max`. New jobs are rejected when usage nears this quota, and running
                 jobs wait when it is reached. 0 means the default.
-            own_user: Give a project from before release 0.4 its own Unix user, as new projects have. Its tasks lose
+            own_user: Give a project that shares the user of `default` its own Unix user. Its tasks lose
                 their access to the files of the shared user. This cannot be undone.
 
         Raises:

@@ -14,7 +14,6 @@ from tiflow.spec.option_kinds import KINDS, Table
 from tiflow.spec.options import START, check_options
 
 CELERY_KEYS = ("celery", "queues", "priorities", "beat")
-CELERY_VARIABLE = "TIFLOW_APP_CELERY"  #: takes `CelerySettings` to that module, as JSON
 _QUEUE_OPTIONS = tuple(name for name, kind in KINDS.items() if Table.QUEUES in kind.tables)
 
 

@@ -10,9 +10,7 @@ from itertools import chain
 from msgspec import json
 from msgspec.structs import replace
 
-from tiflow.client.apps.celery_settings import CELERY_VARIABLE
 from tiflow.client.apps.files import explaining_errors
-from tiflow.client.apps.interpreter import InterpreterChoice
 from tiflow.client.apps.settings import MODULES_MAX, AppSettings
 from tiflow.client.apps.workspace_members import copied_members
 from tiflow.client.shipping.package_files import read_package_files
@@ -20,21 +18,12 @@ from tiflow.client.shipping.packing import AttachmentPacker, SentFile
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import (
-    ALWAYS_FORK_VARIABLE,
     APP_VARIABLE,
-    DEFAULT_BROKER_VARIABLE,
-    DEFAULTS_VARIABLE,
-    IF_PREFORK,
-    MIDDLEWARE_VARIABLE,
-    MODULES_VARIABLE,
-    QUALIFIED_VARIABLE,
-    SHARING_VARIABLE,
-    STARTABLE_VARIABLE,
     VERSION_ID_CHARS,
     AppVersion,
 )
 from tiflow.spec.deployed.description import Description
-from tiflow.spec.model import Attachment, Files, ForkMode, Python, TaskSpec
+from tiflow.spec.model import CURRENT_RULES, AppSpec, Attachment, Files, ForkMode, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 
 #: replaces the app's directory, so that the version does not depend on where the app is deployed from
@@ -70,34 +59,20 @@ def _has_src(sources: Sequence[SentFile]) -> bool:
     return "src" in names and "src/__init__.py" not in names
 
 
-def ship_code(
-    settings: AppSettings, sources: Sequence[SentFile], upload: Upload, choice: InterpreterChoice
-) -> AppVersion:
+def ship_code(settings: AppSettings, sources: Sequence[SentFile], upload: Upload) -> AppVersion:
     """Add the files of an app to an upload. Return its version, still without functions. Raises TiflowError."""
     options = {key: value for key, value in settings.options.items() if key != "inputs"}
-    env = {**options.get("env", {}), APP_VARIABLE: settings.name}
-    if settings.defaults:
-        env[DEFAULTS_VARIABLE] = _as_variable(settings.defaults)
-    if settings.celery is not None:
-        env[CELERY_VARIABLE] = _as_variable(settings.celery)
-        env[DEFAULT_BROKER_VARIABLE] = f"tiflow://{settings.name}"
-    if settings.always_forks:
-        env[ALWAYS_FORK_VARIABLE] = "1" if settings.fork == "always" else IF_PREFORK
-    if settings.fork is not False:
-        env[SHARING_VARIABLE] = settings.name
-        modules = " ".join(chain(*find_modules(settings, sources).values()))
-        env[MODULES_VARIABLE] = textwrap.shorten(modules, _MODULES_CHARS_MAX, placeholder="")
-    options["env"] = dict(sorted(env.items()))
+    options["env"] = dict(sorted({**options.get("env", {}), APP_VARIABLE: settings.name}.items()))
     packer = AttachmentPacker(upload)
     with explaining_errors():
         packer.add_shared(sources, f"app {settings.name}")
     has_src = _has_src(sources)
-    rules = upload.blobs.rules_for_code(refresh=True)
-    work = Python("", (".", "src") if has_src else (".",), rules=rules, fork=_FORK_MODES.get(settings.fork, "auto"))
+    fork = _FORK_MODES.get(settings.fork, "auto")
+    work = Python("", (".", "src") if has_src else (".",), rules=CURRENT_RULES, fork=fork)
     task = with_call_options(TaskSpec(work), options, str(settings.root))
-    task = choice.record(task)
     task = replace(
         with_packages(task, settings, upload, copied_members(settings)),
+        app=_app_spec(settings, sources, has_packages=task.packages is not None),
         files=Files(_ROOT, _ROOT, is_sent=True, has_src=has_src),
     )
     task = replace(task, attachments=(*task.attachments, *packer.attachments))
@@ -105,19 +80,26 @@ def ship_code(
     return AppVersion(hashlib.sha256(content).hexdigest()[:VERSION_ID_CHARS], task)
 
 
-def _as_variable(value: object) -> str:
-    return json.encode(value).decode().replace("$", r"\u0024")  # executors would expand a dollar sign
+def _app_spec(settings: AppSettings, sources: Sequence[SentFile], *, has_packages: bool) -> AppSpec:
+    app = AppSpec(json.encode(settings.defaults), requires_python=settings.requires_python if has_packages else "")
+    if settings.celery is not None:
+        app = replace(app, celery=json.encode(settings.celery), broker_url=f"tiflow://{settings.name}")
+    if settings.always_forks:
+        app = replace(app, forks_anyway="always" if settings.fork == "always" else "prefork")
+    if settings.fork is False:
+        return app
+    modules = " ".join(chain(*find_modules(settings, sources).values()))
+    modules = textwrap.shorten(modules, _MODULES_CHARS_MAX, placeholder="")
+    return replace(app, shared_as=settings.name, modules=tuple(modules.split()))
 
 
 def with_findings(version: AppVersion, found: Description) -> AppVersion:
     """Return a version whose tasks know which functions are named after their modules, and where middleware is."""
     qualified = [name for name, function in found.functions.items() if "." in name and "name" not in function.options]
-    lists = {QUALIFIED_VARIABLE: qualified, MIDDLEWARE_VARIABLE: found.middleware_modules}
-    env = version.code.env | {variable: " ".join(words) for variable, words in lists.items() if words}
-    startable = " ".join(found.startable or ())
-    if found.startable is not None and len(startable) <= _STARTABLE_CHARS_MAX:
-        env[STARTABLE_VARIABLE] = startable
-    return replace(version, code=replace(version.code, env=env), catalog=found.catalog, signals=found.signals)
+    app = replace(version.code.app, qualified=tuple(qualified), middleware=found.middleware_modules)
+    if len(" ".join(found.startable or ())) <= _STARTABLE_CHARS_MAX:
+        app = replace(app, startable=found.startable)
+    return replace(version, code=replace(version.code, app=app), catalog=found.catalog, signals=found.signals)
 
 
 def with_packages(

@@ -4,6 +4,7 @@ import builtins
 import os
 import time
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.durations import duration_ms
 from tiflow.client.cluster.services import AnyClient
 from tiflow.client.display.progress_bar import ProgressBar
+from tiflow.compat import wire
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError
 from tiflow.rpc.api.access import GetCaller
 from tiflow.rpc.api.apps import (
@@ -27,6 +29,7 @@ from tiflow.rpc.api.apps import (
     ResumeApp,
     RollbackApp,
 )
+from tiflow.rpc.api.overview import GetOverview
 from tiflow.spec import names
 from tiflow.spec.model import DAY_MS
 from tiflow.views.apps import AppInfo, Deployment, FunctionDetails, Last
@@ -110,7 +113,6 @@ class Apps:
                 or a concurrent deploy finished first.
         """
         from tiflow.client.apps import code, files, functions, import_check, origin, settings, workspace_members
-        from tiflow.client.apps.interpreter import InterpreterChoice
 
         check_type("environment", environment, str)
         check_type("project", project, str)
@@ -126,8 +128,7 @@ class Apps:
         sources = files.list_files(app, project)
         with client.services.new_upload(project) as upload:
             modules = code.find_modules(app, sources)
-            choice = InterpreterChoice(client, app)
-            version = code.ship_code(app, sources, upload, choice)
+            version = code.ship_code(app, sources, upload)
             upload.flush()  # even if the version is current, because its files may have been lost with their machines
             if known is not None and known.version == version.id:
                 if not dry_run:
@@ -136,19 +137,20 @@ class Apps:
             commit = origin.read_commit(app.root, sources, workspace_members.copied_members(app))
             checksums = origin.checksums(sources)
             old_names = {one.target: one.name for one in known.functions} if known else {}
-            with choice.explaining_errors():
-                found = import_check.describe(client, app.name, project, version, [modules, old_names], timeout_ms)
-            version = choice.after_check(version, found)
+            to_send = partial(wire.version_to_send, format=client.services.masters.call(GetOverview()).format or 0)
+            found = import_check.describe(
+                client, app.name, project, to_send(version), [modules, old_names], timeout_ms
+            )
             built = functions.build_functions(app, sources, found.functions, upload)
             version = replace(code.with_findings(version, found), functions=built, classes=found.classes)
             upload.flush()
             replaces = known.revision if known else 0
             token = ids.new_uid(client.services.rng)
-            request = DeployApp(name, version, token, replaces, dry_run, commit, checksums, force)
+            request = DeployApp(name, to_send(version), token, replaces, dry_run, commit, checksums, force)
             done = client.services.masters.call(request)
         if not dry_run:
             import_check.forget_refused(client, done.name)
-        return replace(done, warnings=done.warnings + found.warnings + choice.warnings, variables=found.variables)
+        return replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
 
     def get(
         self, name: str, *, last: Last = "hour", version: str = "", deploy: int = 0, against: str = ""

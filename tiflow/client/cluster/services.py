@@ -1,12 +1,10 @@
 """The object through which all parts of a client reach its cluster."""
 
-import os
 import random
 import threading
 from typing import TYPE_CHECKING, Protocol
 
 from tiflow.base.clock import SystemClock
-from tiflow.base.task_variables import CLUSTER_FORMAT
 from tiflow.client.cluster.start_streams import StartStreams
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.metadata import AUTHORIZATION
@@ -107,15 +105,9 @@ class Services:
             known = self._role = proof, principal.role
         return known[1] == CALLER
 
-    def calling_task(self, *, inherits: bool = True) -> CallingTask | None:
-        """Return the task on whose behalf a request is made, if there is one.
-
-        Without `inherits`, return the task only if all masters are known to accept `StartCall.inherits`."""
-        if not self.is_on_executor:
-            return None
-        if inherits or (self.masters.patience.is_own_cluster and int(os.environ.get(CLUSTER_FORMAT, "0")) >= 4):
-            return own_task()
-        return None
+    def calling_task(self) -> CallingTask | None:
+        """Return the task on whose behalf a request is made, if there is one."""
+        return own_task() if self.is_on_executor else None
 
     def leave_to_parent(self, *, is_on_executor: bool) -> None:
         """Forget the streams and the threads of the parent process. This runs in a forked child."""

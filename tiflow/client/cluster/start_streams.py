@@ -49,7 +49,6 @@ class _Idle(Struct, gc=False):
     stream: Duplex
     route: object  #: the channel and the credentials; a stream is reused only while they are the same
     used_s: float
-    may_ignore_end: bool  #: see `StartNews`
 
 
 class _Permits:
@@ -166,7 +165,7 @@ class StartStreams:
             idle, stream, failed = self._take_idle(route, now_s), None, None
             if idle is not None:
                 stream, sent = idle.stream, message
-                if idle.may_ignore_end and self._unread > UNREAD_MAX:
+                if self._unread > UNREAD_MAX:
                     sent = StartJobs(message.starts, ignores_end=True)
                 try:
                     reply = self._ask(stream, codec.encode_request(sent))
@@ -181,7 +180,7 @@ class StartStreams:
 
             permits.moved_s = masters.answered_s = now_s = time.monotonic()
             key = reply.answers[0].uid if reply.reports_end else -id(stream)
-            self._keep(key, _Idle(stream, route, now_s, reply.may_ignore_end))
+            self._keep(key, _Idle(stream, route, now_s))
         finally:
             if permits.waiters:
                 permits.pass_on()

@@ -92,7 +92,7 @@ class Job(HasFuture[R_co]):
         print(job.wait().state)
     """
 
-    __module__ = "tiflow.client.job"  # see `stored_names`
+    __module__ = "tiflow.client.job"  # XX`
 
     _client: AnyClient = field(compare=False, repr=False)
     id: str  #: the job id, prefixed with `PROJECT:` if the job is not in the client's current project

@@ -40,7 +40,7 @@ POLL_S = 0.5
 class LogChunk(Struct, frozen=True):
     """A part of a task's output. It may end in the middle of a line."""
 
-    __module__ = "tiflow.client.logs"  # see `stored_names`
+    __module__ = "tiflow.client.logs"  # XX`
 
     stream: str  #: either "stdout" or "stderr"
     data: bytes  #: output as it was written

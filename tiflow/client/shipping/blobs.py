@@ -31,7 +31,7 @@ from tiflow.rpc.request_timeouts import Wait
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.data.blobs import PART_BYTES, BlobPart, BlobPinStatus, ResultFile, Route
-from tiflow.spec.model import CURRENT_RULES, DEFAULT_PROJECT, RULES_0_2, Blob
+from tiflow.spec.model import DEFAULT_PROJECT, Blob
 
 #: returns `size` bytes of a blob from an offset on: read(offset, size)
 Read: TypeAlias = Callable[[int, int], bytes]
@@ -55,7 +55,6 @@ class ClientBlobs:
         self.code_lock = threading.Lock()
         self._masters = masters
         self._default_project = ""
-        self._rules = 0
         self._executors = executors
 
     def close(self) -> None:
@@ -67,20 +66,6 @@ class ClientBlobs:
             self._masters.refuse_in_outage(wait)
             self._default_project = self._masters.call(GetCaller(), wait=wait).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
-
-    def rules_for_code(self, *, refresh: bool = False) -> int:
-        """Return the `Python.rules` for new code. The masters are asked once, unless `refresh` is set.
-
-        An executor of 0.3 ignores RULES_0_4, so a run that moved between the releases would differ in its replay.
-        """
-        from tiflow.rpc.api.overview import GetOverview  # few clients need it
-
-        if refresh or not self._rules:
-            cluster = self._masters.call(GetOverview())
-            is_final = (cluster.format or 0) >= 4
-            has_old_executors = any(version.startswith("0.3.") for version in cluster.versions)
-            self._rules = CURRENT_RULES if is_final and not has_old_executors else RULES_0_2
-        return self._rules
 
     def store(self, project: str, blobs: Mapping[Blob, Read], name: str, wait: Wait | None = None) -> HeldPin:
         """Store blobs, and return once they are on two machines.

@@ -66,7 +66,7 @@ class _Sending(Struct):
     digests: list[int] | None = None  #: see `try_next_digest`
 
     def try_next_digest(self) -> bool:
-        """After AlreadyExists, give the request another digest that release 0.3 may have recorded for the same
+        """After AlreadyExists, give the request another digest that a stored job may have for the same
         arguments. Return False if none is left. The original digest comes last, so the caller sees its refusal."""
         if self.job.digested is None or self.job.on_answer is not None:
             return False

@@ -76,7 +76,7 @@ class NamedFunction:
         name: ``APP/FUNCTION``, or ``PROJECT:APP/FUNCTION``.
     """
 
-    __module__ = "tiflow.client.by_name"  # see `stored_names`
+    __module__ = "tiflow.client.by_name"  # XX`
 
     _client: AnyClient = field(repr=False)
     name: str
@@ -272,11 +272,10 @@ class NamedFunction:
             options = self._with_allowed_signal(options)
         if self._texts is not None:
             arguments = replace(arguments, texts=self._texts)
-        starter = client.services.calling_task(inherits=self._inherits)
-        inherits = self._inherits or starter is None
+        starter = client.services.calling_task()
 
         def request(id: str, token: str, at_ms: int) -> StartCall:
-            target, data_only = self._target, self._data_only
+            target, data_only, inherits = self._target, self._data_only, self._inherits
             return StartCall(
                 name, arguments, id, token, at_ms, options, not own_id, target, starter, 0, data_only, inherits
             )

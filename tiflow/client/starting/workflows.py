@@ -16,7 +16,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.client.starting import determinism, encoding, new_jobs
 from tiflow.client.starting.batches import StartBatch, check_imported
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, code, previews, running, signals, workflows
+from tiflow.python import calls, code, previews, running, workflows
 from tiflow.python.identity import with_identity
 from tiflow.python.limits import KeyReader
 from tiflow.python.pickling import classes, culprits, manifest, pickler, versions
@@ -28,7 +28,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.limit_option import with_keys
-from tiflow.spec.model import INLINE_BYTES_MAX, RULES_0_2, Attachment, InputJob, JobSpec, Python
+from tiflow.spec.model import CURRENT_RULES, INLINE_BYTES_MAX, Attachment, InputJob, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS
 from tiflow.spec.steps import Data
 
@@ -100,20 +100,13 @@ def add_run(batch: StartBatch, job: Function, args: tuple[Any, ...], kwargs: Map
     given = known.given
     keys = [KeyReader(job, given).keys(args, kwargs)] if "limit" in given else []
     preview = previews.arguments_text(job, args, kwargs) if given.get("show_values", True) else ""
-    work = replace(known.work, input_jobs=input_jobs, rules=_rules_for(upload))
+    work = replace(known.work, input_jobs=input_jobs, rules=CURRENT_RULES)
     attachments = known.attachments + item.attachments(0)
     call = _WorkflowJob(work, items_encode([item]), attachments, given, {}, preview, item, upload)
     has_cron = "cron" in job._explicit_options
     if attachments:
         batch.uploads.append(upload)
     new_jobs.add_single(batch, call, upload, keys, has_cron=has_cron)
-
-
-def _rules_for(upload: Upload) -> int:
-    """The newer rules concern only typed signals, so other scripts need not ask the masters."""
-    if not signals.declared:
-        return RULES_0_2
-    return upload.blobs.rules_for_code()
 
 
 def arguments_of(
@@ -201,7 +194,7 @@ def _follow_up_of(upload: Upload, job: Function) -> JobSpec:
         work, items, attachments = encoding.python_work(job._target, [encoding.ArgumentsItem((), {})], None, upload)
         return in_project(new_jobs.PythonJob(work, items, attachments, given, {}).spec(), upload.project, "")
     described = _Description(job, upload)
-    work = replace(described.work, rules=_rules_for(upload))
+    work = replace(described.work, rules=CURRENT_RULES)
     return _spec_of(work, described.attachments, described.given, WorkflowItem(), upload)
 
 

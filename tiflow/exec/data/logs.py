@@ -8,8 +8,8 @@ outgrows SHORT_BYTES_MAX, it is written to files instead, from its beginning:
     <index>.<attempt>.out.at         write times, as pairs (ms since 1970, offset); only for long-running attempts
 
 The size limit of a segment is half the limit of the log. When a segment is full, the next one is created, and the one
-before it is deleted. Segments are never renamed, so that readers can continue at their offset. Release 0.2 wrote all
-logs in this form.
+before it is deleted. Segments are never renamed, so that readers can continue at their offset. Short logs may be
+stored in this form too.
 
 Readers see both forms as a `Content`.
 """

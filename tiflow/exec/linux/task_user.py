@@ -1,7 +1,7 @@
 """The Unix users that run tasks. Each project has its own user, so that Unix permissions separate the projects.
 
 A project runs as its account in `sandbox.users`, or else with the uid that the masters have given it. Such a uid has
-no account. The project `default` and the projects of older releases have no uid, and run as the *default user*, which
+no account. The project `default` and all other projects without a uid run as the *default user*, which
 is the account `sandbox.user`. Without that setting, all tasks run as the executor's user.
 
 Each child of the supervisor switches to its uid before it runs any task code, and owns only its sandbox. When the

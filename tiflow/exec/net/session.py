@@ -350,7 +350,6 @@ class LeaderSession:
         self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
         self._received_at = now()
         self._context.cluster.id = welcome.cluster_id
-        self._context.cluster.format = welcome.format
         self._context.cluster.masters = tuple(welcome.masters or self._masters)
         self._context.sandboxes.set_masters(self._context.cluster.masters)
         self._context.masters.follow(address, self._masters)
@@ -578,7 +577,6 @@ class LeaderSession:
         match message.WhichOneof("body"):
             case "lease_grant":
                 self._check_term(message.lease_grant.term)
-                self._context.cluster.format = message.lease_grant.format
                 sent = self._sent.get(message.lease_grant.seq)
                 if sent is not None:
                     self._sent = {seq: at for seq, at in self._sent.items() if seq > message.lease_grant.seq}

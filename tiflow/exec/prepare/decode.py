@@ -6,6 +6,7 @@ import msgspec
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
+from tiflow.compat import versions
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, DeployedCode
 from tiflow.exec.linux import task_user
@@ -23,7 +24,7 @@ def template(message: pb.Assignment) -> DecodedTemplate:
 
     Raises InvalidArgument, for example if a newer master uses unknown fields."""
     try:
-        spec = _decode_task_spec(message.spec)
+        spec = versions.read_task(_decode_task_spec(message.spec))
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"{error}; upgrade the executor") from None
     except (ValueError, RecursionError) as error:

@@ -12,7 +12,6 @@ from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.prepare.step import doing
 from tiflow.rpc.api.executors import JoinGang
-from tiflow.spec.failures import CannotRun
 from tiflow.spec.gangs import PORTS, gang_variables
 
 PAUSE_S = 0.1  #: between two requests to the leader, or two calls of `secure`
@@ -30,15 +29,9 @@ class Gangs:
         self._claims: dict[int, socket.socket] = {}  #: by fence; see `_claim_port`
 
     async def prepare(self, assignment: Assignment) -> Assignment:
-        """Return the assignment with the variables of its gang. Raises OSError if no port is free, and
-        CannotRun if the members could not reach each other."""
+        """Return the assignment with the variables of its gang. Raises OSError if no port is free."""
         if not assignment.spec.gang:
             return assignment
-        if self._context.config.sandbox.network == "none":
-            raise CannotRun(
-                'gang: the members need a network, but this executor has sandbox.network = "none"; '
-                "use selectors to choose other executors"
-            )
         with doing("makes room for its members of the gang"):
             while not self._secure(assignment.fence):  # noqa: ASYNC110  rare, and many events can end the wait
                 await asyncio.sleep(PAUSE_S)

@@ -9,7 +9,7 @@ from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import structlog
 
-from tiflow.base.task_variables import INTERPRETER
+from tiflow.base.task_variables import HAS_DEFAULT_BROKER, INTERPRETER
 from tiflow.exec.agent.actions import Action, Assignment, Perform, Run, Stage
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
@@ -23,7 +23,7 @@ from tiflow.exec.supervisor.protocol import (
 )
 from tiflow.exec.worker.surroundings import task_paths
 from tiflow.spec import names
-from tiflow.spec.deployed.apps import BROKER_VARIABLE, DEFAULT_BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE
+from tiflow.spec.deployed.apps import BROKER_VARIABLE
 from tiflow.spec.failures import cut
 from tiflow.spec.follow_ups import event_variables
 from tiflow.spec.idempotency_keys import item_key
@@ -199,11 +199,11 @@ def batch_variables(context: ExecutorContext, run: Run, env: dict[str, str] | No
         variables["RANK"] = str(run.start)
     if assignment.spec.cause:
         variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
-    if DEFAULT_BROKER_VARIABLE in assignment.spec.env:
+    if assignment.spec.app.broker_url:
         others = assignment.base_env(context.settings.env), assignment.spec.env, assignment.spec.secrets
         if not any(BROKER_VARIABLE in table for table in others):
-            variables[BROKER_VARIABLE] = assignment.spec.env[DEFAULT_BROKER_VARIABLE]
-            variables[USES_DEFAULT_BROKER_VARIABLE] = "1"
+            variables[BROKER_VARIABLE] = assignment.spec.app.broker_url
+            variables[HAS_DEFAULT_BROKER] = "1"
     if env:
         variables |= env
         if INTERPRETER in env:  # it was copied from another task

@@ -35,7 +35,7 @@ from tiflow.exec.supervisor.protocol import StartForkServer
 from tiflow.exec.worker.protocol.forks import REPORT_BYTES_MAX, LoadReport
 from tiflow.exec.worker.protocol.settings import EXIT_S_MAX
 from tiflow.exec.worker.surroundings import streams
-from tiflow.spec.deployed.apps import MIDDLEWARE_VARIABLE, app_of_code, is_check, sharing_app
+from tiflow.spec.deployed.apps import app_of_code, is_check, sharing_app
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Python
 
@@ -196,7 +196,7 @@ class ForkServers:
         if sharing_app(spec):
             return ""
         if spec.files is not None:
-            return "each worker needs its own copy of the files; if release 0.2 has deployed the app, deploy it again"
+            return "each worker needs its own copy of the files; unless the app has set fork = false, deploy it again"
         return ""
 
     def server_for(self, run: Run) -> ServerProcess | None:
@@ -420,10 +420,10 @@ def import_settings(assignment: Assignment) -> object:
     if spec.files is not None:
         shared_packs = [pack for pack in assignment.packs if not pack.stop]
         files = spec.files.working_dir, spec.files.start, shared_packs
-    # The check of a deploy lacks this variable, but has imported these modules, so its process can take calls.
-    env = spec.env | {MIDDLEWARE_VARIABLE: ""} if work.program.is_deployed else spec.env
+    # The check of a deploy does not know the middleware yet, but has imported it, so its process can take calls.
+    app = replace(spec.app, middleware=())
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
-        (assignment.container, env, assignment.variables, spec.secrets, assignment.secrets),
+        (assignment.container, app, spec.env, assignment.variables, spec.secrets, assignment.secrets),
         (assignment.user, spec.threads, spec.ulimits, sharing_app(spec)),
     )

@@ -185,7 +185,7 @@ class SandboxPool:
         self._masters: list[str] = []  #: the lines of the file that MASTERS_FILE names
         self._published: dict[str, bytes] = {}  #: the content of the public files, by path
         top = Path(layout.sandboxes_dir(data_dir))
-        for old in (*top.glob("*.forks/*"), *top.glob("*"), top):  # release 0.2 had sandboxes in the first place
+        for old in (*top.glob("*.forks/*"), *top.glob("*"), top):  # a sandbox may be left at each of these levels
             clear(str(old))
         for directory in (layout.sandboxes_dir(data_dir), layout.public_dir(data_dir)):
             with suppress(OSError):  # with a full disk, the executor must start so that jobs can be deleted

@@ -102,7 +102,6 @@ def describe_app(modules: dict[str, list[str]], old_names: dict[str, str]) -> by
         middleware_modules=tuple(middleware.installing_modules),
         catalog=integration.catalog,
         signals=typed_signals,
-        has_other_python=running.has_other_python,
         startable=startable({name: found[target] for target, name in names.items()}),
     )
     return msgpack.encode(description)

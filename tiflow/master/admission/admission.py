@@ -17,6 +17,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.ids import is_new_id
+from tiflow.compat import versions, wire
 from tiflow.daemon.offload import INLINE_BYTES_MAX
 from tiflow.errors import FailedPrecondition
 from tiflow.master.admission import signal_types
@@ -235,8 +236,6 @@ def _admit_by_name(spec: JobSpec, request: CallRequest, arguments: Arguments) ->
     """Admit a job that calls a deployed function. Only the count and the items of its task spec apply."""
     task, call = spec.task, spec.call or model.CallDetails()
     values = options.job_options(spec)
-    if not spec.warn_after_ms:
-        del values["warn_after_ms"]  # masters of 0.3 fail on this name
     templates: list[Template] = []
     values |= own_follow_up_options(spec, call.explicit, spec.id, templates)
     overrides = options.with_values(options.overrides_of(call, spec.project), values)
@@ -280,7 +279,7 @@ def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
     """Return the template of a spec that has passed `check_tasks`. The rest is checked only the first time."""
     check_files_are_sent(task)
     shared = replace(
-        task,
+        versions.read_task(task),
         count=1,
         items=(),
         items_glob="",
@@ -307,7 +306,7 @@ def _template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
     template = Template(
         "",
         options=options.task_options(shared, project, job_id),
-        payload=_encode(options.with_retry_defaults(shared)),
+        payload=_encode(wire.task_to_send(options.with_retry_defaults(shared))),
         blobs=blobs_of(shared.attachments),
         is_workflow=shared.is_workflow,
         is_notification=isinstance(shared.work, model.Python) and shared.work.function == WEBHOOK,

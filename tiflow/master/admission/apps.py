@@ -3,6 +3,7 @@
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.compat import versions
 from tiflow.errors import InvalidArgument, NotFound, escape
 from tiflow.master.admission import admission
 from tiflow.master.translation import options, payloads
@@ -61,13 +62,13 @@ def admit_version(app: str, version: AppVersion, wall_ms: Millis) -> AdmittedVer
     check_fields(version, "version.")
     check_depth(version, "version.", depth=2)
     functions = {name: _with_defaults(function, project, wall_ms) for name, function in version.functions.items()}
-    version = replace(version, functions=functions)
+    payload = _encode(replace(version, functions={}))
+    version = replace(versions.read_version(version), functions=functions)
     _check_version(app, version)
 
     follow_ups: list[Template] = []
     timed = _time_receivers(functions)
     templates = tuple(_template_of(app, version, name, follow_ups, timed) for name in functions)
-    payload = _encode(replace(version, functions={}))
     release = Release(app, version.id, (), payload, admission.blobs_of(version.code.attachments), project=project)
     return AdmittedVersion(version, release, templates, tuple(follow_ups))
 

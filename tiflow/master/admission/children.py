@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from tiflow.compat import versions
 from tiflow.errors import InvalidArgument
 from tiflow.master.admission import admission
 from tiflow.master.admission.admission import Admitted
@@ -61,7 +62,7 @@ def _by_name(state: State, spec: JobSpec, template: Template, *, is_owned: bool)
     task, call = spec.task, spec.call or model.CallDetails()
     assert isinstance(task.work, Python)
     if is_owned:
-        call = _with_inherited(call, task, payloads.task_spec_of_template(state, template))
+        call = _with_inherited(call, versions.read_task(task), payloads.task_spec_of_template(state, template))
     work = replace(task.work, deployed=names.bare(template.name))
     return replace(spec, task=replace(task, work=work), call=call)
 

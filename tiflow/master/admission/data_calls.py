@@ -5,7 +5,6 @@ on trust. The keys of limits and the previews are derived again, so that a sende
 an approver other arguments than the call has.
 """
 
-import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -52,29 +51,29 @@ def checked_call(state: State, template: Template, request: StartCall, steps_max
     if module != celery_messages.CELERY_MODULE and module.partition(".")[0] == "tiflow":
         raise PermissionDenied(f"function = {name}: only tiflow starts this function; start one of your own")
 
-    _check_options(request.options, state.cluster_row.format)
+    _check_options(request.options)
     if isinstance(request.arguments, JsonArguments):  # the leader builds the item itself
         return request
     arguments, _ = _checked_arguments(state, template, request.arguments, steps_max)
     return replace(request, arguments=arguments)
 
 
-def check_signal(data: object, format: float = math.inf) -> None:
-    """Raise TiflowError unless the encoded value of a signal is data that a cluster with this format can store."""
+def check_signal(data: object) -> None:
+    """Raise TiflowError unless the encoded value of a signal is data."""
     if not isinstance(data, bytes):
         raise InvalidArgument("signal: must be a name and an encoded value")
     value = _decode(data, "value")
     if not is_plain(value):
-        load_data(parse_json(_json_in(value, "value")), "value", format=format)
+        load_data(parse_json(_json_in(value, "value")), "value")
 
 
-def _check_options(options: Mapping[str, Any], format: int) -> None:
+def _check_options(options: Mapping[str, Any]) -> None:
     check_data_options(options)
     match options.get("signal"):
         case None:
             pass
         case [_, data]:
-            check_signal(data, format)
+            check_signal(data)
         case other:
             check_signal(other)
 
@@ -91,7 +90,7 @@ def _checked_arguments(
     checked = replace(checked, digest=given.digest)
     if replace(given, keys=(), texts=()) != checked:
         raise _not_data("arguments", "an upload, a job or a pickle")
-    calls = list(_calls_in(template, given, steps_max, state.cluster_row.format))
+    calls = list(_calls_in(template, given, steps_max))
     columns = zip(*([*args, *kwargs.values()] for args, kwargs in calls), strict=True)
     checked = replace(checked, keys=argument_keys(columns))
     if given.map_count is None:
@@ -99,7 +98,7 @@ def _checked_arguments(
     return checked, calls
 
 
-def _calls_in(template: Template, given: EncodedArguments, steps_max: int, format: int) -> Iterator[_Call]:
+def _calls_in(template: Template, given: EncodedArguments, steps_max: int) -> Iterator[_Call]:
     """Decode and check the data-only arguments of a call, or of each item of a map, and yield them. `steps_max`
     limits the work of checking them all."""
     size_bytes = sum(map(len, given.items))
@@ -117,7 +116,7 @@ def _calls_in(template: Template, given: EncodedArguments, steps_max: int, forma
             found += 1
             if found > count:
                 break
-            yield _call_in(template, given, item, _share(steps_max, item, size_bytes), format)
+            yield _call_in(template, given, item, _share(steps_max, item, size_bytes))
     if found != count:  # a task without an item would receive its index
         raise InvalidArgument(f"items: must have {count} items")
 
@@ -129,13 +128,13 @@ def _share(steps_max: int, item: object, size_bytes: int) -> int:
     return steps_max * memoryview(item.data).nbytes // size_bytes
 
 
-def _call_in(template: Template, given: EncodedArguments, item: Any, steps_max: int, format: int) -> _Call:
+def _call_in(template: Template, given: EncodedArguments, item: Any, steps_max: int) -> _Call:
     if isinstance(item, msgpack.Ext) and item.code == ARGUMENTS:
         call = _plain(_decode(bytes(item.data), "arguments"))
     elif isinstance(item, msgpack.Ext):
         args, kwargs = parse_arguments(_json_in(item, "arguments"))
         parameters = payloads.function_of(template).parameters
-        call = convert_arguments(parameters, args, kwargs, steps_max=steps_max, format=format)
+        call = convert_arguments(parameters, args, kwargs, steps_max=steps_max)
     elif template.is_workflow:  # its worker would read a dict as a `WorkflowItem`, which can hold a pickle
         raise _not_data("arguments", "an item that is not the arguments of a call")
     else:
@@ -215,7 +214,7 @@ def _checked_message(state: State, template: Template, request: StartCall, steps
 
     # The sender has copied the options of the queue, perhaps from an earlier version.
     own = {name: value for name, value in request.options.items() if name not in _COPIED_FROM_QUEUE}
-    _check_options(own, state.cluster_row.format)
+    _check_options(own)
     # Celery's `argsrepr` hides sensitive arguments, so the preview stays the sender's.
     return replace(request, arguments=replace(arguments, texts=given.texts), options=deployed | own)
 

@@ -1,6 +1,5 @@
 """Checks signals against the types that an app has declared with `tiflow.Signal`."""
 
-import math
 import re
 
 from msgspec import MsgspecError, json, msgpack
@@ -69,14 +68,14 @@ def send(
     signal = type_of(state, job, name, data)
     if signal is not None and not is_checked and (job.uid, token) not in state.signals:
         try:
-            check(signal, data, ACTION_STEPS_MAX, state.cluster_row.format)
+            check(signal, data, ACTION_STEPS_MAX)
         except TooCostly:
             if not is_of_start:
                 raise
     workflows.send_signal(state, job_id, uid, token, name, steps.signal_value(data), is_of_start=is_of_start)
 
 
-def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX, format: float = math.inf) -> None:
+def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX) -> None:
     """Raise InvalidArgument unless a signal's encoded value fits its declared type; see `convert_arguments`."""
     key = f"signal {signal.name}"
     if has_more_values(data, steps_max):  # decoding them takes as long as checking them
@@ -87,7 +86,7 @@ def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX, format: fl
         value = msgpack.decode(data)
         if isinstance(value, msgpack.Ext) and value.code == JSON:
             sent = Data(parse_json(msgpack.decode(value.data, type=bytes)))
-            (value,), _ = convert_arguments([replace(signal, name=key)], [sent], {}, None, steps_max, format)
+            (value,), _ = convert_arguments([replace(signal, name=key)], [sent], {}, None, steps_max)
         if isinstance(value, msgpack.Ext):  # only its sender and the workflow can load a pickle
             return
         text = json.encode(with_named_floats(value))

@@ -16,7 +16,7 @@ from tiflow.master.alerts.findings import Finding, Key, blind_spots, findings_of
 from tiflow.master.alerts.rules import Announcements
 from tiflow.master.context import Context
 from tiflow.master.views.problems import acknowledged_revision
-from tiflow.sched.actions.admin.destinations import TOLD_FORMAT, record_told
+from tiflow.sched.actions.admin.destinations import record_told
 from tiflow.sched.state.access import Destination, Told
 from tiflow.views.health import leader_of
 from tiflow.views.overview import ClusterOverview
@@ -122,7 +122,7 @@ class Announcer:
             self._has_news.clear()
             state = self._context.state
             async for destination in in_slices(list(state.destinations.values())):
-                if state.cluster_row.format < TOLD_FORMAT or destination.key not in self._lanes:
+                if destination.key not in self._lanes:
                     continue
                 told = [one for lane in self._lanes[destination.key].values() for one in lane.told()]
                 told.sort(key=lambda one: (not one.is_infrastructure, not one.summary, one.key))

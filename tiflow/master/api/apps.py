@@ -41,6 +41,7 @@ from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import ID_LABEL
 from tiflow.spec.model import TOKEN_CHARS_MAX
+from tiflow.spec.record import check_format
 from tiflow.spec.rules import Length
 from tiflow.views.apps import AppInfo, Comparison, Deployment, FunctionDetails, FunctionError, FunctionInfo, Last
 from tiflow.views.job_filter import STATES, JobFilter
@@ -70,6 +71,7 @@ class AppService:
     async def deploy_app(self, request: DeployApp, caller: Caller) -> Deployment:
         _ = self._context.leader
         wall_ms = self._proposer.wall_ms()
+        check_format(request.version.code, self._context.state.cluster_row.format)
         admitted = await offload(lambda: apps.admit_version(request.name, request.version, wall_ms))
         state = await self._context.read()
         admitted = apps.stored_version(state, request.name, request.version.id) or admitted

@@ -124,7 +124,7 @@ class StartStream(CallStream):
             reports_end = self._await_end(answers[0].uid)
             if not answers[0].is_new:  # the report of its end may have arrived already
                 self._context.proposer.end_holds()
-        self._reply = StartNews(tuple(answers), reports_end, may_ignore_end=True)
+        self._reply = StartNews(tuple(answers), reports_end)
         self.wakeup.set()
         return type(first).__name__, code
 

@@ -104,7 +104,7 @@ def _from_json(
     args, kwargs = parse_arguments(text)
     check_fit(name, function.parameters, len(args), tuple(kwargs))
     try:
-        args, kwargs = convert_arguments(function.parameters, args, kwargs, None, steps_max, state.cluster_row.format)
+        args, kwargs = convert_arguments(function.parameters, args, kwargs, None, steps_max)
     except InvalidArgument as error:
         raise type(error)(f"{name}: {error}") from None
     keys = argument_keys([value] for value in (*args, *kwargs.values()))

@@ -373,7 +373,7 @@ class JobService:
         state, job = await self._context.find(self._context.state, job_id, request.uid)
         signal = signal_types.type_of(state, job, name, data)
         if signal is not None:
-            await offload(lambda: signal_types.check(signal, data, format=state.cluster_row.format))
+            await offload(lambda: signal_types.check(signal, data))
         await self._proposer.propose(signal_types.send, job_id, job.uid, token, name, data, is_checked=True)
 
     async def get_signal_types(self, request: GetSignalTypes, caller: Caller) -> SignalTypes:

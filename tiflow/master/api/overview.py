@@ -46,7 +46,7 @@ from tiflow.master.views.schedules import is_blocked, problem_of
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.rpc.api.overview import Acknowledge, AcknowledgeAll, AcknowledgeExecutor, GetOverview
-from tiflow.sched.actions.admin.cluster import acknowledge
+from tiflow.sched.actions.admin.cluster import acknowledge, old_executors
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.access import AccessToken
 from tiflow.sched.state.calls import Phase
@@ -131,6 +131,7 @@ class OverviewService:
             revision=state.revision,
             changed_at_ms=state.clock.wall_ms or None,
             format=cluster.format,
+            old_executors=old_executors(state),
             versions=Counter(state.executors[uid].version for uid in state.index.executors.values()),
             hold=leader.leases.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
             open_join=self._open_join.info(),

@@ -39,7 +39,7 @@ from tiflow.security.principal import CALLER, Caller
 from tiflow.spec import names
 from tiflow.spec.model import TOKEN_CHARS_MAX, JobSpec, Python
 from tiflow.spec.rules import Length
-from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict, for_release_0_3
+from tiflow.spec.steps import JOB, RunInput, StepPage, Verdict
 from tiflow.views.records import JobInfo, Repair
 
 WAIT_S_MAX = 30.0  #: for callers that do not wait for the checks themselves
@@ -94,8 +94,6 @@ class RepairService:
         show_values = payloads.task_spec_of(state, job).show_values
         read = partial(step_page, capture(state, job), request.filter, request.start, request.limit)
         page = await offload(partial(read, sees_input=sees_input))
-        if not (request.with_digests and sees_input):
-            page = replace(page, steps=for_release_0_3(page.steps))
         return replace(
             page,
             steps=shown_steps(page.steps, caller.principal),

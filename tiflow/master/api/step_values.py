@@ -29,7 +29,6 @@ from tiflow.rpc.api.jobs import DeleteJob, GetJob, WaitJobs
 from tiflow.rpc.api.request import WAIT_MS_MAX
 from tiflow.rpc.api.workflows import GetStepValue
 from tiflow.sched.actions.lookup import key_of
-from tiflow.sched.actions.repairs.upgrading import older_processes
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.state import State
 from tiflow.security.principal import CALLER, Caller
@@ -125,8 +124,6 @@ class StepValueService:
         self, readers: list[tuple[Call, CheckedRun | None]], job: Call, part: StepPart, caller: Caller
     ) -> None:
         """Start a conversion if an id is free, or belongs to a value that nobody has fetched."""
-        if remedy := older_processes(self._context.state):
-            raise FailedPrecondition(f"tiflow 0.3 cannot convert the values of steps; first {remedy}")
         taken = {names.bare(one.request.id) for one, _ in readers}
         abandoned = [one for one, checked in readers if checked is not None and one.outcome is not None]
         if len(taken) == READERS_MAX and abandoned:

@@ -12,7 +12,7 @@ from tiflow.errors import MASK, PermissionDenied, redact
 from tiflow.python import previews
 from tiflow.security.principal import CALLER, SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import Command, JobSpec, Python, TaskSpec, Work
+from tiflow.spec.model import NO_APP, Command, JobSpec, Python, TaskSpec, Work
 from tiflow.spec.steps import CONTINUE, SIGNAL, RecordedStep
 from tiflow.views.apps import Comparison
 from tiflow.views.job_filter import JobFilter
@@ -28,12 +28,11 @@ def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
 
 
 def _shown(spec: JobSpec, principal: Principal) -> JobSpec:
-    task = replace(spec.task, items=(), attachments=())
+    task = replace(spec.task, items=(), attachments=(), app=NO_APP)
     if not principal.has_role(SUBMITTER):
         task = _for_viewers(task)
     if not principal.has_role(CALLER):
         spec = replace(spec, arguments="")
-    spec = replace(spec, warn_after_ms=0)  # clients of 0.3 refuse this field, so `JobInfo` carries it instead
     return replace(spec, task=task, call=None)  # `call` has parts of the arguments and of `env`
 
 
@@ -85,7 +84,7 @@ def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:
 
 
 def shown_steps(steps: tuple[RecordedStep, ...], principal: Principal) -> tuple[RecordedStep, ...]:
-    """Hide signal values and arguments from viewers. The digest is hidden too, as it could confirm a guess."""
+    """Hide signal values and arguments from viewers. The digests are hidden too, as they could confirm a guess."""
     if principal.has_role(CALLER):
         return steps
     return tuple(map(_without_input, steps))
@@ -97,7 +96,8 @@ def _without_input(step: RecordedStep) -> RecordedStep:
         trace = previews.raw_traceback(as_result(outcome)) if outcome.error else ""
         outcome = replace(outcome, data=b"", text=trace)
     arguments = step.spec.arguments and ""  # None stays, because it also hides the result
-    return replace(step, spec=replace(step.spec, digest=0, arguments=arguments), outcome=outcome)
+    spec = replace(step.spec, digest=0, argument_digests=b"", arguments=arguments)
+    return replace(step, spec=spec, outcome=outcome)
 
 
 def _outline(work: Work) -> Work:

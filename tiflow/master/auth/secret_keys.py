@@ -36,7 +36,7 @@ class SecretKeys:
         self._channels = channels
         self.known = _load(directory)  #: by id
         self.retired = _load(directory / RETIRED)  #: by id
-        self._lost: set[str] = set()  #: the retired keys that no master has, because release 0.2 has deleted them
+        self._lost: set[str] = set()  #: the retired keys that no master has anymore
 
     def read(self, id: str | None) -> bytes | None:
         """Return the key with this id, or any current key if `id` is None. Return None if there is no such key."""

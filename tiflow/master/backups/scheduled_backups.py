@@ -39,7 +39,6 @@ from tiflow.sched.state.state import State
 CHECK_S = 10.0  #: how often the leader checks whether a backup is due early
 RETRY_S = 60.0  #: the pause after a failure, and the least time between a backup and an early one
 REPEAT_S = 600.0  #: the time between backups while they keep lacking data
-SHARED_FORMAT = 4  #: from this format on, all masters accept copies and can read `LastBackup`
 #: A backup reads everything, and no job expires meanwhile. So the next attempt waits at least this many times as long
 #: as the last one has taken, whatever `every` says. The limit is for a destination that has merely hung.
 REST_FACTOR, REST_S_MAX = 4, 3_600.0
@@ -154,8 +153,7 @@ class ScheduledBackups:
                 await self._record()
 
     async def _record(self) -> None:
-        row = self._replica.state.cluster_row
-        if row.format >= SHARED_FORMAT and row.last_backup != self.last:
+        if self._replica.state.cluster_row.last_backup != self.last:
             with suppress(TiflowError):  # the next round tries again
                 await self._replica.proposer.propose_internal(record_backup, self.last)
 
@@ -190,7 +188,7 @@ class ScheduledBackups:
     async def _back_up(self) -> bool:
         destination = await in_daemon_thread(partial(Destination, self._settings.to))
         listed = await in_daemon_thread(partial(self._list, destination))
-        if listed and not self.last.file:  # the previous release has recorded nothing
+        if listed and not self.last.file:  # the state has no record of these backups
             at_ms, path = listed[-1]
             self.last = replace(self.last, at_ms=at_ms, file=self._shown(path))
         last = self.last
@@ -210,7 +208,7 @@ class ScheduledBackups:
 
         failures = await self._copy_to_others(Path(path))
         # One round may fail merely because the other masters are starting, so only the second round is reported.
-        is_repeated = len(self.last.masters) == 1 and self._replica.state.cluster_row.format >= SHARED_FORMAT
+        is_repeated = len(self.last.masters) == 1
         self.last = replace(last, masters=tuple(sorted(set(self._replica.addresses) - failures.keys())))
         if failures and len(self.last.masters) == 1 and is_repeated:
             self._fail(f"no other master has accepted a copy ({'; '.join(failures.values())})")

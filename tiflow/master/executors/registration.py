@@ -71,6 +71,7 @@ class Registration:
                 session = Session(hello.uid, hello.incarnation)
                 session.close(pb.LeaderMessage(expired=pb.Expired()))
                 return session
+            executors.check_release(self._machine.state, executor)
             if not self._leases.resume(hello.uid, hello.incarnation):
                 raise Unavailable("the leader is ending the expired leases of this executor")
         else:
@@ -82,7 +83,6 @@ class Registration:
             old.close()
         session = Session(executor.uid, executor.incarnation, executor.name, self._throttle)
         session.draining, session.relay = hello.draining, caller.forwarded
-        session.is_of_0_3 = executor.version.startswith("0.3.")
         session.caller, session.key, session.machine = caller, hello.key[:KEY_BYTES], hello.machine[:64]
         self._leases.expect_heartbeat(session)
         self._sessions[executor.uid] = session
@@ -136,6 +136,7 @@ class Registration:
             installation=hello.installation,
         )
         _check_executor(executor)
+        executors.check_release(state, executor)  # before anything expires for it
         old = state.executors.get(hello.uid)
         if old is not None and old.uid in self._leases.table.postponed and _is_restart_of(old, executor):
             await self._leases.expire(old.uid, old.incarnation, Ending.LEASE_EXPIRED)

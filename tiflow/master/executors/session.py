@@ -47,7 +47,6 @@ class Session:
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
         self.apps: dict[str, list[str]] = {}  #: the functions of each `pb.AppInUse`; see `leader.warm_ups`
         self.usage = Sample()  #: the newest sample
-        self.is_of_0_3 = False  #: whether the executor runs that release
         self.relay = ""  #: name of the master that relays the session; "": none
         self.caller = Caller(STRANGER)  #: the executor's authenticated identity
         self.key = b""  #: see `security.task_tokens_and_tickets`

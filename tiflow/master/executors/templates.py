@@ -8,6 +8,7 @@ from hashlib import sha256
 
 from msgspec import Struct, msgpack
 
+from tiflow.compat import wire
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import TaskSpec
 
@@ -24,7 +25,7 @@ class EncodedTaskSpec(Struct, frozen=True):
 
     @classmethod
     def of(cls, spec: TaskSpec) -> "EncodedTaskSpec":
-        data = msgpack.encode(spec)
+        data = msgpack.encode(wire.task_to_send(spec))
         return cls(spec, data, sha256(data).digest())
 
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.executors.session import Session
+from tiflow.master.executors.templates import EncodedTaskSpec
 from tiflow.master.executors.term import Term
 from tiflow.master.translation import payloads, releases
 from tiflow.rpc import tiflow_pb2 as pb
@@ -81,7 +82,7 @@ class Trials:
             job_key=release.version,
             project=release.project,
             project_uid=project_uid(self._term.state, release.project),
-            spec=msgpack.encode(task),
+            spec=EncodedTaskSpec.of(task).data,
             stop=1,
             attempt=1,
             items=msgpack.encode([targets]),

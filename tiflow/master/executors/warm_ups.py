@@ -18,6 +18,7 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Rejected
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.executors.session import Session
+from tiflow.master.executors.templates import EncodedTaskSpec
 from tiflow.master.executors.term import Term
 from tiflow.master.translation import payloads
 from tiflow.rpc import tiflow_pb2 as pb
@@ -104,7 +105,7 @@ class WarmUps:
                 values = self._secrets.reveal(template.project, template.name, task.secrets, session.caller)
             except Rejected:  # the first call reports it
                 continue
-            spec = msgpack.encode(task)
+            spec = EncodedTaskSpec.of(task).data
             uid = project_uid(self._term.machine.state, template.project)
             yield pb.Assignment(
                 job_id=template.name, project=template.project, project_uid=uid, spec=spec, secrets=values

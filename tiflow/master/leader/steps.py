@@ -40,7 +40,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.idempotency_keys import id_is_taken
 from tiflow.spec.model import CheckedRun
 from tiflow.spec.names import bare, new_key
-from tiflow.spec.steps import AWAIT, CANCEL, EXIT, FORCE, START, StepReply, StepRequest, StepSpec, for_release_0_3
+from tiflow.spec.steps import AWAIT, CANCEL, EXIT, FORCE, START, StepReply, StepRequest, StepSpec
 
 TOLD_MAX = 4  #: queued steps of one lease for which no process waits; a correct executor sends at most three
 RETRY_PAUSE_S = 0.2  #: before a request is repeated that may succeed in a moment
@@ -350,6 +350,4 @@ def _is_newer_than_rebuild(state: State, workflow: Call) -> bool:
 
 
 def _send(session: Session, message: pb.StepCall, reply: StepReply) -> None:
-    if session.is_of_0_3:
-        reply = replace(reply, steps=for_release_0_3(reply.steps))
     session.send(pb.LeaderMessage(step_answer=pb.StepAnswer(id=message.id, reply=_encode(reply))))

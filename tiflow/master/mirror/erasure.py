@@ -20,9 +20,6 @@ from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Page
 from tiflow.spec.model import Python, TaskSpec
 
-#: The first log format with erasure. A master of release 0.3 would clone an erased job, and run it without arguments.
-FORMAT = 4
-
 
 def erase_arguments(records: Iterable[JobRecord]) -> tuple[JobRecord, ...]:
     """Return the records without the arguments of ended jobs, and with the mark described at `JobRow.checksum`."""

@@ -13,7 +13,7 @@ start for a new request, and run the job twice.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from itertools import islice
 
@@ -86,10 +86,8 @@ class MirrorSource:
     def origin(self) -> str:
         return self._machine.state.cluster_row.origin
 
-    def eraser(self) -> Callable[[Iterable[JobRecord]], tuple[JobRecord, ...]] | None:
-        if self._machine.state.cluster_row.format < erasure.FORMAT:
-            return None
-        return erasure.erase_arguments
+    def erase(self, records: Iterable[JobRecord]) -> tuple[JobRecord, ...]:
+        return erasure.erase_arguments(records)
 
     async def batch(self, after: Position) -> ChangeBatch:
         self._jobs |= dict.fromkeys(self._sent_jobs)

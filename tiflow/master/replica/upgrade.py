@@ -20,10 +20,9 @@ from tiflow.errors import NoSpace, NotLeader, TiflowError
 from tiflow.master.replica.machine import ReplicaMachine
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
-from tiflow.sched.actions.admin.cluster import raise_format, set_origin
+from tiflow.sched.actions.admin.cluster import begin_cluster, old_executors, raise_format
 from tiflow.sched.state.cluster import FORMAT
-from tiflow.sched.state.state import State
-from tiflow.views.records import MasterInfo
+from tiflow.views.records import MasterInfo, UpgradeInfo
 from tiflow.views.upgrade import check_ready, pending_upgrade
 
 #: Every release deletes `journal-*.tmp` when it opens its Raft log, and only the same release writes the file again.
@@ -62,7 +61,7 @@ class UpgradeTimer:
     def update(self) -> None:
         """Save on disk since when an upgrade is pending, or delete that file once the upgrade is finalized."""
         state = self._machine.state
-        is_pending = state.cluster_row.format < FORMAT and (self._was_pending or state.revision > 0)
+        is_pending = state.cluster_row.format < FORMAT if state.revision else self._was_pending
         if is_pending == self._is_saved:
             return
         self._is_saved = is_pending
@@ -77,7 +76,7 @@ class UpgradeTimer:
 
 
 class Upgrade:
-    """Raises the log format once all masters support it. `ask_masters` returns the status of all masters."""
+    """Raises the log format once all processes support it. `ask_masters` returns the status of all masters."""
 
     def __init__(
         self,
@@ -104,7 +103,7 @@ class Upgrade:
             format = self._raft.format_of_all
             if format is not None:
                 try:
-                    await self._proposer.propose_internal(_begin_cluster, format, self._raft.cluster_id)
+                    await self._proposer.propose_internal(begin_cluster, format, self._raft.cluster_id)
                 except NoSpace as error:
                     reason = str(error)
                 else:
@@ -113,9 +112,9 @@ class Upgrade:
             await asyncio.sleep(CHECK_S)
 
     async def finalize(self, by: str) -> int:
-        """Finalize a pending upgrade, and return the format. Raises FailedPrecondition if a master is old or down."""
+        """Finalize a pending upgrade, and return the format. Raises FailedPrecondition if it must wait."""
         await self._raft.barrier()
-        upgrade = pending_upgrade(self._machine.state.cluster_row.format, await self._ask_masters())
+        upgrade = await self._pending()
         if upgrade:
             check_ready(upgrade)
             await self._set_format(upgrade.format, by)
@@ -123,8 +122,8 @@ class Upgrade:
 
     async def run(self) -> NoReturn:
         """Finalize an upgrade when `finalize-after` has passed on all masters. Runs until it is canceled."""
-        while (format := self._machine.state.cluster_row.format) < FORMAT:
-            upgrade = pending_upgrade(format, await self._ask_masters()) if self.timer.left_ms() == 0 else None
+        while self._machine.state.cluster_row.format < FORMAT:
+            upgrade = await self._pending() if self.timer.left_ms() == 0 else None
             if upgrade is not None and upgrade.finalize_in_ms == 0:
                 try:
                     await self._set_format(upgrade.format, "raft.finalize-after")
@@ -134,11 +133,10 @@ class Upgrade:
         while True:
             await asyncio.Event().wait()
 
+    async def _pending(self) -> UpgradeInfo | None:
+        masters, state = await self._ask_masters(), self._machine.state
+        return pending_upgrade(state.cluster_row.format, masters, old_executors(state))
+
     async def _set_format(self, format: int, by: str) -> None:
         await self._proposer.propose_internal(raise_format, format)
         log.info("upgrade_finalized", format=format, by=by)
-
-
-def _begin_cluster(state: State, format: int, cluster_id: str) -> None:
-    raise_format(state, format)
-    set_origin(state, cluster_id)

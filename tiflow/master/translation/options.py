@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from tiflow.sched.state.options import CallOptions, Overrides, overridden
 from tiflow.spec import model
-from tiflow.spec.deployed.apps import SHARING_VARIABLE
 from tiflow.spec.limits import JOB_PREFIX, LimitSpec, LimitUse, limit_id
 from tiflow.spec.model import (
     CONTAINERS_LABEL,
@@ -207,8 +206,7 @@ def with_overrides(task: TaskSpec, options: CallOptions, overrides: Overrides) -
         call = _decode_call(overrides.payload)
         assert call.overrides is not None
         for path in call.explicit:
-            if path != f"env.{SHARING_VARIABLE}":  # see `inherited_env`
-                task = _with_path(task, call.overrides, path)
+            task = _with_path(task, call.overrides, path)
     if needs_own_process(task):  # the caller's options may conflict with a later version's options
         return replace(task, calls_per_worker=1)
     return task

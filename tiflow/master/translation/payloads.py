@@ -13,6 +13,7 @@ from sys import getsizeof
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.compat.versions import read_task, read_version
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.translation.cache import Cache
 from tiflow.master.translation.options import JOB_OPTIONS, with_job_options, with_overrides
@@ -63,7 +64,7 @@ def function_of(template: Template) -> AppFunction:
 def code_of(release: Release) -> AppVersion:
     """Return a version of an app without its functions."""
     payload = release.payload
-    return _versions.get(payload) or _versions.add(payload, _decode_version(payload), len(payload))
+    return _versions.get(payload) or _versions.add(payload, read_version(_decode_version(payload)), len(payload))
 
 
 def version_of(state: State, release: Release) -> AppVersion:
@@ -111,7 +112,8 @@ def task_spec_of_template(state: State, template: Template) -> TaskSpec:
     """Return the code and the options of a template."""
     payload = template.payload
     if not template.version:
-        return _task_specs.get(payload) or _task_specs.add(payload, _decode_task_spec(payload), len(payload))
+        known = _task_specs.get(payload)
+        return known or _task_specs.add(payload, read_task(_decode_task_spec(payload)), len(payload))
     release = state.releases.get((template.name.partition("/")[0], template.version))
     key = (payload, template.version if release is None else release.payload)
     task = _task_specs.get(key)
@@ -314,7 +316,7 @@ def with_event(state: State, job: Call, key: str, arguments: Arguments) -> Argum
     call = cause.call
     fields = event_fields(cause_of(cause, cause_text(cause)), key, job.request.project)
     fields |= {"attempts": call.attempts, "function": "", "target": ""}
-    # The key is absent otherwise, because a workflow of version 0.1.0 must see the same event in each replay.
+    # The key is absent otherwise, because a stored workflow must see the same event in each replay.
     if cause.reason == "timeout" and cause.outcome.was_killed:
         fields["hung"] = True
     if is_deployed(call.function):

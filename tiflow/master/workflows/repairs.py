@@ -22,7 +22,6 @@ from tiflow.sched.state.calls import Call, Code, Kind, Phase
 from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
 from tiflow.spec import names
-from tiflow.spec.deployed.interpreters import PYTHON_VARIABLE
 from tiflow.spec.idempotency_keys import derive_key
 from tiflow.spec.model import CheckedRun, JobSpec, Python, StepPart, TaskSpec
 from tiflow.spec.steps import CONTINUE, END, JOB, JOB_CANCELED, RecordedStep, Verdict
@@ -159,13 +158,11 @@ def _change_of_child(state: State, move: Move, parent: WorkflowRepair) -> Workfl
             "step with --from"
         )
     # The new packages come with their Python, and with the executors that the app needs for them.
-    env = {name: value for name, value in change.task_spec.env.items() if name != PYTHON_VARIABLE}
-    if PYTHON_VARIABLE in parent.task_spec.env:
-        env[PYTHON_VARIABLE] = parent.task_spec.env[PYTHON_VARIABLE]
+    app = replace(change.task_spec.app, requires_python=parent.task_spec.app.requires_python)
     own_selectors = [one for one in change.task_spec.selectors if one not in own.program.selectors]
     task = replace(
         change.task_spec,
-        env=env,
+        app=app,
         selectors=(*inherited.program.selectors, *own_selectors),
         work=replace(own, path=inherited.path, program=inherited.program, fork=inherited.fork),
         files=parent.task_spec.files,
@@ -305,8 +302,8 @@ def require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
 def warnings_of(plan: Plan, verdicts: list[Verdict]) -> tuple[str, ...]:
     """Return what the test replays of a plan could not check."""
     return tuple(
-        f"job {change.move.job.request.id}: step {verdict.by_name_only} has no record of each argument, as in "
-        "tiflow 0.3, so the check has compared only the kind and the name of steps with unchecked arguments"
+        f"job {change.move.job.request.id}: step {verdict.by_name_only} has no record of each argument, "
+        "so the check has compared only the kind and the name of steps with unchecked arguments"
         for change, verdict in zip(plan, verdicts, strict=True)
         if verdict.by_name_only
     )

@@ -34,7 +34,7 @@ from tiflow.python.runner import Function
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the default `repr`
 _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
 #: matches the directory of any worker process, since a recorded value may mention another worker's; see
-#: `exec.data.layout`. The form with `.forks` is in the values that executors of release 0.2 have recorded
+#: `exec.data.layout`. The form with `.forks` occurs only in recorded values
 _WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/(?:\d+\.forks/)?\d+/w\d+\b")
 #: names of attributes that are caches, or that only say which release of a library has pickled the object
 _CACHE = re.compile(r"_.*cache($|d)|_memo$|_hash$|fields_cache$|_(django|sklearn)_version$")
@@ -264,14 +264,14 @@ def _reduce_record(record: Any) -> Any:
 
 @cache
 def _had_keyword_fields(kind: Any) -> bool:
-    """Whether 0.1.0 has pickled the fields of a record by their names."""
+    """Whether a record was pickled by the names of its fields even before it gained its `__added_fields__`."""
     return bool(set(kind.__struct_fields__).difference(kind.__match_args__, kind.__added_fields__))
 
 
 def _record_values(record: Any) -> list[Any]:
-    """Return the values of a record as 0.1.0 has pickled them, followed by the added fields that are in use.
+    """Return the values of a record as they were first pickled, followed by the added fields that are in use.
 
-    A public record lists the fields that it has gained since 0.1.0 in `__added_fields__`. Such a field counts only
+    A public record lists the fields that it has gained since then in `__added_fields__`. Such a field counts only
     if it differs from its default, so a record that an earlier release has stored keeps its digest.
     """
     kind: type = type(record)

@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import Any
 
 MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identity of objects
-#: Every Python hashes the pickles that Python 3.12 would write. Release 0.3 has hashed the pickles of its own Python:
+#: Every Python hashes the pickles that Python 3.12 would write. A stored digest may be of its own Python's pickles:
 #: 3.11.2 names the members of enums, 3.13 has changed paths, and 3.14 the protocol. These are minor versions.
 _STANDARD, _NATIVE = 12, 0
 _PROTOCOLS = {11: 4, 12: 4, 13: 4, 14: 5, _NATIVE: pickle.DEFAULT_PROTOCOL}
@@ -29,7 +29,7 @@ def exact_digest(value: object, minor: int = _STANDARD) -> int:
 
 
 def earlier_digests(value: object, digest: int) -> set[int]:
-    """Return the other digests that release 0.3 may have recorded for a value, given its `exact_digest`."""
+    """Return the other digests that a stored job may have for a value, given its `exact_digest`."""
     if not digest or exact_digest(value) != digest:  # the caller has changed the value in the meantime
         return set()
     return {exact_digest(value, minor) for minor in _PROTOCOLS} - {digest, 0}

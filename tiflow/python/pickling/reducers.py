@@ -51,7 +51,7 @@ REFUSED: Mapping[str, str] = {
 
 DJANGO_LAZY_MODULE = "django.utils.functional"
 
-#: Each pickled code object and class contains this text, in an argument that release 0.3 ignores.
+#: Each pickled code object and class contains this text, in an argument that has no other effect.
 CODE_MARK = f"<cpython {PYTHON}>"
 _ANY_MARK = r"<cpython (3\.\d+)>"
 _FILENAME = 10  #: a position among the arguments of `CodeType`

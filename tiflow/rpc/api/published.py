@@ -44,4 +44,4 @@ class WatchValues(Request[ValuePage], frozen=True):
     wait_ms: Count = 0
     uid: Count = 0
     waiter: CallingTask | None = None
-    with_calls: bool = False  #: whether to fill in `StoredValue.call`, which release 0.3 does not know
+    with_calls: bool = False  #: whether to fill in `StoredValue.call`

@@ -41,8 +41,7 @@ class StartCall(Request[JobInfo], frozen=True, tag="call"):
     waited_ms: Count = 0  #: how much of its `expires` the call has already spent in an outbox
     #: whether the masters apply the rules of the role `caller`, whoever sends the request
     data_only: bool = False
-    #: whether the job inherits the priority and the failure handlers of the `waiter`. Masters of 0.3 refuse
-    #: this field
+    #: whether the job inherits the priority and the failure handlers of the `waiter`
     inherits: bool = True
 
 
@@ -67,7 +66,6 @@ class StartNews(Struct, frozen=True, array_like=True):
     #: the encoded result of a call that has succeeded; None if the client must read the outcome with `WatchJob`
     value: bytes | None = None
     update: JobUpdate | None = None  #: in place of a large value, the only reply that `WatchJob` would give
-    may_ignore_end: bool = False  #: in a reply, whether this master accepts `StartJobs.ignores_end`
 
 
 class StartJobs(Request[StartNews], frozen=True):
@@ -78,7 +76,7 @@ class StartJobs(Request[StartNews], frozen=True):
     streams = is_duplex = True
 
     starts: Annotated[tuple[Start, ...], Meta(min_length=1, max_length=STARTS_MAX)]
-    #: whether the client is unlikely to wait, and needs no news of the job's end. Masters of 0.3 refuse this field
+    #: whether the client is unlikely to wait, and needs no news of the job's end
     ignores_end: bool = False
 
     def advice(self) -> str:

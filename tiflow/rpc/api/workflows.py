@@ -55,7 +55,6 @@ class ListSteps(Request[StepPage], frozen=True):
     limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
     with_input: bool = False  #: requires the role caller
     filter: StepFilter = StepFilter()
-    with_digests: bool = False  #: whether the steps have `argument_digests`. Masters of 0.3 refuse this field
 
 
 class GetStepValue(Request[WholeValue], frozen=True):

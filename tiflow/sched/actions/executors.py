@@ -4,7 +4,8 @@ from bisect import bisect_left
 
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
+from tiflow.compat import releases
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.actions import attempts, calls, executor_exclusion
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.lookup import is_app_paused, live_executor
@@ -19,6 +20,15 @@ from tiflow.spec.model import DAY_MS, Millis
 DEAD_KEPT_MS = 30 * DAY_MS
 
 
+def check_release(state: State, executor: Executor) -> None:
+    """Raise FailedPrecondition if an executor's release lacks the cluster's format."""
+    if releases.is_older(executor.version, state.cluster_row.format):
+        raise FailedPrecondition(
+            f"executor {executor.name} runs tiflow {executor.version}, which is too old for this cluster; upgrade it "
+            "to the release of the masters"
+        )
+
+
 def register(state: State, executor: Executor) -> Executor:
     """Register a process, and return its incarnation's row. A repeat with the same `boot_id` does nothing.
 
@@ -27,8 +37,10 @@ def register(state: State, executor: Executor) -> Executor:
 
     Raises:
         AlreadyExists: Another live executor has the same name, or a copy of the same data directory.
+        FailedPrecondition: The executor's release is too old.
         ResourceExhausted: Too many executors are alive.
     """
+    check_release(state, executor)
     old = state.executors.get(executor.uid)
     if old is not None and not old.is_alive:
         old = None

@@ -149,8 +149,6 @@ def handlers_above(state: State, starter: CallRequest) -> tuple[str, ...]:
 
 def with_origins(state: State, request: CallRequest, origins: tuple[int, ...]) -> CallRequest:
     """Return a request that also lists these `at_most_once` attempts as its origins, without the ended attempts."""
-    if state.cluster_row.format < 4:
-        return request
     running = sorted({fence for fence in (*request.origins, *origins) if fence in state.index.fences})
     return replace(request, origins=tuple(running[-ORIGINS_MAX:]))
 

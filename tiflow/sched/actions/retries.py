@@ -47,7 +47,7 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         note_forgiven_losses(state, call, 1)
         _wait_again(state, call, 0)
     elif code is Code.SNOOZED:  # a call that polls for weeks must not fail because its rare losses add up
-        call = _with_first_snooze(state, call)
+        call = _with_first_snooze(call)
         _wait_again(state, replace(call, lost_on=()), outcome.retry_after_ms)
     elif code is Code.LOST:
         _retry_lost(state, call, outcome, options)
@@ -70,11 +70,11 @@ def retry_or_close(state: State, call: Call, outcome: Outcome) -> None:
         _wait_again(state, replace(call, is_alone=call.is_alone or code is Code.RUN_ALONE), 0)
 
 
-def _with_first_snooze(state: State, call: Call) -> Call:
+def _with_first_snooze(call: Call) -> Call:
     """Note in the attempt that has just snoozed since when the call has kept snoozing."""
     *earlier, newest = call.attempts
     snoozes = [one for one in earlier if one.code is Code.SNOOZED]
-    if not snoozes or newest.run_us >= 1_000 * RECOVERED_MS or state.cluster_row.format < 4:
+    if not snoozes or newest.run_us >= 1_000 * RECOVERED_MS:
         return call
     newest = replace(newest, first_snooze_ms=snoozes[-1].first_snooze_ms or snoozes[-1].ended_at_ms)
     return replace(call, attempts=(*earlier, newest))

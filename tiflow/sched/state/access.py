@@ -1,9 +1,9 @@
 """The rows with which the masters authenticate callers, and the secrets of jobs. Times are wall clock."""
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 #: Why executors can no longer join without a token; "" if they still can. With "disallowed", a master has become the
 #: leader whose settings forbid it.
@@ -53,7 +53,7 @@ class DeletedProject(Record, frozen=True):
     at_ms: Millis
     is_purged: bool = False  #: whether all its rows and jobs are gone, so that a new project can have the name
     #: The uids of all deleted projects with this name. They may still own files, so no other project gets them.
-    uids: Annotated[tuple[int, ...], Since(4)] = ()
+    uids: tuple[int, ...] = ()
 
 
 class Secret(Record, frozen=True):
@@ -93,7 +93,7 @@ class Destination(Record, frozen=True):
     project: str = ""  #: "" if it receives all alerts
     by: str = ""
     added_at_ms: Millis = 0
-    told: Annotated[tuple[Told, ...], Since(4)] = ()
+    told: tuple[Told, ...] = ()
 
     @property
     def key(self) -> tuple[str, int]:

@@ -29,7 +29,7 @@ class Callee(Struct, frozen=True):
     def is_same(self, other: "Callee") -> bool:
         if self.identity and other.identity:
             return self.identity == other.identity
-        if self.function:  # job files and the jobs of 0.1.0 have only a name
+        if self.function:  # job files and some stored jobs have only a name
             return self.function == other.function
         return self == other
 

@@ -6,11 +6,10 @@ the API differ only in `Call.owner`, and a job is a call that has an id.
 
 from enum import IntEnum
 from hashlib import blake2b
-from typing import Annotated
 
 from tiflow.sched.state.options import DEFAULT_PRIORITY, FollowUp, Overrides, Resources
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis, ScheduledTime
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 LEASE_ITEMS_MAX = 64  #: items of a map under one lease, so that a set of them is one 64-bit integer
 
@@ -207,7 +206,7 @@ class CallRequest(Record, frozen=True):
     handlers: tuple[str, ...] = ()
     #: The fences of the attempts with `at_most_once` that have started this work, directly or through other jobs, and
     #: were still running then. A shutdown must not leave them waiting for it. See `actions.lookup.with_origins`.
-    origins: Annotated[tuple[int, ...], Since(4)] = ()
+    origins: tuple[int, ...] = ()
 
     def digest_of_bytes(self) -> int:
         """Return a digest of the encoded arguments, as a substitute if the request's `digest` is unknown."""
@@ -319,7 +318,7 @@ class PastAttempt(Record, frozen=True):
     version: str = ""
     workflow_attempt: int = 0  #: for a task's attempt in its workflow's process, the attempt that has its output
     #: For a snooze that continues a series of snoozes, when the first one began. A call keeps only a few attempts.
-    first_snooze_ms: Annotated[Millis, Since(4)] = 0
+    first_snooze_ms: Millis = 0
 
 
 class Event(IntEnum):

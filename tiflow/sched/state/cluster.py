@@ -4,7 +4,7 @@ A row with the field `check_at_ms` is deleted when it is no longer used. The lea
 """
 
 from enum import IntEnum
-from typing import Annotated, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
@@ -13,7 +13,7 @@ from tiflow.spec.deployed.apps import Commit, Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Dedication, Millis
 from tiflow.spec.names import project_in
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 FORMAT = 5  #: the newest format of rows that this release can read; see `tiflow.spec.record`
 #: The format of the previous release, and the oldest one that this release writes. The rows of older formats load,
@@ -43,7 +43,6 @@ class History(Record, frozen=True):
     revision: int = 0  #: the last revision of the previous history that the restore has included
     lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
     first_fence: int = 0  #: leases with lower fencing tokens were granted before the restore
-    named_at_ms: Millis = 0  #: unused; it remains because the rows of format 1 have it
     named_at_measured_ms: Millis = 0  #: see `Clock.measured_ms`
     #: Whether the previous history may have continued after the backup. It has not if the cluster was only moved.
     lacks_writes: bool = False
@@ -90,7 +89,7 @@ class Cluster(Record, frozen=True):
     clock_offsets_ms: dict[str, int] = {}
     disputed_outage: DisputedOutage | None = None
     outbox_receipts_from_ms: Millis = 0  #: like `receipts_from_ms`; see `Receipt.is_of_outbox`
-    last_backup: Annotated[LastBackup | None, Since(4)] = None
+    last_backup: LastBackup | None = None
 
 
 class KeyParameter(Record, frozen=True):
@@ -168,7 +167,6 @@ class App(Record, frozen=True):
     deploy: int  #: differs after each deploy
     project: str = DEFAULT_PROJECT
     is_paused: bool = False
-    resumed_at_ms: Millis = 0  #: unused; the rows of 0.1.0 have this field
     deploy_count: int = 0  #: the number of its newest `Deploy` row
 
 
@@ -268,9 +266,9 @@ class Project(Record, frozen=True):
     weight: int = 1
     data_bytes_max: int = 0  #: 0 uses the masters' setting
     memory_bytes_max: int = 0  #: 0 uses the masters' setting
-    #: The Unix uid and gid of its tasks. It is 0 for `default` and for the projects of older releases, whose tasks
-    #: run as the executors' `sandbox.user`. Once set, it never changes.
-    uid: Annotated[int, Since(4)] = 0
+    #: The Unix uid and gid of its tasks. It is 0 for `default` and for the projects that were stored without one,
+    #: whose tasks run as the executors' `sandbox.user`. Once set, it never changes.
+    uid: int = 0
 
 
 class Ending(IntEnum):

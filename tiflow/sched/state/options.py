@@ -1,12 +1,12 @@
 """The options that the scheduler acts on, and the rule by which a caller overrides the options of a template."""
 
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from msgspec.structs import replace
 
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import GRACE_MS, Blob, IfExists, Millis, Selector
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 #: Pairs of a resource and an amount, sorted by name: cpu and gpu in thousandths, memory in bytes, others in units.
 Resources: TypeAlias = tuple[tuple[str, int], ...]
@@ -65,14 +65,14 @@ class CallOptions(Record, frozen=True):
 
     lease_ms: Millis = 0  #: 0 if the option is not set
     at_most_once: bool = False
-    warn_after_ms: Annotated[Millis, Since(4)] = 0
+    warn_after_ms: Millis = 0
 
 
 class Overrides(Record, frozen=True):
     """The options that a caller has set. They apply to every version of the function."""
 
-    #: The fields of `values` that were set, sorted. An older master fails on a new name, whatever its value.
-    names: Annotated[tuple[str, ...], Since(4, ("warn_after_ms",))] = ()
+    #: The fields of `values` that were set, sorted. A new name needs `Since` here too, whatever its value.
+    names: tuple[str, ...] = ()
     values: CallOptions = CallOptions()
     #: The options that only executors act on, such as `env`. Calls share a process only if this field is equal.
     payload: bytes = b""

@@ -5,12 +5,11 @@ its project, so that its size can be charged without looking at the call.
 """
 
 from enum import IntEnum
-from typing import Annotated
 
 from tiflow.sched.state.calls import Outcome, PastAttempt
 from tiflow.spec.data.logs import StreamEnd
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 from tiflow.spec.steps import Renewal, StepSpec
 
 CHUNK_ITEMS = 4_096
@@ -131,7 +130,7 @@ class Rewind(Record, frozen=True):
 
     from_step: int = 0  #: this step and all later steps are repeated, whatever their outcomes are; 0 for none
     child_step: int = 0  #: the step of a child that continues, even if the function has reacted to its failure
-    #: Whether only the calls that still wait are repeated. An upgrade does that only beside processes of release 0.3.
+    #: whether the job moves to another version, and keeps all steps that have ended
     is_upgrade: bool = False
 
 
@@ -190,7 +189,7 @@ class WorkflowRow(Record, frozen=True):
     failed_cleanup: StepSpec | None = None
     #: The `order` when the workflow last moved to another version while calls of its steps were waiting. The call of
     #: an open step whose order is not higher still has the old code; see `actions.workflows.moved_calls`.
-    moved_order: Annotated[int, Since(4)] = 0
+    moved_order: int = 0
 
     @property
     def is_deleting_steps(self) -> bool:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from tiflow.sched.state.access import Access, AccessToken, DeletedProject, Destination, RevokedName, Secret
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import (
+    FORMAT,
     Acknowledgement,
     App,
     ArchiveChange,
@@ -63,7 +64,9 @@ class Clock(Record, frozen=True):
     measured_ms: Millis = 0
 
 
-_NEW_CLUSTER = Cluster()
+_NEW_CLUSTER = Cluster(
+    format=FORMAT
+)  #: so tests and simulations run in the newest format, unless they choose another
 _NEW_ACCESS = Access()
 
 

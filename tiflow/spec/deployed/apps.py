@@ -22,7 +22,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed
 from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import RULES_0_2, JobSpec, Program, Python, TaskSpec
+from tiflow.spec.model import FILLED_KEYS, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
 
@@ -31,24 +31,7 @@ DESCRIBE_APP = "tiflow.python.discovery:describe_app"
 TRY_VERSION = "tiflow.builtin:try_version"  #: the function of a trial; see `tiflow.exec.run.version_trials`
 OUTBOX_SWEEP = "._sweep"  #: follows the path of an outbox in the target of its scheduled task
 APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of this app by name
-#: These variables tell the tasks of an app what the decorators in its code do not say: `defaults` as JSON, and the
-#: names that include a module (see `qualified_name`), separated by spaces.
-DEFAULTS_VARIABLE, QUALIFIED_VARIABLE = "TIFLOW_APP_DEFAULTS", "TIFLOW_APP_QUALIFIED"
-#: the modules that install middleware or initialize Sentry, which every worker imports
-MIDDLEWARE_VARIABLE = "TIFLOW_APP_MIDDLEWARE"
-MODULES_VARIABLE = "TIFLOW_APP_MODULES"  #: the modules with the functions of an app, which a fork server imports
-#: The name of the app whose directories the workers share. Versions with `fork = false` lack it, and so do those that
-#: release 0.2 has deployed.
-SHARING_VARIABLE = "TIFLOW_APP_SHARING"
-#: "1" for `fork = "always"`, and IF_PREFORK for the default of Celery apps. Release 0.3 has set "1" for both.
-ALWAYS_FORK_VARIABLE, IF_PREFORK = "TIFLOW_APP_ALWAYS_FORK", "prefork"
-#: The functions that the code of a version with workflows may start, separated by spaces. If the variable is missing,
-#: the code may start any function.
-STARTABLE_VARIABLE = "TIFLOW_APP_STARTABLE"
 BROKER_VARIABLE = "CELERY_BROKER_URL"  #: without it, the settings of many Celery applications run tasks eagerly
-#: The value that an executor gives to BROKER_VARIABLE if nothing else sets it. The executor then also sets
-#: USES_DEFAULT_BROKER_VARIABLE. Executors of 0.3 do neither, because their workers would override every broker.
-DEFAULT_BROKER_VARIABLE, USES_DEFAULT_BROKER_VARIABLE = "TIFLOW_APP_DEFAULT_BROKER", "TIFLOW_APP_USES_DEFAULT_BROKER"
 ID_LABEL, QUEUE_LABEL = "celery-id", "celery-queue"  #: the labels of the job that runs a Celery message
 APP_NAME_CHARS_MAX = 39  #: the app name, a dot and a function name must fit into a schedule name
 FUNCTION_NAME_CHARS_MAX = 60
@@ -119,7 +102,7 @@ class AppFunction(Record, frozen=True):
         Return None if the function has no key, or a literal key. Raises InvalidField.
         """
         work = code.work
-        if self.job.unique and isinstance(work, Python) and work.rules >= RULES_0_2:
+        if self.job.unique and isinstance(work, Python) and work.rules >= FILLED_KEYS:
             return KeyPattern(self.job.unique, self.parameters, self.passing)
         return None
 
@@ -144,8 +127,8 @@ class AppVersion(Record, frozen=True):
 
     #: a digest of the app's name, files and settings. It is also the id of the `Program` of its worker processes
     id: Annotated[str, Length(VERSION_ID_CHARS, VERSION_ID_CHARS)]
-    #: what all functions share: `work.path`, `work.rules`, `work.fork`, `files`, `attachments`, `packages`, `env`,
-    #: `secrets`, `setup` and `selectors`. Its other fields have no meaning
+    #: what all functions share: `work.path`, `work.rules`, `work.fork`, `files`, `attachments`, `packages`, `app`,
+    #: `env`, `secrets`, `setup` and `selectors`. Its other fields have no meaning
     code: TaskSpec
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     #: By the `class_key` of each class in the app's modules, a checksum of its fields. The names would be too large.
@@ -201,20 +184,13 @@ def with_code(task: TaskSpec, version: AppVersion) -> TaskSpec:
         files=code.files,
         attachments=(*task.attachments, *shared),
         packages=None if task.image else task.packages or code.packages,
-        env=inherited_env(code.env, task.env),
+        app=code.app,
+        env=code.env | task.env,
         secrets=code.secrets | task.secrets,
         setup=task.setup or code.setup,
         selectors=(*code.selectors, *task.selectors),
     )
     return with_selector(task)
-
-
-def inherited_env(of_app: dict[str, str], own: dict[str, str]) -> dict[str, str]:
-    """Return the variables of a call. Its own take precedence, but cannot lead it into another app's directories."""
-    env = of_app | own
-    if SHARING_VARIABLE in own:
-        env[SHARING_VARIABLE] = of_app.get(SHARING_VARIABLE, "")
-    return env
 
 
 def sharing_app(task: TaskSpec) -> str:
@@ -224,7 +200,7 @@ def sharing_app(task: TaskSpec) -> str:
         return ""
     if task.outputs or any(attachment.role == "pack" and attachment.stop for attachment in task.attachments):
         return ""  # the files that a task writes or receives must stay apart from other tasks' files
-    return task.env.get(SHARING_VARIABLE, "")
+    return task.app.shared_as
 
 
 def deployed_work(spec: JobSpec) -> Python | None:

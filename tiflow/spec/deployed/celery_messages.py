@@ -1,7 +1,7 @@
 """What the masters know about Celery: the catalog of an app, and which messages are only data. It needs no Celery.
 
 A Celery worker can unpickle a message, so the masters check each message of the role `caller` before they store it.
-The check therefore also protects the workers of older releases, whatever `accept_content` says.
+The check therefore protects the workers, whatever `accept_content` says.
 """
 
 import json

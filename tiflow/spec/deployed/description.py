@@ -49,5 +49,4 @@ class Description(Struct, frozen=True):
     middleware_modules: Annotated[tuple[_Line, ...], Meta(max_length=VARIABLES_MAX)] = ()  #: in the order of import
     catalog: bytes = b""  #: see `AppVersion.catalog`
     signals: tuple[Parameter, ...] = ()  #: see `AppVersion.signals`
-    startable: tuple[str, ...] | None = None  #: see `STARTABLE_VARIABLE`; None if it is unknown or of no use
-    has_other_python: bool = False  #: whether the check has run on another installation of Python than its executor
+    startable: tuple[str, ...] | None = None  #: see `AppSpec.startable`; None if it is unknown or of no use

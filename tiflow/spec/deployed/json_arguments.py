@@ -28,7 +28,7 @@ from tiflow.base.counting import TOO_DEEP, is_too_deep
 from tiflow.base.durations import parse_duration_ms
 from tiflow.base.suggestions import suggest
 from tiflow.base.text import elided
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.model_fields import restored
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField, match_arguments
 from tiflow.spec.failures import is_passing_fault
@@ -74,14 +74,6 @@ _SAME_HASH_MAX = 1_000  #: elements of a set with one hash, which take quadratic
 _NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: spelled as in results
 #: the containers of `Data` that need a type hint, and the kinds of hints that name each of them
 _HINTED = {"$tuple": ("tuple", "variadic"), **dict.fromkeys(("$set", "$frozenset"), ("set", "frozenset"))}
-#: The forms of `Data` that release 0.3 refuses, and what they hold. They are accepted once the upgrade is final,
-#: because a call with such a form would fail after a return to that release.
-_FORMS_OF_FORMAT_4 = {
-    **{tag: f"a {tag[1:]}" for tag in _HINTED},
-    **dict.fromkeys(("$enum", "$pairs"), "an enum"),
-    "$clock": "a time that a change of the clocks skips or repeats",
-    "$partial": "a model with an unset field whose value is not a constant",
-}
 
 
 class TooCostly(InvalidArgument):
@@ -149,10 +141,10 @@ class Data(msgspec.Struct, frozen=True):
     json: Any  #: as `parse_json` returns it
 
 
-def load_data(value: Any, name: str, constructors: Constructors | None = None, format: float = math.inf) -> Any:
+def load_data(value: Any, name: str, constructors: Constructors | None = None) -> Any:
     """Convert the parsed JSON of `Data` that has no parameter. See `convert_arguments`. Raises InvalidArgument."""
     try:
-        return _Converter(constructors, math.inf, format).convert_data(value, name)
+        return _Converter(constructors, math.inf).convert_data(value, name)
     except _Misfit as misfit:
         raise InvalidArgument(misfit.message()) from None
 
@@ -198,22 +190,19 @@ def convert_arguments(
     kwargs: Mapping[str, Any],
     constructors: Constructors | None = None,
     steps_max: float = math.inf,
-    format: float = math.inf,
 ) -> tuple[list[Any], dict[str, Any]]:
     """Convert parsed arguments. Without `constructors`, records stay dicts, sets stay lists, enums stay their
     values, and the keys of dicts are strings.
 
     Args:
         steps_max: The budget. A step compares one value with one hint, and takes a few microseconds.
-        format: The format of the cluster, if the arguments will be stored.
 
     Raises:
-        FailedPrecondition: `Data` needs a newer format.
         TooCostly: The budget is used up.
         InvalidArgument: The arguments do not fit. The message names the argument and the field.
     """
     matched = match_arguments(parameters, len(args), kwargs)
-    converter = _Converter(constructors, steps_max, format)
+    converter = _Converter(constructors, steps_max)
     converted = []
     for parameter, (key, value) in zip(matched, (*enumerate(args), *kwargs.items()), strict=True):
         name = parameter.name[:100]
@@ -281,8 +270,7 @@ def _not_annotated(name: str, path: _Path) -> _Misfit:
 class _Converter:
     """Converts the arguments of one call. Its methods raise `_Misfit` and `_OutOfSteps`."""
 
-    def __init__(self, constructors: Constructors | None, steps_max: float, format: float = math.inf) -> None:
-        self._format = format
+    def __init__(self, constructors: Constructors | None, steps_max: float) -> None:
         self._constructors = constructors
         self._steps_left = steps_max
         self._records: Mapping[str, Sequence[RecordField]] = {}  #: the classes of the current parameter
@@ -310,11 +298,6 @@ class _Converter:
         if len(value) != 1 or not next(iter(value)).startswith("$"):
             return self._data_entries(value, path)
         ((tag, content),) = value.items()
-        if self._format < 4 and tag in _FORMS_OF_FORMAT_4:
-            raise FailedPrecondition(
-                f"{_path_text(path)}: {_FORMS_OF_FORMAT_4[tag]} needs format 4 as data, and the cluster has "
-                f"{self._format}; upgrade all masters and executors, then run `tiflow cluster finalize-upgrade`"
-            )
         match tag, content:
             case "$dict", dict() as entries:
                 return self._data_entries(entries, path)

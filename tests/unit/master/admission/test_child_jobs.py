@@ -11,10 +11,8 @@ from tests.unit.sched.support import Cluster
 from tiflow.master.translation import payloads
 from tiflow.master.workflows import step_requests
 from tiflow.python.specs import dependent_task_spec
-from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call
-from tiflow.sched.state.cluster import FORMAT
 from tiflow.spec.deployed.call_options import ONLY_DEPLOYED, recorded
 from tiflow.spec.model import CallDetails, JobSpec, TaskSpec
 from tiflow.spec.option_kinds import INHERITED_FIELDS
@@ -81,7 +79,6 @@ def test_masters_of_0_3_know_the_names_of_a_childs_options(kind: str):
 
 def test_a_workflow_can_turn_off_the_warn_after_of_its_child():
     cluster = Cluster()
-    cluster.run(raise_format, FORMAT)
     cluster.join()
     ship = workflow("ship")
     deploy(cluster, send=workflow("send"), ship=replace(ship, job=replace(ship.job, warn_after_ms=5)))

@@ -155,7 +155,6 @@ async def test_a_run_is_due_at_its_scheduled_time_unless_it_is_a_backfill():
 
     cluster = Nightly()
     stuck = StuckJobs(cluster.machine)
-    cluster.run(raise_format, FORMAT)
     cluster.put("30 * * * *", missed="run-once", request=CallRequest("f", overrides=own(warn_after_ms=10 * MINUTE)))
     cluster.backfill("06:00", "07:00")
     assert cluster.running()

@@ -9,11 +9,10 @@ from tests.unit.sched.planning import Site, keys, limit
 from tests.unit.sched.support import own
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.actions import limits
-from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.attempts import ATTEMPTS_KEPT
 from tiflow.sched.plan.obstacles import Reason
 from tiflow.sched.state.calls import Code, Phase
-from tiflow.sched.state.cluster import FORMAT, Template
+from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import CallOptions
 from tiflow.spec.limits import LimitSpec, Rate
 
@@ -24,7 +23,6 @@ CUSTOMERS = limit("customers", 2, key="customer")
 @pytest.fixture
 def site() -> Site:
     site = Site(set_keys_max=2)
-    site.run(raise_format, FORMAT)
     site.join(slots=50)
     return site
 
@@ -169,7 +167,6 @@ def test_a_new_cost_neither_releases_older_calls_nor_changes_the_unit_of_an_over
 @pytest.mark.parametrize("other_items", [0, 1_000])
 def test_a_limited_map_gives_its_only_process_to_a_single_call(spec: LimitSpec, other_items: int):
     site = Site()
-    site.run(raise_format, FORMAT)
     site.join(slots=1)
     site.function(limits=(spec,), calls_per_worker=10)
     site.start(items=1_000, limit_keys=keys(customer="ann", tokens=50))
@@ -253,7 +250,6 @@ def test_a_paused_key_gives_up_its_claim_on_the_tokens_of_all_keys(site: Site):
 def serve_under_two_rates(customers: int) -> tuple[float, Counter[str]]:
     """Return the planner's visits for each call, and the calls of each function, while two rates are scarce."""
     site, rng = Site(), Random(1)
-    site.run(raise_format, FORMAT)
     site.join(slots=50)
     output = LimitSpec("default:output", rate=Rate(100, 1_000), cost="written")
     site.function("both", limits=(MODEL, output, CUSTOMERS))

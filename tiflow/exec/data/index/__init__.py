@@ -4,7 +4,7 @@ An executor may keep the logs of millions of jobs. With the index, it finds a lo
 of each project without listing a directory.
 
     job_index   the interface for the agent; runs everything else in a thread
-    scan        finds the directories that the index does not know, such as those of release 0.2, in slices
+    scan        finds the directories that the index does not know, in slices
     tables      the SQLite file
     changes     the queue of changes that are not in the file yet, with a copy on the disk
 

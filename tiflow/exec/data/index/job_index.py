@@ -87,7 +87,7 @@ class JobIndex:
         with suppress(Unavailable):
             await self._run(skip_listing)
         with suppress(OSError):
-            os.unlink(f"{self._data_dir}/projects.msgpack")  # what release 0.2 had instead of an index
+            os.unlink(f"{self._data_dir}/projects.msgpack")  # a directory without an index may have this list
 
     async def join(self, lineage: Lineage, replaced: range) -> None:
         """Use the data of this cluster from now on. Does not raise Unavailable.
@@ -161,7 +161,7 @@ class JobIndex:
         return await self._run(read)
 
     def _streams(self, db: Connection, job_uid: int, index: int, attempt: int) -> list[tuple[str, bool, bytes]]:
-        """Return an attempt's logs as `tables.streams` does, including the unindexed files from release 0.2."""
+        """Return an attempt's logs as `tables.streams` does, including the files that the index does not know."""
         streams = tables.streams(db, job_uid, self.history_of(job_uid), index, attempt)
         if streams:
             return streams

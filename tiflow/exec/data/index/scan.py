@@ -1,8 +1,8 @@
 """Finds the directories of jobs that the index does not know yet, and adds their content to the index.
 
-That is the case after an upgrade from 0.2, after a crash, and after data that was set aside has been brought back. A
-scan first lists the directories of all jobs, and then looks into those that are new to the index, the oldest first.
-The files stay where they are. The functions block.
+That is the case in a data directory without an index, after a crash, and after data that was set aside has been
+brought back. A scan first lists the directories of all jobs, and then looks into those that are new to the index, the
+oldest first. The files stay where they are. The functions block.
 """
 
 import errno

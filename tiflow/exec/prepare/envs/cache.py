@@ -41,7 +41,7 @@ from tiflow.exec.sandboxes.pool import REMOVER, Sandbox
 from tiflow.exec.supervisor.protocol import CheckEnvironment
 from tiflow.exec.worker import env_entry
 from tiflow.spec.deployed.apps import is_check
-from tiflow.spec.deployed.interpreters import PYTHON_VARIABLE, read_at_start
+from tiflow.spec.deployed.interpreters import read_at_start
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command, Packages
 from tiflow.spec.packages import BUILDING, describe, files_of
@@ -109,7 +109,7 @@ class Environments:
             variables["PYTHONPATH"] = f"{variables['PYTHONPATH']}:{self._variables.get('PYTHONPATH', '')}".rstrip(":")
         else:
             variables = {}
-        if PYTHON_VARIABLE in spec.env and read_at_start(spec.env) and not spec.image:
+        if spec.app.requires_python is not None and read_at_start(spec.env) and not spec.image:
             variables.setdefault(INTERPRETER, "")
         return replace(assignment, variables=assignment.variables | variables)
 
@@ -126,7 +126,7 @@ class Environments:
         """Return why an environment's interpreter cannot run tasks: "" if it can, and None if it is not wanted.
 
         Finding that out starts the interpreter, so only deploys, warm-ups and trials look again. Raises OSError."""
-        if PYTHON_VARIABLE not in assignment.spec.env:
+        if assignment.spec.app.requires_python is None:
             return None
         key = _probe_key(directory, assignment)
         if key not in self._obstacles or is_check(assignment.spec) or not assignment.job_uid:
@@ -253,7 +253,7 @@ class Environments:
             build = Build(self._supervisor, sandbox, self._index, self._variables | assignment.variables)
             blob = f"{assignment.blob_dir}/{files and files.sha256}"
             try:
-                building = build.run(packages, blob, assignment.spec.env.get(PYTHON_VARIABLE))
+                building = build.run(packages, blob, assignment.spec.app.requires_python)
                 await first(building, self._enforce_limits(sandbox, name))
                 built = await _in_thread(self._publish, key, build.directory, name)
                 if _has_lost_python(built.path):  # it would be built again and again
@@ -347,8 +347,8 @@ def _key(assignment: Assignment) -> str:
     spec = assignment.spec
     assert spec.packages is not None
     python = [sys.base_prefix, sys.version]  # environments link to it, unless `requires-python` excludes it
-    if PYTHON_VARIABLE in spec.env:
-        python.append(spec.env[PYTHON_VARIABLE])
+    if spec.app.requires_python is not None:
+        python.append(spec.app.requires_python)
     owner = assignment.project
     if assignment.user is not None and not assignment.user.has_account:  # a deleted project may have had this name
         owner += f".{assignment.user.uid}"

@@ -25,7 +25,6 @@ from tiflow.exec.worker.forking import descriptors, generators, libraries
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.exec.worker.surroundings import unfinished
 from tiflow.python import loop_state, running
-from tiflow.spec.deployed.apps import ALWAYS_FORK_VARIABLE, IF_PREFORK, MODULES_VARIABLE
 from tiflow.spec.model import TaskSpec
 
 _STATELESS = (os.devnull, "/dev/urandom", "/dev/random")
@@ -42,8 +41,8 @@ class ForkCheck:
     """Decides whether a process can be forked. Create it after tiflow's descriptors, and before user code runs."""
 
     def __init__(self, spec: TaskSpec, functions: Functions) -> None:
-        self._always = spec.env.get(ALWAYS_FORK_VARIABLE, "")
-        self._packages = {name.partition(".")[0] for name in spec.env.get(MODULES_VARIABLE, "").split()} - {"tiflow"}
+        self._always = spec.app.forks_anyway
+        self._packages = {name.partition(".")[0] for name in spec.app.modules} - {"tiflow"}
         self._functions = functions
         self._own = descriptors.all_open()
         self._own_memory = set(_shared_memory())
@@ -52,7 +51,7 @@ class ForkCheck:
 
     @property
     def _is_always(self) -> bool:
-        if self._always == IF_PREFORK:
+        if self._always == "prefork":
             return running.has_prefork_pool
         return bool(self._always)
 
@@ -64,7 +63,7 @@ class ForkCheck:
         if not self._is_always:
             left = next(_python_threads(), "") or _native_obstacle() or _child_obstacle()
             return left or self._file_obstacle() or self._memory_obstacle() or self._generator()
-        if self._always == IF_PREFORK:
+        if self._always == "prefork":
             return self._file_obstacle() or _native_obstacle()
         return self._file_obstacle()
 

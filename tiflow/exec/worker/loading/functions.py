@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.compat import pickled_names
 from tiflow.errors import InvalidArgument
 from tiflow.exec.worker.loading.modules import Modules, shadowed
 from tiflow.exec.worker.loading.pages import MemoryPages
@@ -23,17 +24,15 @@ from tiflow.python.pickling import packing
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
-from tiflow.spec.deployed.apps import DESCRIBE_APP, MIDDLEWARE_VARIABLE, MODULES_VARIABLE, TRY_VERSION
+from tiflow.spec.deployed.apps import DESCRIBE_APP, TRY_VERSION
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import WEBHOOK, Blob, Python, TaskSpec
+from tiflow.spec.model import Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.loading.calls import Arguments, Calls
     from tiflow.python.pickling.constant_functions import FunctionSnapshot
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
-#: where the functions with a stored name are
-_BUILT_IN = {DESCRIBE_APP: "tiflow.exec.worker.discovery:describe_app", WEBHOOK: "tiflow.exec.worker.webhook:post"}
 PAUSED = (
     "tiflow: the asyncio tasks that setup has started run only during async calls, and pause during this call; "
     "if this call needs them, make its function async, or do their work in a thread\n"
@@ -129,7 +128,7 @@ class Functions:
             from tiflow.python import event_loop  # imported late: few processes need asyncio
 
             self._has_asyncio_tasks = event_loop.has_tasks()
-        for name in batch.spec.env.get(MIDDLEWARE_VARIABLE, "").split():
+        for name in batch.spec.app.middleware:
             with importing():
                 importlib.import_module(name)
         self.is_reusable = self._is_set_up = True
@@ -140,7 +139,7 @@ class Functions:
         assert type(work) is Python
         if not work.program.is_deployed:
             return False
-        module, _, _ = _BUILT_IN.get(work.function, work.function).partition(":")
+        module, _, _ = pickled_names.FUNCTIONS.get(work.function, work.function).partition(":")
         return not self._is_set_up or module not in sys.modules or work.function == TRY_VERSION
 
     def preload(self, batch: WorkerBatch) -> None:
@@ -152,7 +151,7 @@ class Functions:
         assert self.modules is not None
         if not work.program.is_deployed:
             self._preload_script(batch, work)
-        for name in batch.spec.env.get(MODULES_VARIABLE, "").split():
+        for name in batch.spec.app.modules:
             with importing(), suppress(ImportError):  # the function may have other packages than its app
                 importlib.import_module(name)
         self.modules.note_imports()
@@ -311,7 +310,7 @@ class Functions:
 
     def _find(self, name: str) -> Callable[[Any], Any]:
         """Import the function `module:qualified.name`. Raises CannotRun if there is none."""
-        module_name, colon, qualified = _BUILT_IN.get(name, name).partition(":")
+        module_name, colon, qualified = pickled_names.FUNCTIONS.get(name, name).partition(":")
         if not (module_name and colon and qualified):
             raise CannotRun(f"function {name!r}: must be MODULE:FUNCTION")
         found: Any = _import(module_name)

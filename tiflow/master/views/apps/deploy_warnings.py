@@ -16,7 +16,7 @@ from tiflow.master.translation import payloads
 from tiflow.master.views.job_index import JobIndex, Shape, shape_of
 from tiflow.sched.state.cluster import Release, Template
 from tiflow.sched.state.state import State
-from tiflow.spec.deployed.apps import SHARING_VARIABLE, STARTABLE_VARIABLE, AppVersion, class_changes
+from tiflow.spec.deployed.apps import AppVersion, class_changes
 from tiflow.spec.deployed.signatures import accepts_calls_of, signature_text
 from tiflow.spec.names import bare
 from tiflow.views.apps import OLDER_RUNS
@@ -117,10 +117,10 @@ def _incompatible_change(old: Template, new: Template | None) -> str:
 
 def _startable(state: State, release: Release) -> Iterator[Template]:
     """Yield the functions that the code of a version may start."""
-    listed = payloads.code_of(release).code.env.get(STARTABLE_VARIABLE)
+    listed = payloads.code_of(release).code.app.startable
     names = set(release.functions)
     if listed is not None:
-        names &= {f"{release.app}/{name}" for name in listed.split()}
+        names &= {f"{release.app}/{name}" for name in listed}
     for name in sorted(names):
         template = state.templates.get((name, release.version))  # its last workflow may have ended meanwhile
         if template is not None and not payloads.function_of(template).target.startswith("tiflow."):
@@ -145,7 +145,7 @@ async def _of_starts(state: State, new: AdmittedVersion, started: Counter[str], 
 
 
 def _of_directories(new: AppVersion, old: AppVersion | None) -> Iterator[str]:
-    if old is not None and SHARING_VARIABLE in new.code.env and SHARING_VARIABLE not in old.code.env:
+    if old is not None and new.code.app.shared_as and not old.code.app.shared_as:
         yield (
             "from this version on, the workers of the app on an executor share their current directory and their "
             "temporary directory, and files there are no longer removed after each call. Two calls that write the "

@@ -19,9 +19,9 @@ from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
 from tiflow.spec import packages
 from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, schedule_name
-from tiflow.spec.deployed.interpreters import STARTS_INTERPRETERS
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
+from tiflow.spec.model import INTERPRETERS_LABEL
 from tiflow.spec.names import bare
 from tiflow.views.apps import AppInfo, Change, DeployInfo, FunctionInfo, VersionInfo
 
@@ -188,8 +188,8 @@ def _parts(admitted: AdmittedVersion, *, names_files: bool) -> Iterator[tuple[tu
             yield ("file", name), _Part("", checksum)
     elif files:
         yield ("app", "files"), _Part(terminal.size(_size_bytes(version)), files)
-    env = {name: value for name, value in code.env.items() if not name.startswith(APP_VARIABLE)}
-    selectors = [selector for selector in code.selectors if selector != STARTS_INTERPRETERS]
+    env = {name: value for name, value in code.env.items() if name != APP_VARIABLE}
+    selectors = [selector for selector in code.selectors if selector.key != INTERPRETERS_LABEL]
     settings = {
         "env": _Part(", ".join(env), env),
         "secrets": _Part(", ".join(code.secrets), code.secrets),

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from tiflow.compat import releases
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.state import cluster
 from tiflow.sched.state.cluster import Acknowledgement, Hold, LastBackup, Subject
@@ -30,15 +31,33 @@ def name_history(state: State) -> None:
     state.cluster.put(replace(state.cluster_row, histories=(*histories[:-1], named)))
 
 
+def begin_cluster(state: State, format: int, cluster_id: str) -> None:
+    """Write the first entry of a cluster, in the newest format that all its masters support."""
+    if state.revision == 0:
+        state.cluster.put(replace(state.cluster_row, format=format))
+    set_origin(state, cluster_id)
+
+
 def raise_format(state: State, format: int) -> None:
-    """Allow rows up to this format, in a new cluster or to finalize an upgrade. A lower format is ignored.
+    """Finalize an upgrade, and allow rows up to this format. A lower format is ignored.
 
     A master that does not know the format stops, so the caller must first check the releases of all masters.
     """
     if format > cluster.FORMAT:
         raise FailedPrecondition(f"format = {format}: the leader supports only up to {cluster.FORMAT}; upgrade it")
+    if old := old_executors(state, format):  # one has registered since the caller's check
+        raise FailedPrecondition(f"executor {old[0]} runs an older release; upgrade it, then try again")
     if format > state.cluster_row.format:
         state.cluster.put(replace(state.cluster_row, format=format))
+
+
+def old_executors(state: State, format: int = cluster.FORMAT) -> tuple[str, ...]:
+    """Return the names of the live executors whose release lacks a format. An executor that is only reconnecting
+    counts too, because a new leader has no sessions at first."""
+    if format <= state.cluster_row.format:
+        return ()
+    alive = (state.executors[uid] for uid in state.index.executors.values())
+    return tuple(sorted(executor.name for executor in alive if releases.is_older(executor.version, format)))
 
 
 def extend_hold(state: State, left_ms: Millis, masters: tuple[str, ...] = ()) -> Hold:

@@ -8,7 +8,6 @@ from tiflow.sched.state.access import Destination, Secret, Told
 from tiflow.sched.state.state import State
 
 DESTINATIONS_MAX = 16
-TOLD_FORMAT = 4  #: the format that has introduced `Destination.told`
 
 
 def add_destination(state: State, destination: Destination, url: Secret) -> Destination | None:

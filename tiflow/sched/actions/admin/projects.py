@@ -28,7 +28,6 @@ from tiflow.spec.names import project_in
 #: The uids of projects. They are above those that useradd hands out first, and fit into the 65,536 ids of a rootless
 #: container. Once they are used up, uids come from a range that systemd's "UIDS-GIDS" lists as unused.
 UIDS, SPARE_UID_MIN = range(51_000, 60_000), 1_900_000_000
-UID_FORMAT = 4  #: the first format in which projects have uids
 
 _project_field = attrgetter("project")
 #: The tables whose rows are deleted with their project, and how to find the project of a row. A row comes before the
@@ -77,11 +76,6 @@ def set_project(state: State, project: Project, own_user: bool = False) -> Proje
         raise InvalidArgument(
             f"project {name} keeps the executors' sandbox.user; separate the other projects instead"
         )
-    if own_user and state.cluster_row.format < UID_FORMAT:
-        raise FailedPrecondition(
-            "projects can have their own users only after the upgrade; upgrade all masters and executors, then run "
-            "`tiflow cluster finalize-upgrade`"
-        )
     uid = project_uid(state, name)
     if not uid and (own_user or name not in state.projects):
         uid = unused_uid(state, name)
@@ -93,7 +87,7 @@ def unused_uid(state: State, name: str) -> int:
 
     The search begins at a hash of the name. So a cluster that has lost its state most likely gives a project its old
     uid, whereas a counter would give it the uid and the files of another project."""
-    if name == DEFAULT_PROJECT or state.cluster_row.format < UID_FORMAT:
+    if name == DEFAULT_PROJECT:
         return 0
     used = {project.uid for project in state.projects.values()}
     for deleted in state.deleted_projects.values():

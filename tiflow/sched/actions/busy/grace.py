@@ -34,7 +34,7 @@ def begin(state: State, job: Call) -> Call:
 def left_ms(state: State, job: Call) -> Millis:
     """Return how much of its grace period a canceled workflow has left."""
     grace = state.workflows[job.uid].grace
-    if grace is None:  # 0.1.0 has canceled the workflow
+    if grace is None:  # the row of a canceled workflow may lack it
         return options_of(state, job).grace_ms
     if grace.since_ms is None:
         return grace.left_ms

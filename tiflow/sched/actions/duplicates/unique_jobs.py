@@ -55,7 +55,7 @@ def is_same_call(old: CallRequest, new: CallRequest) -> bool:
     """Whether a request that has a digest repeats the call of an existing job."""
     if old.function != new.function:
         return False
-    # Until the upgrade from 0.3 is finalized, workflows send no digests, so only their encodings can be compared.
+    # A stored job that a workflow has started may have no digest. Only its encoding can be compared then.
     return old.digest == new.digest or (old.is_replayed and old.arguments == new.arguments)
 
 

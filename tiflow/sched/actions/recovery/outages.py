@@ -64,7 +64,7 @@ class Gap(Struct, frozen=True):
 def measure_gap(state: State, readings: Readings) -> Gap:
     """Return the outage that a new leader adds to log time. The readings must be relative to the newest entry."""
     clock, recorded_ms = state.clock, state.cluster_row.clock_offsets_ms
-    # A master has no offset if it is new, if it was down during a dispute, or if 0.1.0 has written the data.
+    # A master has no offset if it is new, if it was down during a dispute, or if the stored clock has none.
     usual_ms = median_high(recorded_ms.values() or [clock.wall_ms - clock.now_ms])
     earlier_ms = {master: recorded_ms.get(master, usual_ms) for master in readings.masters}
     confirmed_ms, is_final = _confirmed_growth(earlier_ms, readings)

@@ -18,8 +18,6 @@ from tiflow.sched.state.parts import Rewind
 from tiflow.sched.state.state import State
 from tiflow.spec.steps import END
 
-_FORMAT_OF_MOVES = 4  #: has introduced `WorkflowRow.moved_order`
-
 
 def plan(state: State, job: Call) -> Iterator[Move]:
     """Yield a `Move` to the app's current version for a workflow and each unfinished descendant that has another
@@ -54,12 +52,9 @@ def upgrade(state: State, job_id: str, uid: int, checked: str, by: str = "") -> 
         return
     workflow_retries.check_digest(move, checked)
     progress = replace(state.workflows[job.uid], awaits=0, suspended_fence=0)  # a parked process has the old code
-    if job.uid not in state.index.owned_calls:
-        state.workflows.put(progress)
-    elif older_processes(state):
-        workflow_retries.begin_rewind(state, job.uid, move.rewind)
-    else:
-        state.workflows.put(replace(progress, moved_order=progress.order))
+    if job.uid in state.index.owned_calls:
+        progress = replace(progress, moved_order=progress.order)
+    state.workflows.put(progress)
     calls.wait(state, workflow_retries.with_version(state, job, move.version, by))
 
 
@@ -119,16 +114,6 @@ def _check_nothing_is_lost(state: State, job: Call) -> None:
             f"step {number} of job {job.request.id} has ended its process, and only the old code can record that "
             "attempt; upgrade the job after it has continued, and resume it if it is paused"
         )
-    remedy = older_processes(state)
-    if not remedy:
-        return
-    for _, number, uid in state.index.owned.with_prefix((job.uid,)):
-        call = state.calls[uid]
-        if call.outcome is None and not call.request.id and (call.attempts or uid in state.places):
-            raise FailedPrecondition(
-                f"step {number} of job {job.request.id} would lose its attempts or its place under an ordered limit, "
-                f"which tiflow 0.3 cannot keep; to move the job, first {remedy}"
-            )
 
 
 def _check_no_new_limit(state: State, job: Call, version: str) -> None:
@@ -142,13 +127,3 @@ def _check_no_new_limit(state: State, job: Call, version: str) -> None:
                 f"step {number} of job {job.request.id} waits under an ordered limit, and version {version} adds a "
                 "limit to the workflow itself, so the runs could block each other; upgrade the job after that step"
             )
-
-
-def older_processes(state: State) -> str:
-    """Return advice to upgrade any master or executor too old to give a waiting call new code; otherwise ""."""
-    if state.cluster_row.format < _FORMAT_OF_MOVES:
-        return "upgrade all masters and executors, and run `tiflow cluster finalize-upgrade`"
-    for name, uid in state.index.executors.items():
-        if state.executors[uid].version.startswith("0.3."):
-            return f"upgrade executor {name}"
-    return ""

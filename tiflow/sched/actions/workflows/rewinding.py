@@ -40,7 +40,7 @@ def rewind_slice(state: State, chore: Chore) -> None:
 def _delete_waiting_calls(state: State, some_steps: list[Step]) -> None:
     """Delete the steps whose calls still wait, because these calls have the old code and the old options.
 
-    Release 0.3 upgrades a run in this way, so this is needed for as long as its processes may be in the cluster.
+    No action stores such a `Rewind`, but stored data may hold one that is not finished.
     """
     for step in some_steps:
         call = state.calls.get(step.call)

@@ -15,11 +15,10 @@ from tiflow.master.translation.steps import step_after_move
 from tiflow.python.workflows import WorkflowItem
 from tiflow.sched.actions import limits, workflows
 from tiflow.sched.actions.admin import projects
-from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.repairs import upgrading
 from tiflow.sched.state.calls import Call, CallRequest, Code, Phase
-from tiflow.sched.state.cluster import FORMAT, Project, Template
+from tiflow.sched.state.cluster import Project, Template
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.parts import Published, Step, WorkflowRow
 from tiflow.spec.arguments import Arguments, encode_arguments
@@ -73,12 +72,10 @@ def _deploy(cluster: Cluster, version: str) -> None:
     cluster.deploy(version, Template("app/w", is_workflow=True), task)
 
 
-def _cluster(*, is_final: bool = True, version: str = "", **bounds: Any) -> Cluster:
+def _cluster(**bounds: Any) -> Cluster:
     """Return a cluster with an app. As in a real run, the steps of each version have their own templates."""
     cluster = Cluster(**bounds)
-    if is_final:
-        cluster.run(raise_format, FORMAT)
-    cluster.join(slots=3, version=version)
+    cluster.join(slots=3)
     _deploy(cluster, "v1")
     cluster.function("old", limits=(LINE,), retries=3, priority=70)
     cluster.function("new", limits=(LINE,), retries=3)
@@ -275,23 +272,3 @@ def test_a_run_with_a_place_stays_if_its_replay_would_wait_for_a_new_limit() -> 
 
     with pytest.raises(FailedPrecondition, match="adds a limit to the workflow itself"):
         list(upgrading.plan(cluster.state, run.job))
-
-
-@pytest.mark.parametrize(
-    ("setup", "remedy"), [({"is_final": False}, "finalize-upgrade"), ({"version": "0.3.0"}, "upgrade executor e0")]
-)
-def test_beside_release_0_3_a_run_moves_only_if_its_steps_lose_nothing(setup: dict[str, Any], remedy: str) -> None:
-    cluster = _cluster(**setup)
-    _pause_line(cluster)
-    ordered, plain = Run.start(cluster, "app/w"), Run.start(cluster, "app/w")
-    ordered.call(1, "old")
-    plain.listen(1)
-    plain.call(2, cluster.function("plain"), needs=(1,))
-    ordered.suspend(1)
-    plain.suspend(2)
-
-    with pytest.raises(FailedPrecondition, match=f"step 1 of .* would lose .*{remedy}"):
-        _move(ordered)
-    _move(plain)
-
-    assert (ordered.job.version, plain.job.version, plain.codes()) == ("v1", "v2", {1: None})

@@ -1,4 +1,4 @@
-"""The modules of the client as release 0.2 had them, which stored pickles name.
+"""The names that stored pickles and jobs use for the classes and functions of tiflow.
 
 Results, histories and outbox rows contain pickles of some classes, and other releases must be able to load them. So a
 class keeps the `__module__` that it had in its first release, wherever its code is now. This module makes the old
@@ -11,7 +11,14 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-#: the old modules whose classes are pickled, and the modules that define those classes now
+#: Today's names of renamed classes, and the names in 0.1. Their modules still have both names.
+RENAMED = {"AttemptRecord": "CurrentAttempt"}
+#: the functions that jobs name, and where they are now
+FUNCTIONS = {
+    "tiflow.python.discovery:describe_app": "tiflow.exec.worker.discovery:describe_app",
+    "tiflow.builtin:webhook": "tiflow.exec.worker.webhook:post",
+}
+#: the modules of 0.2 whose classes are pickled, and the modules that define those classes now
 MOVED = {
     "tiflow.client.by_name": "tiflow.client.starting.by_name",
     "tiflow.client.files": "tiflow.client.jobs.files",

@@ -1,0 +1,56 @@
+"""Converts the forms that 0.4 sends and understands, so that a cluster can be upgraded while it runs.
+
+Delete this module, and its callers, in the release after 1.0.
+"""
+
+from contextlib import suppress
+
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
+
+from tiflow.compat import versions
+from tiflow.spec.deployed.apps import AppVersion
+from tiflow.spec.model import NO_APP, TaskSpec
+
+
+def read_request(method: str, data: bytes) -> bytes:
+    """Return an encoded request without the fields that only clients of 0.4 send."""
+    if method == "ListSteps":
+        with suppress(ValueError, RecursionError):  # the caller's decoder says what is wrong
+            fields = msgpack.decode(data, type=dict[str, Raw])
+            fields.pop("with_digests", None)
+            return msgpack.encode(fields)
+    return data
+
+
+def version_to_send(version: AppVersion, format: int) -> AppVersion:
+    """Return a new version in a form that all masters and executors of a cluster with this format understand."""
+    if format >= 5:
+        return version
+    return replace(version, code=_with_variables(version.code))
+
+
+def task_to_send(task: TaskSpec) -> TaskSpec:
+    """Return a task spec in the form in which its version was deployed.
+
+    Only a version that was deployed after the upgrade was final has the new form. So no sender needs to know the
+    cluster's format, or the release of the receiver.
+    """
+    if task.app.is_converted:
+        return _with_variables(task)
+    return task
+
+
+def _with_variables(task: TaskSpec) -> TaskSpec:
+    app = task.app
+    env = versions.without_variables(task.env)
+    for field, name in (versions.JSON | versions.WORDS | versions.TEXTS).items():
+        value = getattr(app, field)
+        if value == getattr(NO_APP, field):
+            continue
+        if field in versions.JSON:
+            value = value.decode(errors="replace").replace("$", r"\u0024")  # executors would expand a dollar sign
+        env[name] = " ".join(value) if field in versions.WORDS else value
+    if app.forks_anyway:
+        env[versions.ALWAYS_FORK] = "1" if app.forks_anyway == "always" else app.forks_anyway
+    return replace(task, env=env, app=NO_APP)
