@@ -40,6 +40,12 @@ def test_each_benchmark_is_documented():
     assert set(re.findall(r"make bench NAME=(\w+)", page)) == set(BENCHMARKS)
 
 
+def test_the_page_has_no_verdicts_and_no_previous_release():
+    page = (ROOT / "docs/reference/benchmarks.md").read_text()
+
+    assert re.findall(r"\| (?:must|goal)\b|\bmissed\b|previous release", page) == []
+
+
 @pytest.mark.parametrize(("code", "expected"), [(0, True), (MISSED_GOAL, True), (1, False), (2, False), (-9, False)])
 def test_a_brief_run_may_be_slow_but_must_not_fail(monkeypatch: pytest.MonkeyPatch, code: int, expected: bool):
     monkeypatch.setattr(subprocess, "call", lambda command: code)

@@ -101,10 +101,9 @@ def main(
         results = {"caption": caption, "samples": run(data, scale, selected, Options(seconds, count, settle))}
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_text(json.dumps(results, indent=1))
-    text = report.markdown(**results)
-    print(text)
+    print(report.markdown(**results))
     if docs:
-        PAGE.write_text(between_markers(PAGE.read_text(), "aged", text))
+        PAGE.write_text(between_markers(PAGE.read_text(), "aged", report.page_markdown(**results)))
     sys.exit(report.exit_code(results["samples"]))
 
 

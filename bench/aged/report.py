@@ -80,3 +80,11 @@ def markdown(caption: str, samples: Samples) -> str:
             verdicts = [row.must(), verdict(row.meets_must(new, old)), verdict(row.meets_goal(new, old))]
         table.append([row.title, show(new), show(old), ratio, *verdicts])
     return f"{caption}\n\n{markdown_table(table)}"
+
+
+def page_markdown(caption: str, samples: Samples) -> str:
+    """Return the section of docs/reference/benchmarks.md, which has no verdicts."""
+    table = [["what", "new", "old"]]
+    for row, new, old in _medians(samples):
+        table.append([row.title, show(new), show(old)])
+    return f"{caption}\n\n{markdown_table(table)}"

@@ -23,3 +23,9 @@ def test_only_a_missed_must_fails_the_run(row: str, new: list[float], old: list[
 
     assert report.markdown("", samples).endswith(ending)
     assert report.exit_code(samples) == code
+
+
+def test_the_page_shows_no_verdicts():
+    text = report.page_markdown("", {"idle_leader": {"new": [2.0], "old": [5.1]}})
+
+    assert text.endswith("| Idle CPU: leader (% of a core) | 2 | 5.1 |")

@@ -88,7 +88,7 @@ def main(
     if docs:
         page = DOCS / "reference/benchmarks.md"
         picture = "![Bar charts of the table below](../images/peers.svg)"
-        text = f"{picture}\n\n{run['caption']}\n\n{report.markdown(summary)}"
+        text = f"{picture}\n\n{run['caption']}\n\n{report.page_markdown(summary)}"
         page.write_text(report.between_markers(page.read_text(), "peers", text))
     if any("error" in figures for figures in summary.values()):
         raise click.ClickException("a trial has failed")

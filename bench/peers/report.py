@@ -157,8 +157,9 @@ def markdown_table(table: Table) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, alignment, *rows))
 
 
-def markdown(summary: Summary) -> str:
-    return "\n\n".join([*map(markdown_table, tables(summary)), notes(summary)])
+def page_markdown(summary: Summary) -> str:
+    """Return the comparison for docs/reference/benchmarks.md, without the tables that cover only tiflow."""
+    return f"{markdown_table(_comparison(summary))}\n\n{notes(summary)}"
 
 
 def between_markers(page: str, benchmark: str, text: str) -> str:

@@ -147,10 +147,9 @@ def main(
             run["results"][name].append(figures)
             target.write_text(json.dumps(run, indent=2) + "\n")
             target.with_suffix(".md").write_text(report.full_markdown(**run) + "\n")
-    text = report.full_markdown(**run)
-    print(text)
+    print(report.full_markdown(**run))
     if docs:
-        PAGE.write_text(between_markers(PAGE.read_text(), "production", text))
+        PAGE.write_text(between_markers(PAGE.read_text(), "production", report.page_markdown(**run)))
         README.write_text(between_markers(README.read_text(), "production", report.readme_markdown(**run)))
     sys.exit(report.exit_code(run["results"]))
 

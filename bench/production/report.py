@@ -70,7 +70,13 @@ ROWS = {
     "round_trip_ms": "Measured round trip (ms)",
     "limit_ms": "Physical limit of a replicated start (ms)",
 }
-README_SYSTEMS = ("tiflow", "celery-tiflow", "celery", "rabbitmq", "restate")
+#: The systems that the documentation shows. The comparison with the previous release is only for developers.
+PUBLISHED_SYSTEMS = ("tiflow", "celery-tiflow", "celery", "rabbitmq", "restate")
+#: The rows that only explain other figures, or that `_capacity` reports. The page of benchmarks leaves them out.
+UNPUBLISHED_ROWS = {
+    *("burst_leader_cpu_ms", "many_leader_cpu_ms", "steady_entries", "peak_entries", "steady_per_s"),
+    *("steady_p95_ms", "peak_p95_ms", "peak_written_kb", "fsync_ms", "round_trip_ms", "limit_ms"),
+}
 #: The title of each row in the README. These loads do not saturate the CPU, and the lowest figure is the best.
 #: Keep a row even if another system wins it.
 README_ROWS = {
@@ -189,17 +195,29 @@ def full_markdown(caption: str, results: Results) -> str:
     return "\n\n".join(filter(None, parts))
 
 
+def page_markdown(caption: str, results: Results) -> str:
+    """Return the section of docs/reference/benchmarks.md, which has no verdicts and no previous release."""
+    published = {name: results[name] for name in PUBLISHED_SYSTEMS if name in results}
+    table = [["what", *(CATALOG[name].title for name in published), "range of tiflow's turns"]]
+    for row, title in ROWS.items():
+        cells = [_marked_figure(published, name, row) for name in published]
+        if row not in UNPUBLISHED_ROWS and set(cells) != {SKIPPED}:
+            table.append([title, *cells, _spread(published, "tiflow", row)])
+    parts = caption, _with_legend(markdown_table(table)), _notes(published), _capacity(published)
+    return "\n\n".join(filter(None, parts))
+
+
 def readme_markdown(caption: str, results: Results) -> str:
     """Return the shorter table of the README. The best figure of a row is bold, unless it is the only figure."""
-    table = [["", *(CATALOG[name].title for name in README_SYSTEMS)]]
+    table = [["", *(CATALOG[name].title for name in PUBLISHED_SYSTEMS)]]
     for row, title in README_ROWS.items():
-        values = [figure(results, name, row) for name in README_SYSTEMS]
+        values = [figure(results, name, row) for name in PUBLISHED_SYSTEMS]
         measured = [value for value in values if value is not None]
         cells = [_cell(value) for value in values]
         if len(measured) > 1:
             best = _cell(min(measured))
             cells = [f"**{cell}**" if cell == best else cell for cell in cells]
-        marks = [_mark(results, name, row) for name in README_SYSTEMS]
+        marks = [_mark(results, name, row) for name in PUBLISHED_SYSTEMS]
         table.append([title, *map(operator.add, cells, marks)])
     return f"{_with_legend(markdown_table(table))}\n\nMeasured on {caption}"
 

@@ -31,6 +31,15 @@ def test_a_figure_from_a_single_turn_is_marked():
         assert "† This figure comes from a single turn." in text
 
 
+def test_the_page_shows_neither_verdicts_nor_the_previous_release():
+    results = {name: [{"burst_per_s": rate} for rate in (200, 150, 310)] for name in CATALOG}
+
+    text = report.page_markdown("", results)
+
+    assert "| Burst (jobs/s) | 200 | 200 | 200 | 200 | 200 | 150 to 310 |" in text
+    assert [word for word in ("previous", "must", "goal", "missed") if word in text] == []
+
+
 def test_the_report_shows_the_spread_of_the_turns():
     results = {"tiflow": [{"burst_per_s": rate} for rate in (200, 150, 310)]}
 
@@ -89,6 +98,6 @@ def test_the_capacity_of_a_leader_follows_from_its_cpu_time():
 
 
 def test_the_report_states_the_sandbox_of_the_executors():
-    results = {"tiflow": [{"version": "1.0", "executors": "`sandbox=basic`"}, {"measurement": "burst"}]}
+    results = {"tiflow": [{"version": "1.0", "executors": "`sandbox=on`"}, {"measurement": "burst"}]}
 
-    assert "- tiflow (1.0), turns: 1, executors: `sandbox=basic`" in report.full_markdown("", results)
+    assert "- tiflow (1.0), turns: 1, executors: `sandbox=on`" in report.full_markdown("", results)
