@@ -1,4 +1,4 @@
-"""Other releases of tiflow, for tests of clusters whose masters have different releases."""
+"""Other releases of tiflow, for tests of their data and of clusters that mix releases."""
 
 import os
 import re
@@ -18,8 +18,14 @@ from tests.support.calls import start_command
 from tests.support.cluster import EARLY, REPOSITORY, Cluster, eventually
 
 RELEASES = released_commits(REPOSITORY)
+OLDEST = next(iter(RELEASES))
 #: A checkout keeps its version for a while after its release, and an upgrade to the same version would prove nothing.
 PREVIOUS = [version for version in RELEASES if version != tiflow.__version__][-1]
+
+
+def minor_of(version: str) -> tuple[int, ...]:
+    """Return (0, 4) for "0.4.0"."""
+    return tuple(map(int, version.split(".")[:2]))
 
 
 def lead(cluster: Cluster, name: str) -> None:
@@ -124,6 +130,7 @@ def roll_executors(cluster: Cluster, release: str) -> None:
         before = incarnations()
         restart(cluster, name, release)
         eventually(lambda before=before: incarnations() - before, within_s=60)
+    assert not cluster.crashed()
 
 
 def versions(cluster: Cluster) -> tuple[set[str], set[str]]:

@@ -1,12 +1,13 @@
 """Compatibility with the previous release, which docs/contributing/releasing.md lists."""
 
+import json
 import os
 import pickle
 import pkgutil
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -16,33 +17,79 @@ import tiflow
 from tests.support import stores
 from tests.support.apps import write_app
 from tests.support.calls import start_command
-from tests.support.cluster import REPOSITORY, Cluster, eventually
+from tests.support.cluster import REPOSITORY, Cluster, eventually, leader_overview
+from tests.system.upgrade.deployed_facts import check_facts
 from tests.system.upgrade.releases import (
     PREVIOUS,
     RELEASES,
     cli,
-    extract,
+    minor_of,
     patch,
     restart,
     roll_executors,
     roll_masters,
     versions,
 )
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tests.system.upgrade.sites import Site
 from tiflow.python.pickling import pickler
-from tiflow.rpc.api.workflows import ListSteps
-from tiflow.sched.state.cluster import FORMAT_MIN
+from tiflow.sched.state.cluster import FORMAT, FORMAT_MIN
+
+WAIT_S = 120
+ENDS = """
+import os, time
+
+@tiflow.task
+def end(how):
+    if how == "snooze" and tiflow.current().attempt == 1:
+        raise tiflow.Snooze(1)
+    if how == "raise":
+        raise KeyError("no such card")
+    if how == "crash":
+        os._exit(3)
+    if how == "hang":
+        time.sleep(3_600)
+
+@tiflow.workflow
+def timed_step():
+    end.options(timeout=0.2)("hang")
+"""
+#: prints what users see of each way in which a task can end, as JSON
+DESCRIBE_ENDS = """
+import json, re
+import tiflow
+
+client = tiflow.connect()
+end = client.function("ends/end")
+jobs = {how: end.start(how) for how in ("return", "snooze", "raise", "crash")}
+jobs["hang"] = end.options(timeout=0.2).start("hang")
+jobs["step"] = client.function("ends/timed_step").start()
+for name, argv in {"exit": "exit 7", "signal": "kill -9 $$$$"}.items():
+    jobs[name] = tiflow.command(["sh", "-c", argv]).start()
+jobs["missing"] = tiflow.command(["/no/such/program"]).start()
+jobs["slow"] = tiflow.command(["sleep", "3600"], timeout=0.2).start()
+
+def describe(job):
+    try:
+        job.result(120)
+        raised = None
+    except Exception as error:
+        raised = [type(error).__name__, getattr(error, "exit_code", None)]
+    outcomes = [attempt.outcome for attempt in job.history(0, attempts=True).attempts]
+    return [job.info().state, job.info().error, raised, outcomes]
+
+print(json.dumps({name: describe(job) for name, job in jobs.items()}))
+"""
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return extract(PREVIOUS, tmp_path_factory.mktemp("previous"))
+def old(release: Callable[[str], Path]) -> Path:
+    return release(PREVIOUS)
 
 
-def test_the_commit_of_the_newest_release_has_the_listed_version(tmp_path: Path):
+def test_the_commit_of_the_newest_release_has_the_listed_version(release: Callable[[str], Path]):
     newest = list(RELEASES)[-1]
 
-    assert f'__version__ = "{newest}"' in (extract(newest, tmp_path) / "tiflow/__init__.py").read_text()
+    assert f'__version__ = "{newest}"' in (release(newest) / "tiflow/__init__.py").read_text()
 
 
 def test_the_recorded_logs_of_the_previous_release_are_unchanged(old: Path):
@@ -72,136 +119,84 @@ def test_the_previous_release_loads_the_public_records_that_a_step_may_return(ol
     assert pickle.loads(data) == records
 
 
-def test_a_master_of_the_previous_release_refuses_a_new_filter(new_cluster: Callable[..., Cluster], old: Path):
-    client = new_cluster(masters=1, executors=0, patches={"m1": patch(old)}).client()
-    job = start_command(client, ["true"]).cancel()
-
-    for method in client.jobs, client.delete_jobs:
-        with pytest.raises(InvalidArgument, match="unknown field `version`"):
-            method(state="canceled", version="3ae1cee0fb1b")
-    assert [deleted.id for deleted in client.delete_jobs(state="canceled").jobs] == [job.id]
-
-
-def test_an_app_starts_its_own_interpreter_only_after_the_upgrade_and_on_new_executors(
-    new_cluster: Callable[..., Cluster], old: Path, tmp_path: Path
-):
-    cluster = new_cluster(masters=1, executors=0, patches={"m1": patch(old)})
-    for name in ("old", "new"):
-        cluster.add_executor(name, slots=1, labels={"machine": name})
-    cluster.wait_executors(2, within_s=60)
-    restart(cluster, "old", patch(old))
+def mixtures(site: Site, old: Path) -> Iterator[str]:
+    """Take a running site of the previous release through each mixture of releases, up to a final upgrade. Yield a
+    description of each."""
+    cluster = site.cluster
     restart(cluster, "m1", "")
-    eventually(lambda: PREVIOUS in versions(cluster)[1], within_s=60)
-    client = cluster.client()
-    code = "import sys\n@tiflow.task\ndef look(): return sys.flags.optimize, '/envs/' in sys.orig_argv[0]"
-    optimized = 'packages = []\nenv = { PYTHONOPTIMIZE = "1" }'
-
-    def deploy(settings: str) -> str:
-        return " ".join(client.apps.deploy(write_app(tmp_path, code, settings=settings), force=True).warnings)
-
-    def look(machine: str) -> tiflow.Job:
-        return client.function("shop/look").options(selectors=[f"machine={machine}"]).start()
-
-    assert "finalize-upgrade" in deploy(optimized)
-    cluster.cli("cluster", "finalize-upgrade", check=True)
-    assert [look(name).result(120) for name in ("old", "new")] == [(0, False), (0, False)]
-
-    assert deploy(optimized) == ""
-    waiting = look("old")
-    assert look("new").result(120) == (1, True)
-    assert "python.of-apps" in str(waiting.info().explanations)
-
-    deploy("packages = []")
-    assert [job.result(120) for job in (waiting, look("new"))] == [(0, False), (0, True)]
+    yield "a new master and an old executor"
+    roll_executors(cluster, "")
+    yield "new processes, before finalizing"
+    restart(cluster, "m1", patch(old))
+    yield "an old master and a new executor"
+    roll_executors(cluster, patch(old))
+    yield "old processes again"
+    site.switch_to(REPOSITORY)
+    assert cluster.client().admin.finalize_upgrade() == FORMAT
+    yield "a final upgrade"
 
 
-def test_the_previous_release_never_receives_the_digests_of_arguments(
+def test_tasks_end_alike_in_every_mixture_of_releases(
+    new_site: Callable[..., Site], old: Path, subtests: pytest.Subtests
+):
+    """The reference is what the previous release shows by itself."""
+    site = new_site(old, masters=1, executors=1, slots=4)
+    site.start()
+    site.tiflow("deploy", write_app(site.work / "ends", ENDS, app="ends"))
+    expected = json.loads(site.python("-c", DESCRIBE_ENDS))
+    assert expected["snooze"] == ["succeeded", "", None, ["snoozed", "succeeded"]]
+    assert expected["exit"][2] == ["TaskFailed", 7]
+
+    for mixture in mixtures(site, old):
+        for name, site.installed in ("an old client", old), ("a new client", REPOSITORY):
+            with subtests.test(f"{name} with {mixture}"):
+                assert json.loads(site.python("-c", DESCRIBE_ENDS)) == expected
+
+
+def test_versions_that_are_deployed_during_an_upgrade_work_in_every_mixture_of_releases(
+    new_site: Callable[..., Site], old: Path, subtests: pytest.Subtests
+):
+    site = new_site(old, masters=1, executors=1, slots=2)
+    site.start()
+    client, deployed = site.cluster.client(), {}
+    for mixture in mixtures(site, old):
+        if not deployed:
+            site.installed = REPOSITORY
+            for kind in ("private", "forked"):
+                site.python("store.py", "deploy_facts", kind)
+                deployed[kind] = client.apps.get("facts").version
+        for kind, version in deployed.items():
+            with subtests.test(f"the {kind} version with {mixture}"):
+                client.apps.rollback("facts", version)
+                check_facts(client, kind, minor_of(tiflow.__version__))
+
+
+def test_the_commands_of_the_previous_release_work_after_a_final_upgrade(
     new_cluster: Callable[..., Cluster], old: Path, tmp_path: Path
 ):
-    cluster = new_cluster(masters=1, executors=1, patches={"m1": patch(old)})
-    client = cluster.client()
+    cluster = new_cluster(masters=1, executors=1)
+    eventually(lambda: leader_overview(cluster.client()).format == FORMAT)
     code = """
 @tiflow.task
 def add(left, right): return left + right
 
 @tiflow.workflow
-def total(): return add(1, 2) + tiflow.signal("more").result()
+def total(): return add(1, 2)
 """
-    client.apps.deploy(write_app(tmp_path, code))
 
-    def start() -> tiflow.Job:
-        job = client.function("shop/total").start()
-        eventually(lambda: "signal" in "".join(job.info().waiting), within_s=60)
-        return job
+    def run(*args: str) -> str:
+        done = cli(old, "--master-addrs", cluster.master_addrs, *args, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
 
-    earlier = start()
-    restart(cluster, "m1", "")
-    cluster.cli("cluster", "finalize-upgrade", check=True)
-    restart(cluster, "e1", "")  # a warm worker learns of the new format only later
-    later = start()
-    assert client.services.masters.call(ListSteps(later.id, with_digests=True)).steps[0].spec.argument_digests
-
-    restart(cluster, "e1", patch(old))
-    for job in earlier, later:
-        job.signal("more", 4)
-        assert job.result(120) == 7
-    assert "left=1" in cli(old, "job", "get", later.id, "--master-addrs", cluster.master_addrs).stdout
-
-
-def test_executors_convert_the_values_of_steps_only_when_all_processes_are_upgraded(
-    new_cluster: Callable[..., Cluster], old: Path, tmp_path: Path
-):
-    cluster = new_cluster(masters=1, executors=1, patches={"m1": patch(old), "e1": patch(old)})
-    restart(cluster, "m1", "")
-    client = cluster.client()
-    code = "@tiflow.task\ndef twice(text): return 2 * text\n@tiflow.workflow\ndef run(): twice('a' * 300)"
-    client.apps.deploy(write_app(tmp_path, code))
-    job = client.function("shop/run").start()
-    job.result(120)
-
-    assert job.step_result(1, pickles=False) == "a" * 600
-    with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
-        job.step_arguments(1)
-    cluster.cli("cluster", "finalize-upgrade", check=True)
-    with pytest.raises(FailedPrecondition, match="upgrade executor e1"):
-        job.step_arguments(1)
-    restart(cluster, "e1", "")
-    eventually(lambda: PREVIOUS not in versions(cluster)[1], within_s=60)
-    assert job.step_arguments(1) == {"text": "a" * 300}
-
-
-def test_keys_of_several_arguments_wait_for_the_upgrade_and_workflows_join_jobs_of_the_previous_release(
-    new_cluster: Callable[..., Cluster], old: Path, tmp_path: Path
-):
-    cluster = new_cluster(masters=1, executors=1, patches={"m1": patch(old)})
-    client = cluster.client()
-    code = """
-@tiflow.task
-def add(left, right): return left + right
-
-@tiflow.workflow
-def total(id):
-    job = add.options(id=id).start(1, 2)
-    return job.is_new, job.result()
-"""
-    client.apps.deploy(write_app(tmp_path, code))
-    total = client.function("shop/total")
-    assert total.start("inside").result(120) == (True, 3)
-    client.function("shop/add").options(id="outside").start(1, 2)
-    limited = tiflow.task(lambda a, b: a + b, limit=tiflow.Limit("pairs", concurrency=1, key="{a}-{b}"))
-    with client:
-        with pytest.raises(InvalidArgument, match="key_has_placeholders"):
-            limited.start(1, 2)
-
-        restart(cluster, "m1", "")
-        assert total.start("inside").result(120) == (False, 3)
-        with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
-            limited.start(1, 2)
-
-        cluster.cli("cluster", "finalize-upgrade", check=True)
-        restart(cluster, "e1", "")  # a warm worker learns of the new format only later
-        assert [total.start(id).result(120) for id in ("inside", "outside")] == [(False, 3), (False, 3)]
-        assert limited.start(1, 2).result(120) == 3
+    write_app(tmp_path, code)
+    assert "add function total" in run("deploy")
+    assert run("job", "run", "shop/total", "--id", "sum").strip() == "3"
+    assert "left=1" in run("job", "get", "sum")
+    assert "shop/total" in run("job", "list")
+    assert "total" in run("app", "get", "shop")
+    assert "e1" in run("executor", "list")
+    run("status")
 
 
 def check_large_values(cluster: Cluster) -> None:
@@ -237,13 +232,3 @@ def test_a_rolling_upgrade_from_the_previous_release_and_back(new_cluster: Calla
         assert start_command(client, ["true"], count=20).wait(timeout=120).state == "succeeded"
         check_large_values(cluster)
         assert "earlier" in cluster.cli("job", "logs", earlier.id).stdout
-
-
-def test_an_old_client_reads_a_job_with_warn_after(old: Path, new_cluster: Callable[..., Cluster]):
-    cluster = new_cluster(masters=1, executors=0)
-    job = start_command(cluster.client(), ["true"], warn_after=0.001)
-    address = ("--master-addrs", cluster.addresses["m1"])
-
-    assert job.info().warn_after_ms == 1
-    assert job.id in cli(old, *address, "job", "get", job.id).stdout
-    assert "is overdue" in cli(old, *address, "status").stdout

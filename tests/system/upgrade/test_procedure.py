@@ -4,24 +4,31 @@
 the tests check that each effect has happened exactly once.
 """
 
-import os
-import shutil
-import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from signal import SIGTERM
 from uuid import uuid4
 
 import pytest
 
 import tiflow
-from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
+from tests.support.cluster import REPOSITORY, Cluster, eventually, leader_overview
 from tests.support.mysql import Server
-from tests.system.upgrade.releases import PREVIOUS, extract, patch, roll_executors, roll_masters, versions
+from tests.system.upgrade.releases import (
+    OLDEST,
+    PREVIOUS,
+    RELEASES,
+    extract,
+    patch,
+    roll_executors,
+    roll_masters,
+    versions,
+)
+from tests.system.upgrade.sites import Site
+from tiflow.sched.state.cluster import FORMAT, FORMAT_MIN
 
 EFFECTS_BEFORE = """
     paid/valid declined/expired inbox/0 inbox/1 trial/opened
@@ -39,85 +46,27 @@ EFFECTS_AFTER = """
 """
 
 
-class Site:
-    """A cluster and a client machine. The client and `start` use the release in `installed`."""
+def begin_work(site: Site) -> None:
+    site.tiflow("secret", "put", "default/bank", input="north")
+    site.tiflow("deploy", "shop")
+    site.python("user.py", "begin")
 
-    def __init__(self, directory: Path, database_url: str) -> None:
-        directory.chmod(directory.stat().st_mode | stat.S_IXOTH)  # or `machine.open_python` would hide the book
-        self.directory = directory
-        self.previous = extract(PREVIOUS, directory / PREVIOUS)
-        self.installed = self.previous
-        self.work = shutil.copytree(Path(__file__).with_name("work"), directory / "work")
-        self.book = directory / "book"
-        self.cluster = Cluster(
-            masters=3,
-            executors=2,
-            slots=3,
-            metadata_url=database_url,
-            tls=Cluster.in_production,
-            # On a busy machine, the end of a short lease would rightly repeat a task.
-            master_config={"metadata": {"retention": "1s"}, "keepalive-ttl": "60s"},
-            executor_config={"env": {"BOOK": str(self.book)}},
-        )
 
-    def environment(self) -> dict[str, str]:
-        env = os.environ | self.cluster.client_environment()
-        return env | {"PYTHONPATH": str(self.installed), "PYTHONDONTWRITEBYTECODE": "", "BOOK": str(self.book)}
+def drain_and_queue_work(site: Site) -> None:
+    site.tiflow("executor", "drain", "e1", "e2", "--deadline", "1s", "--wait")
+    site.python("user.py", "queue")
+    assert site.take_effects() == sorted(EFFECTS_BEFORE.split())
 
-    def python(self, *args: str | Path, input: str = "") -> str:
-        argv = [sys.executable, *args]
-        done = subprocess.run(
-            argv,
-            cwd=self.work,
-            env=self.environment(),
-            input=input,
-            capture_output=True,
-            text=True,
-            timeout=150 * SLOWDOWN,
-            check=False,
-        )
-        assert done.returncode == 0, f"{args}\n{done.stdout}{done.stderr}"
-        return done.stdout
 
-    def tiflow(self, *args: str | Path, input: str = "") -> str:
-        return self.python("-m", "tiflow", *args, input=input)
+def end_drain(site: Site) -> None:
+    site.python("user.py", "join")
+    site.tiflow("executor", "drain", "e1", "e2", "--undo")
 
-    def start(self) -> None:
-        cluster = self.cluster
-        for name in (*cluster.masters, *cluster.executors):
-            (cluster.directory / f"{name}.log").write_text("")
-            cluster.patch(name, patch(self.installed))
-            cluster.restart(name)
-        eventually(lambda: all("executor_registered" in cluster.log(name) for name in cluster.executors), within_s=60)
 
-    def stop(self) -> None:
-        for name in (*self.cluster.executors, *self.cluster.masters):
-            assert self.cluster.kill(name, SIGTERM) == 0
-            assert "Traceback" not in self.cluster.log(name)
-
-    def begin_work(self) -> None:
-        self.tiflow("secret", "put", "default/bank", input="north")
-        self.tiflow("deploy", "shop")
-        self.python("user.py", "begin")
-
-    def drain_and_queue_work(self) -> None:
-        self.tiflow("executor", "drain", "e1", "e2", "--deadline", "1s", "--wait")
-        self.python("user.py", "queue")
-        assert self.take_effects() == sorted(EFFECTS_BEFORE.split())
-
-    def end_drain(self) -> None:
-        self.python("user.py", "join")
-        self.tiflow("executor", "drain", "e1", "e2", "--undo")
-
-    def finish_work(self) -> None:
-        self.python("user.py", "finish")
-        self.stop()
-        assert self.take_effects() == sorted(EFFECTS_AFTER.split())
-
-    def take_effects(self) -> list[str]:
-        effects = sorted(self.book.read_text().split())
-        self.book.write_text("")
-        return effects
+def finish_work(site: Site) -> None:
+    site.python("user.py", "finish")
+    site.stop()
+    assert site.take_effects() == sorted(EFFECTS_AFTER.split())
 
 
 @contextmanager
@@ -143,94 +92,115 @@ def traffic(site: Site) -> Iterator[Callable[[], None]]:
         return True
 
     eventually(has_all_effects, within_s=90)
-    assert not site.cluster.client().jobs(state="failed")
+    failed = site.cluster.client().jobs(state="failed", limit=1_000)
+    assert [job for job in failed if "doomed" not in job.labels] == []
     site.stop()
     assert site.take_effects() == sorted(expected)
 
 
 @pytest.fixture
-def site(tmp_path: Path, mysql: Server) -> Iterator[Site]:
-    site = Site(tmp_path, mysql.create_database(f"upgraded_{uuid4().hex}"))
-    Cluster.living.add(site.cluster)
-    yield site
-    site.cluster.stop()
+def previous(tmp_path: Path) -> Path:
+    """Not from the fixture `release`, whose directories are closed to the tasks of a cluster in production."""
+    return extract(PREVIOUS, tmp_path / PREVIOUS)
+
+
+@pytest.fixture
+def site(new_site: Callable[..., Site], previous: Path, mysql: Server) -> Site:
+    url = mysql.create_database(f"upgraded_{uuid4().hex}")
+    return new_site(previous, masters=3, executors=2, slots=3, metadata_url=url, tls=Cluster.in_production)
 
 
 @pytest.mark.mysql
 def test_a_client_of_the_previous_release_finishes_its_work_across_a_rolling_upgrade(site: Site):
     site.start()
-    site.begin_work()
+    begin_work(site)
 
     roll_masters(site.cluster, "")
-    site.drain_and_queue_work()
+    drain_and_queue_work(site)
     roll_executors(site.cluster, "")
-    site.end_drain()
+    end_drain(site)
 
     assert versions(site.cluster) == ({tiflow.__version__}, {tiflow.__version__})
-    site.finish_work()
+    finish_work(site)
 
 
 @pytest.mark.tier(3)
 @pytest.mark.mysql
-def test_work_that_began_after_the_upgrade_finishes_after_the_way_back(site: Site):
+def test_work_that_began_after_the_upgrade_finishes_after_the_way_back(site: Site, previous: Path):
     site.start()
     roll_masters(site.cluster, "")
     roll_executors(site.cluster, "")
     site.installed = REPOSITORY
-    site.begin_work()
-    site.drain_and_queue_work()
+    begin_work(site)
+    drain_and_queue_work(site)
 
-    site.installed = site.previous
-    roll_executors(site.cluster, patch(site.previous))
-    site.end_drain()
-    roll_masters(site.cluster, patch(site.previous))
+    site.installed = previous
+    roll_executors(site.cluster, patch(previous))
+    end_drain(site)
+    roll_masters(site.cluster, patch(previous))
 
     assert versions(site.cluster) == ({PREVIOUS}, {PREVIOUS})
-    site.finish_work()
+    finish_work(site)
 
 
 @pytest.mark.tier(3)
 @pytest.mark.mysql
 @pytest.mark.production
-def test_no_request_fails_during_an_upgrade_a_rollback_and_a_final_upgrade(site: Site):
-    cluster, previous = site.cluster, patch(site.previous)
+def test_no_request_fails_during_an_upgrade_a_rollback_and_a_final_upgrade(site: Site, previous: Path):
+    """The web server keeps the previous release throughout. The operator's commands are of this one."""
+    cluster, old, new = site.cluster, PREVIOUS, tiflow.__version__
     site.book.with_suffix(".sqlite3").touch()  # SQLite would create a file that tasks cannot change
     site.start()
     site.python("-c", "from mail import mail; mail.metadata.create_all(mail.engine)")  # before the first sweep
     site.tiflow("deploy", "mail")
-    upgrade = [
-        partial(roll_masters, cluster, ""),
-        partial(roll_executors, cluster, ""),
-        partial(site.tiflow, "deploy", "mail"),
-    ]
-    rollback = [partial(roll_executors, cluster, previous), partial(roll_masters, cluster, previous)]
-    finalize = partial(site.tiflow, "cluster", "finalize-upgrade")
 
+    def deploy() -> None:
+        (site.work / "mail/edition.txt").write_text(uuid4().hex)
+        assert "(new)" in site.tiflow("deploy", "mail")
+
+    def finalize() -> None:
+        assert leader_overview(cluster.client()).format == FORMAT_MIN
+        assert f"uses format {FORMAT}" in site.tiflow("cluster", "finalize-upgrade")
+
+    # each step, and the releases of the masters and of the executors after it
+    steps = [
+        (partial(roll_masters, cluster, ""), new, old),
+        (deploy, new, old),
+        (partial(roll_executors, cluster, ""), new, new),
+        (deploy, new, new),
+        (partial(roll_executors, cluster, patch(previous)), new, old),
+        (partial(roll_masters, cluster, patch(previous)), old, old),
+        # Kubernetes replaces both roles at once, so the executors can also come first.
+        (partial(roll_executors, cluster, ""), old, new),
+        (partial(roll_masters, cluster, ""), new, new),
+        (finalize, new, new),
+        (deploy, new, new),
+    ]
     with traffic(site) as wait_for_requests:
         site.installed = REPOSITORY
         wait_for_requests()
-        for step in (*upgrade, *rollback, *upgrade, finalize):
+        for step, of_masters, of_executors in steps:
             step()
             wait_for_requests()
+            assert versions(cluster) == ({of_masters}, {of_executors})
 
 
 @pytest.mark.tier(3)
 @pytest.mark.mysql
-def test_work_that_began_on_0_1_finishes_after_all_upgrades(site: Site):
-    site.installed = extract("0.1.0", site.directory / "0.1.0")
+@pytest.mark.parametrize("between", [[], list(RELEASES)[1:]], ids=["directly", "through-every-release"])
+def test_work_that_began_on_the_first_release_finishes(
+    site: Site, release: Callable[[str], Path], between: list[str]
+):
+    site.installed = release(OLDEST)
     site.start()
-    site.begin_work()
-    site.drain_and_queue_work()
-    site.stop()
-    for release in extract("0.2.0", site.directory / "0.2.0"), site.previous:
-        site.installed = release
-        site.start()
+    begin_work(site)
+    drain_and_queue_work(site)
+    for version in between:
+        site.switch_to(release(version))
         site.tiflow("cluster", "finalize-upgrade")
-        site.stop()
 
-    site.installed = REPOSITORY
-    site.start()
-    site.end_drain()
+    site.switch_to(REPOSITORY)
+    end_drain(site)
     site.tiflow("deploy", "shop")
 
-    site.finish_work()
+    finish_work(site)

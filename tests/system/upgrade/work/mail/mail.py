@@ -30,7 +30,7 @@ def send(name, attachment=b""):
     return name, attachment
 
 
-@tiflow.task(at_most_once=True)
+@tiflow.task(at_most_once=True, retries=None)
 def charge(name):
     time.sleep(0.2)
     note(name)
@@ -44,8 +44,30 @@ def archive(name):
     return name
 
 
+@tiflow.task(retries=0)
+def poll(name):
+    """Snooze once. It has no retry, so it fails if a process takes the snooze for a failure."""
+    attempt = tiflow.current()
+    if attempt.checkpoint is None:
+        attempt.save("asked")
+        raise tiflow.Snooze(1)
+    note(name)
+    return name
+
+
+@tiflow.task(timeout=0.3, retries=0)
+def hang():
+    time.sleep(3_600)
+
+
+@tiflow.task
+def has_retries():
+    return not tiflow.current().is_last_attempt
+
+
 @tiflow.workflow
 def conversation(name):
+    assert has_retries(), "the step lacks the defaults of the app"
     send(f"{name}/question")
     answer = tiflow.signal("answer").result()
     return send(f"{name}/{answer}")[0]

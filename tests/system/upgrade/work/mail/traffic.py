@@ -1,4 +1,4 @@
-"""A web server that uses only the API of 0.2.0, repeats no request, and exits at the first error.
+"""A web server that uses only the API of the previous release, repeats no request, and exits at the first error.
 
 For each line of its input, it waits until each kind of request has succeeded again, and then prints a line. At the
 end of its input, it finishes all work, and prints the names that the book must contain.
@@ -18,6 +18,7 @@ from tests.support.cluster import eventually
 
 WAIT_S = 300
 BACKLOG = 1_000
+DOOMED = {"doomed": "yes"}  #: the labels of the jobs that are meant to fail
 expected = []
 completed = Counter()
 stopping = threading.Event()
@@ -69,7 +70,37 @@ def celery(name):
     expected.extend([f"{name}/first", f"{name}/second"])
 
 
-REQUESTS = (small, large, unread, at_most_once, workflow, outbox, celery)
+def snooze(name):
+    assert mail.poll.start(name).result(WAIT_S) == name
+    expected.append(name)
+
+
+def command(name):
+    tiflow.command(["sh", "-c", f"echo {name} >>$BOOK"]).start().result(WAIT_S)
+    expected.append(name)
+
+
+def failing_command(name):
+    failure = failure_of(tiflow.command(["sh", "-c", f"echo {name} >>$BOOK; exit 7"]))
+    assert failure.exit_code == 7, failure
+    expected.append(name)
+
+
+def timeout(name):
+    for task in mail.hang, tiflow.command(["sleep", "3600"], timeout=0.3):
+        failure = failure_of(task)
+        assert (failure.error, failure.exit_code) == ("timed out after 0.3 s", 0), (name, failure)
+
+
+def failure_of(task):
+    try:
+        task.options(labels=DOOMED).start().result(WAIT_S)
+    except tiflow.TaskFailed as failure:
+        return failure
+    raise AssertionError(f"{task} has succeeded")
+
+
+REQUESTS = (small, large, unread, at_most_once, workflow, outbox, celery, snooze, command, failing_command, timeout)
 
 
 def repeat(request):
