@@ -2,7 +2,11 @@
 
 A master creates one `node.RaftNode` with a `config.RaftConfig` and a state machine (`api.StateMachine`). The node
 accepts proposals, offers linearizable reads, and applies committed entries to the state machine in the same order on
-every master. `driver` is the base class of the node: it opens the data directory, ticks the core and shuts down.
+every master. It consists of these parts:
+
+- `ticker` decides when the node ticks.
+- `disk` opens the log and the snapshots, and runs the threads that write them.
+- `membership` forms or joins the cluster, and `address_watch` notices a process that has taken this member's place.
 
 The sub-packages, from top to bottom:
 

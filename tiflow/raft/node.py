@@ -1,7 +1,7 @@
 """The public interface of consensus: `RaftNode` offers proposals, linearizable reads, status and leadership transfer.
 
-Entries are bytes, and are applied to the state machine once a majority has them on disk. driver.py contains the event
-handling of a node, consensus/core.py the Raft algorithm.
+Entries are bytes, and are applied to the state machine once a majority has them on disk. The node opens its parts,
+and ticks the Raft algorithm in consensus/core.py. `_tick` shows everything that happens in a tick, in its order.
 """
 
 import asyncio
@@ -11,14 +11,17 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
+import grpc
 import structlog
 from msgspec import Struct
 
 from tiflow.daemon.histogram import Histogram
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import (
+    FailedPrecondition,
     InvalidArgument,
     NoSpace,
     NotLeader,
@@ -27,13 +30,19 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
+from tiflow.raft import address_watch
 from tiflow.raft.api import ExternalState, Member, NodeStatus, PeerStatus, Security, StateMachine
 from tiflow.raft.config import RaftConfig
-from tiflow.raft.consensus.core import ProposalFailure
-from tiflow.raft.consensus.library import CANDIDATE, LEADER, Peer, now_s
-from tiflow.raft.driver import RaftDriver
+from tiflow.raft.consensus.core import Core, ProposalFailure
+from tiflow.raft.consensus.library import CANDIDATE, LEADER, Fatal, Peer, RaftLimits, RaftTiming, now_s
+from tiflow.raft.disk import Disk
+from tiflow.raft.membership import Membership
+from tiflow.raft.network.handlers import RaftHandlers
+from tiflow.raft.network.transport import PeerTransport, RaftServicer
 from tiflow.raft.storage.disk_space import DiskSpace
+from tiflow.raft.storage.identity import DirectoryLock
 from tiflow.raft.storage.wal import ENTRY_BYTES_MAX
+from tiflow.raft.ticker import TICK_S, Ticker
 
 __all__ = ["RaftConfig", "RaftNode", "ReadStart"]
 
@@ -64,8 +73,12 @@ class _Round(ReadStart):
     waiters: list[asyncio.Future[int]]
 
 
-class RaftNode(RaftDriver):
-    """A member of the cluster. Use it from a single event loop. An error that stops the node is set in `fatal`."""
+class RaftNode:
+    """A member of the cluster. Use it from a single event loop, whose thread owns all state.
+
+    After a disk error, a damaged log or an exception of the state machine, the member stops and sets the exception in
+    `fatal`. The process must then exit, and may be restarted.
+    """
 
     def __init__(
         self,
@@ -76,7 +89,19 @@ class RaftNode(RaftDriver):
         security: Security | None = None,
         external: ExternalState | None = None,
     ) -> None:
-        super().__init__(config, machine, rng=rng, security=security, external=external)
+        config.check()
+        self._config = config
+        self._machine = machine
+        self._rng = rng or random.Random()
+        self._security = security
+        self._external = external
+        self._directory = Path(config.data_dir)
+        self._ticker = Ticker(self._tick)
+        self.membership = Membership(config, self._directory, self._rng, self._ticker, self._fail)
+        self._members = self.membership.members
+        self._servicer = RaftServicer()
+        self._is_open = False
+        self.fatal: asyncio.Future[None]
         self._on_role: list[Callable[[str, int], None]] = []
         self._published: tuple[str, int] = ("forming", 0)
         self._proposed_bytes = 0
@@ -92,12 +117,139 @@ class RaftNode(RaftDriver):
         self.leaders: deque[tuple[int, str, int]] = deque(maxlen=10)
         self.commit_seconds = Histogram()
 
+    # ---- start and stop
+
+    def add_to_server(self, server: grpc.aio.Server) -> None:
+        """Serve the streams of the peers on `server`. Call this before `server.start()`. The server must accept
+        messages of 14 MiB; otherwise it rejects snapshots and large entries."""
+        server.add_generic_rpc_handlers((RaftHandlers(self._servicer),))
+
+    async def reconnect(self) -> None:
+        """Open new connections to the peers, so that their certificates are verified again."""
+        await self._transport.reconnect()
+
+    async def check_address(self) -> None:
+        """Raise FailedPrecondition if another process answers as this member at its address. Works before `start`."""
+        await address_watch.check_address(self.membership, self._security)
+
+    async def watch_address(self) -> None:
+        """Raise FailedPrecondition as soon as another process has taken this member's place, at any address."""
+        await address_watch.watch_address(self.membership, self._security)
+
+    async def start(self) -> None:
+        """Recover the state from disk and start the member. Returns before a leader is elected.
+
+        Raises OSError, and FailedPrecondition if the directory is in use, damaged, or belongs to another member.
+        """
+        self._loop = asyncio.get_running_loop()
+        self.fatal = self._loop.create_future()
+        self.fatal.add_done_callback(lambda future: future.cancelled() or future.exception())  # mark as read
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)
+        self._lock = DirectoryLock(self._directory)
+        try:
+            self._open()
+        except BaseException:
+            self._lock.close()
+            raise
+        self._ticker.start()
+        self._servicer.attach(self._transport)
+        self.membership.form_cluster_if_alone()
+        self._transport.start()
+        self._ticker.request()
+
+    def _open(self) -> None:
+        config = self._config
+        self.membership.load()
+        self._disk = Disk(config, self._directory, self.membership.identity, self._ticker, self._fail)
+        self._wal, self._snapshots = self._disk.wal, self._disk.snapshots
+        shortest, longest = config.election_timeout_ms
+        try:
+            peers = {name: Peer(name) for name in sorted(self._members) if name != config.name}
+            self._transport = PeerTransport(
+                name=config.name,
+                members=config.members,
+                peers=peers,
+                wal=self._wal,
+                greet=self.membership.greeting,
+                greeted=self.membership.after_hello,
+                received=self._after_messages,
+                failed=self._fail,
+                security=self._security,
+                direct_address=config.direct_address if peers else "",
+            )
+            self._core = Core(
+                config.name,
+                peers.values(),
+                wal=self._wal,
+                snapshots=self._snapshots,
+                machine=self._machine,
+                transport=self._transport,
+                rng=self._rng,
+                timing=RaftTiming(
+                    heartbeat_s=config.heartbeat_ms / 1000,
+                    election_min_s=shortest / 1000,
+                    election_max_s=longest / 1000,
+                    leader_fallback_s=config.leader_fallback_ms / 1000,
+                ),
+                limits=RaftLimits(snapshot_entries=config.snapshot_entries, snapshot_bytes=config.snapshot_bytes),
+                wake=self._ticker.request,
+                external=self._external,
+            )
+        except Fatal as error:
+            self._disk.abandon()
+            raise FailedPrecondition(f"{self._directory}: {error}") from error
+        except BaseException:
+            self._disk.abandon()
+            raise
+        self.membership.attach(self._core, self._transport, self._wal)
+        self._disk.start_writer(self._on_durable)
+        self._is_open = True
+
+    async def stop(self) -> None:
+        """Close all streams, flush the write-ahead log and stop. Pending proposals fail with OutcomeUnknown."""
+        if not self._is_open:
+            return
+        self._servicer.attach(None)
+        self._halt()
+        await self._transport.close()
+        if not self.fatal.done():
+            self._wal.flush()
+        await self._disk.close()
+        self._lock.close()
+        self._is_open = False
+        log.info("raft_stopped", name=self._config.name)
+
+    def _fail(self, error: BaseException) -> None:
+        if self.fatal.done():
+            return
+        log.critical("raft_node_failed", name=self._config.name, directory=str(self._directory), error=repr(error))
+        self.fatal.set_exception(error)
+        self._servicer.attach(None)
+        self._halt()
+        self._transport.end_sessions()
+
+    def _halt(self) -> None:
+        """Stop ticking and fail everything that is pending."""
+        self._ticker.stop()
+        self._core.fail_proposals()
+        self._handover.cancel()
+        self._fail_barriers()
+        for future in self._snapshot_waiting:
+            _fail_future(future, Unavailable("this master is stopping"))
+        self._snapshot_waiting = []
+        self._publish("follower", self.term)
+
     # ---- requests
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster, or "" before this master has joined one."""
+        return self.membership.cluster_id
 
     @property
     def is_leader(self) -> bool:
         """Whether this master is the leader and its state machine has applied all entries of earlier terms."""
-        return self._running and self._core.leading
+        return self._ticker.running and self._core.leading
 
     @property
     def term(self) -> int:
@@ -141,15 +293,15 @@ class RaftNode(RaftDriver):
 
     @property
     def fsync_seconds(self) -> Histogram:
-        return self._writer.write_seconds
+        return self._disk.writer.write_seconds
 
     @property
     def format_of_all(self) -> int | None:
         """The highest command format that all members understood when they last connected, or None if one of them
         has not connected since this member started."""
-        if len(self._formats) != len(self._members):
+        if len(self.membership.formats) != len(self._members):
             return None
-        return min(self._formats.values())
+        return min(self.membership.formats.values())
 
     def on_role(self, callback: Callable[[str, int], None]) -> None:
         """Register a callback for changes of (role, term). The role is "leader" only once `is_leader` is true."""
@@ -197,7 +349,7 @@ class RaftNode(RaftDriver):
 
         self._proposed_bytes += len(entry)
         self._core.propose(entry, answer)
-        self._request_tick()
+        self._ticker.request()
         return await future
 
     def begin_read(self) -> ReadStart:
@@ -219,7 +371,7 @@ class RaftNode(RaftDriver):
             return int(self._core.raftLastApplied)
         future: asyncio.Future[int] = self._loop.create_future()
         self._barrier_waiting.append(future)
-        self._request_tick()
+        self._ticker.request()
         return await future
 
     def status(self) -> NodeStatus:
@@ -292,13 +444,13 @@ class RaftNode(RaftDriver):
 
     async def snapshot(self) -> int:
         """Take a snapshot unless the newest one is current, and return the index of the last entry that it covers."""
-        if not self._running:
+        if not self._ticker.running:
             raise Unavailable("this master is not running")
         if not self._core.force_snapshot():
             return self._snapshots.index
         future: asyncio.Future[int] = self._loop.create_future()
         self._snapshot_waiting.append(future)
-        self._request_tick()
+        self._ticker.request()
         return await future
 
     def _check_leader(self) -> None:
@@ -329,13 +481,58 @@ class RaftNode(RaftDriver):
             silent=is_late or not (match or connected),
         )
 
-    # ---- hooks of the driver
+    # ---- the tick
 
-    def _awaits_replies(self) -> bool:
-        return self._round is not None
+    def _after_messages(self) -> None:
+        if not self._ticker.running:
+            return
+        idle = self._wal.on_disk
+        self._wal.flush()  # before the tick, because the leader waits for the reply
+        position = self._wal.position
+        if idle and not self._wal.on_disk and self._disk.writer.quick and self._disk.writer.wait(position):
+            self._mark_durable(position)
+        if self._core.following and not self._wal.on_disk:
+            return  # applying earlier entries now would delay the reply, so `_on_durable` requests the tick
+        if not self._core.has_applied_all or self._round is not None:
+            self._ticker.request_soon(is_follower=self._core.following)
 
-    def _before_tick(self) -> None:
-        was, now = self._wal.space, self._guard.space
+    def _on_durable(self, position: int) -> None:
+        if self._ticker.running:
+            self._mark_durable(position)
+            # committed entries can be applied now; without peers, no reply would cause the tick that commits them
+            if self._core.busy or self._core.following or not self._core.peers:
+                self._ticker.request_soon(is_follower=self._core.following)
+
+    def _mark_durable(self, position: int) -> None:
+        self._transport.slowness.disk.add(self._wal.waiting_s())
+        self._wal.mark_durable(position)
+        self._transport.release()
+
+    def _tick(self, previous_at: float) -> None:
+        if previous_at > 0:
+            waited_s = self._ticker.ticked_at - previous_at
+            self._transport.slowness.loop.add(waited_s - TICK_S / 2)  # part of the wait was intended
+        try:
+            self._check_disk_space()
+            if self.membership.identity is not None:
+                self._core._onTick()
+            self._wal.flush()
+            self._advance_reads()
+        except Exception as error:  # noqa: BLE001  the core may be inconsistent
+            self._fail(error)
+            return
+        self._publish_leadership()
+        self._answer_snapshot_requests()
+        self.membership.save_voting_right()
+        pause = TICK_S
+        if self.membership.identity is not None:
+            pause = min(TICK_S, self._core.next_tick_at - now_s())
+        self._ticker.request_after(pause)
+        if self._core.busy and self.membership.identity is not None:
+            self._ticker.request()
+
+    def _check_disk_space(self) -> None:
+        was, now = self._wal.space, self._disk.guard.space
         self._wal.space = now
         if now.state != was.state:
             log_event = log.error if now.short else log.info
@@ -356,7 +553,7 @@ class RaftNode(RaftDriver):
                 return
         await asyncio.sleep(HANDOVER_RETRY_S)
 
-    def _after_tick(self) -> None:
+    def _publish_leadership(self) -> None:
         core = self._core
         term = self.term
         self._publish(self._role(), term)
@@ -364,24 +561,18 @@ class RaftNode(RaftDriver):
             self.leader_changes += self._led_term > 0
             self._led_term = term
             self.leaders.append((term, core.leader_name, time.time_ns() // 1_000_000))
+
+    def _answer_snapshot_requests(self) -> None:
         if self._snapshot_waiting and not self._snapshots.saving:
             waiting, self._snapshot_waiting = self._snapshot_waiting, []
             for future in waiting:
-                if core.snapshot_error is not None:
-                    _fail_future(future, Unavailable(f"no room for the snapshot: {core.snapshot_error}"))
+                if self._core.snapshot_error is not None:
+                    _fail_future(future, Unavailable(f"no room for the snapshot: {self._core.snapshot_error}"))
                 elif not future.done():
                     future.set_result(self._snapshots.index)
 
-    def _on_halt(self) -> None:
-        self._handover.cancel()
-        self._fail_barriers()
-        for future in self._snapshot_waiting:
-            _fail_future(future, Unavailable("this master is stopping"))
-        self._snapshot_waiting = []
-        self._publish("follower", self.term)
-
     def _role(self) -> str:
-        if self._identity is None:
+        if self.membership.identity is None:
             return "forming"
         if self._core.leading:
             return "leader"
@@ -407,7 +598,7 @@ class RaftNode(RaftDriver):
 
     # ---- read rounds: at most one is pending; later barriers wait for the next one
 
-    def _after_core_tick(self) -> None:
+    def _advance_reads(self) -> None:
         if self._round is None and not self._barrier_waiting:
             return
         core = self._core
@@ -423,7 +614,7 @@ class RaftNode(RaftDriver):
             waiters, self._barrier_waiting = self._barrier_waiting, []
             self._round = _Round(core.send_round(), self.term, int(core.raftCommitIndex), waiters)
             if not core.peers:
-                self._request_tick()
+                self._ticker.request()
 
     def _round_is_over(self, current: ReadStart) -> bool:
         answered = sum(number >= current.number for number in self._core.rounds_answered.values())

@@ -4,12 +4,13 @@ import functools
 import json
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import contextmanager, suppress
 from random import Random
 from typing import Any
 from unittest.mock import patch
 
-import tiflow.raft.driver
+import tiflow.raft.disk
+import tiflow.raft.node
 from tests.sim.raft.disk import Died, Disk, SimPath
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.network import Network, SimTransport
@@ -177,7 +178,7 @@ class Member:
         config = RaftConfig(name=self.name, members=members, data_dir=self.name)
         with self._patches(limits, chunk_bytes, preallocate_bytes, lambda: self.slow_until > clock.now):
             node = self._new_node(config, clock)
-            node._process.Clear()  # its random id and the pid would make traces differ
+            node.membership.process.Clear()  # its random id and the pid would make traces differ
             try:
                 node.start().send(None)
             except StopIteration:
@@ -185,9 +186,9 @@ class Member:
             else:
                 raise AssertionError("RaftNode.start must not wait")
         self.transport = node._transport  # type: ignore[assignment]
-        self.writer = node._writer  # type: ignore[assignment]
-        self.executor = node._disk  # type: ignore[assignment]
-        if node._identity is not None:
+        self.writer = node._disk.writer  # type: ignore[assignment]
+        self.executor = node._disk._thread  # type: ignore[assignment]
+        if node.membership.identity is not None:
             self.oracle.recovered(self.name, node._wal)
         self.node = node
         self._peers = sorted(node._core.peers.items())
@@ -199,22 +200,28 @@ class Member:
         self.machine = Lists(self.oracle)
         return RaftNode(config, self.machine, rng=self.rng)
 
+    @contextmanager
     def _patches(
         self, limits: RaftLimits, chunk_bytes: int, preallocate_bytes: int, is_slow: Callable[[], bool]
-    ) -> AbstractContextManager[Any]:
-        """Return a context in which new RaftNodes use the simulated files, threads and transport."""
-        return patch.multiple(
-            tiflow.raft.driver,
+    ) -> Iterator[None]:
+        """Let new RaftNodes use the simulated files, threads and transport."""
+        in_node = patch.multiple(
+            tiflow.raft.node,
             Path=SimPath,
             DirectoryLock=_NoLock,
+            PeerTransport=type("_Transport", (SimTransport,), {"network": self.network}),
+            RaftLimits=lambda **_: limits,
+        )
+        on_disk = patch.multiple(
+            tiflow.raft.disk,
             WriteAheadLog=functools.partial(WatchedWal, name=self.name, oracle=self.oracle),
             WalFile=functools.partial(WalFile, preallocate_bytes=preallocate_bytes),
             WalWriter=functools.partial(SimWriter, rng=self.rng, is_slow=is_slow),
             ThreadPoolExecutor=SimExecutor,
-            PeerTransport=type("_Transport", (SimTransport,), {"network": self.network}),
             SnapshotStore=functools.partial(SnapshotStore, chunk_bytes=chunk_bytes),
-            RaftLimits=lambda **_: limits,
         )
+        with in_node, on_disk:
+            yield
 
     def die(self, *, power: bool) -> None:
         """End the process, possibly during a write. With `power`, the disk loses data that was not synced."""

@@ -20,7 +20,7 @@ from tiflow.raft.consensus.election import Election
 from tiflow.raft.consensus.library import RaftLimits
 from tiflow.raft.consensus.persist_first import HeldTransport
 from tiflow.raft.consensus.replication import Replication
-from tiflow.raft.driver import RaftDriver
+from tiflow.raft.membership import Membership
 from tiflow.raft.node import RaftNode
 from tiflow.raft.storage.snapshot import SnapshotStore, _SnapshotWriter
 from tiflow.raft.storage.wal import Recovered, WalFile
@@ -198,8 +198,8 @@ PLANTS: Final[dict[str, Plant]] = {
         seeds=(3, 12, 16),
     ),
     # members that were restored from an old disk image; scripted
-    "lost-entries-ignored": Plant((Edit(RaftDriver, "_after_hello", "self._check_for_lost_entries()", "pass"),)),
-    "learner-not-saved": Plant((Edit(RaftDriver, "_check_for_lost_entries", "self._adopt_identity(", "("),)),
+    "lost-entries-ignored": Plant((Edit(Membership, "after_hello", "self._check_for_lost_entries()", "pass"),)),
+    "learner-not-saved": Plant((Edit(Membership, "_check_for_lost_entries", "self._adopt_identity(", "("),)),
     "votes-before-peers-connect": Plant((Edit(Election, "_awaits_peers", "bool(self._awaited)", "False"),)),
     # snapshots
     "snapshot-replaces-own-entries": Plant(

@@ -230,7 +230,7 @@ class World:
             self.oracle.leads(member.name, wal, term)
         if not core.may_vote and not member.is_learner and not self.oracle.has_lost_data(member.name):
             raise Violation(f"{member.name} became a learner, but has lost nothing")
-        if member.is_learner and node._identity is not None and node._identity.may_vote:
+        if member.is_learner and node.membership.identity is not None and node.membership.identity.may_vote:
             self.note("caught up", member.name, "")
             self.oracle.may_vote_again(member.name, wal)
             member.is_learner = False

@@ -20,8 +20,8 @@ ARCHIVE_AT_ONCE = {"metadata": {"retention": "0s"}}
 LARGE = os.urandom(1_500_000)
 #: a master that misses a few entries needs a snapshot
 SHORT_LOG = """
-import functools, tiflow.raft.driver as driver
-driver.RaftLimits = functools.partial(driver.RaftLimits, kept_entries=0)
+import functools, tiflow.raft.node as node
+node.RaftLimits = functools.partial(node.RaftLimits, kept_entries=0)
 """
 #: each backup breaks after its first parts
 FAILING = """

@@ -7,6 +7,7 @@ import pytest
 
 from tests.unit.raft.conftest import History, until
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.raft.address_watch import ask_absent_peers
 from tiflow.raft.backup import MAGIC, Backup, encode, load, newest, read_member, restore
 from tiflow.raft.network.handshake import PROTOCOL, Greeting, pb, refusal
 from tiflow.raft.storage.identity import read_identity, save_identity
@@ -213,4 +214,4 @@ async def test_a_forgotten_master_does_not_retire_a_restored_one(cluster):
     save_identity(cluster.directory / "m1", forgotten.with_roster(forgotten.roster | {best.member: 1}))
     await cluster.start("m1", "m3")
 
-    await cluster.nodes["m3"]._ask_absent_peers()  # raises if it believes that it was replaced
+    await ask_absent_peers(cluster.nodes["m3"].membership, None)  # raises if it believes that it was replaced

@@ -206,8 +206,8 @@ async def test_pending_proposals_have_an_unknown_outcome_when_the_majority_is_lo
     cluster = make_cluster(**SHORT_TIMEOUTS)
     await cluster.start()
     leader = await cluster.leader()
-    released, write = threading.Event(), leader._file.write
-    leader._file.write = lambda ops: (released.wait(30), write(ops))  # no commit before the followers stop
+    released, write = threading.Event(), leader._disk._file.write
+    leader._disk._file.write = lambda ops: (released.wait(30), write(ops))  # no commit before the followers stop
     first = asyncio.ensure_future(leader.propose(b"perhaps"))
     await asyncio.sleep(0)
     await cluster.stop(*(name for name, node in cluster.nodes.items() if node is not leader))
@@ -277,7 +277,7 @@ async def test_a_disk_error_stops_the_node_and_fails_pending_proposals(make_clus
     def fail(ops):
         raise OSError(28, "No space left on device")
 
-    node._file.write = fail
+    node._disk._file.write = fail
 
     with pytest.raises(OutcomeUnknown):
         await node.propose(b"lost")
@@ -357,7 +357,7 @@ async def test_a_single_master_commits_and_reads_without_waiting_for_a_timer(mak
     cluster = make_cluster(["m1"])
     await cluster.start()
     leader = await cluster.leader()
-    monkeypatch.setattr(leader, "_arm_timer", lambda pause: None)
+    monkeypatch.setattr(leader._ticker, "request_after", lambda pause: None)
 
     async with asyncio.timeout(10):
         for entry in numbered(5):
@@ -401,7 +401,7 @@ async def test_a_member_that_lost_its_disk_joins_again_and_votes_when_it_has_cau
     await cluster.start(victim)
 
     await cluster.agree(100)
-    await until(lambda: cluster.nodes[victim]._identity.may_vote, "the member may vote again")
+    await until(lambda: cluster.nodes[victim].membership.identity.may_vote, "the member may vote again")
     assert cluster.nodes[victim].cluster_id == leader.cluster_id
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.raft.conftest import until
 from tiflow.errors import FailedPrecondition
-from tiflow.raft import driver
+from tiflow.raft import address_watch
 from tiflow.raft.storage.identity import read_identity
 
 
@@ -43,7 +43,7 @@ async def test_peers_refuse_a_copy_whatever_the_state_of_the_original(make_clust
         await cluster.start("m3")  # it has never seen the original
         await is_refused(f"already running at {original}")
 
-        monkeypatch.setattr(driver, "ADDRESS_CHECK_S", 0.01)
+        monkeypatch.setattr(address_watch, "ADDRESS_CHECK_S", 0.01)
         with pytest.raises(FailedPrecondition, match="already running"):
             await copy.watch_address()
 

@@ -107,7 +107,7 @@ async def test_a_direct_connection_sends_the_current_hello(make_cluster, monkeyp
 
     async def changed(self, link, introduction):
         node = cluster.nodes[self._name]
-        node._config = structs.replace(node._config, format=2)
+        node.membership.config = structs.replace(node.config, format=2)
         return await connects(self, link, introduction)
 
     monkeypatch.setattr(transport.PeerTransport, "_connect_directly", changed)

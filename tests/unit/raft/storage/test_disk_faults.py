@@ -142,8 +142,8 @@ def test_the_disk_state_has_hysteresis(tmp_path, volume):
 
 
 def set_space(node, state):
-    node._guard.measure = lambda **_: None
-    node._guard.space = DiskSpace(state=state, free_bytes=5 * MIB, reserve_bytes=64 * MIB)
+    node._disk.guard.measure = lambda **_: None
+    node._disk.guard.space = DiskSpace(state=state, free_bytes=5 * MIB, reserve_bytes=64 * MIB)
 
 
 async def test_a_leader_with_a_nearly_full_disk_transfers_leadership_to_a_follower_with_room(cluster, monkeypatch):
@@ -181,8 +181,8 @@ async def test_a_leader_with_a_stalled_disk_steps_down_and_its_memory_use_is_lim
     old = await cluster.leader()
     name = cluster.name_of(old)
     released = threading.Event()
-    write = old._file.write
-    old._file.write = lambda ops: (released.wait(30), write(ops))
+    write = old._disk._file.write
+    old._disk._file.write = lambda ops: (released.wait(30), write(ops))
     waiting = asyncio.ensure_future(old.propose(b"perhaps"))
 
     await until(lambda: not old.is_leader, "the leader steps down")

@@ -67,7 +67,7 @@ class TokenService:
         token = AccessToken(
             request.id, request.digest, ADMIN, ADMIN, by=caller.name, is_in_file=True, master=request.address
         )
-        await self._proposer.propose(_replace_master_token, token, self._context.raft.member_addresses)
+        await self._proposer.propose(_replace_master_token, token, self._context.raft.membership.addresses)
 
     async def add_login(self, request: AddLogin, caller: Caller) -> TokenInfo:
         state = await self._context.read()
