@@ -18,7 +18,8 @@ import tiflow.daemon.log  # noqa: F401  first, or structlog would draw each logg
 from tests.support import production
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
-from tiflow.client import connect, connection
+from tiflow.client import connect
+from tiflow.client.connection import connections
 from tiflow.client.shipping import program
 from tiflow.python import code
 
@@ -136,14 +137,14 @@ def own_program(monkeypatch: pytest.MonkeyPatch, collected_packages: set[str]) -
 def own_connections() -> Iterator[None]:
     """Forget the connections that a test leaves open. A later test of the same process would use them instead of its
     own cluster, and the tests that share a process differ from run to run."""
-    token = connection._own_stack.set(connection._own_stack.get())
+    token = connections._own_stack.set(connections._own_stack.get())
     with pytest.MonkeyPatch.context() as patch:  # a test may undo its own `monkeypatch`
-        patch.setattr(connection, "_main_stack", connection._main_stack.copy())
-        patch.setattr(connection, "_open", connection._open.copy())
-        patch.setattr(connection, "_identities", set())
+        patch.setattr(connections, "_main_stack", connections._main_stack.copy())
+        patch.setattr(connections, "_open", connections._open.copy())
+        patch.setattr(connections, "_identities", set())
         patch.setattr(connect, "_automatic", {})
         yield
-    connection._own_stack.reset(token)
+    connections._own_stack.reset(token)
 
 
 @pytest.fixture

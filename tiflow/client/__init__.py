@@ -2,7 +2,7 @@
 
 `connect` returns a `client.Client`, whose lifetime `connection` manages. The folders follow what users do:
 
-    connecting/  choose a cluster, or start a local one
+    connecting/  choose a cluster or start a local one, and find the current connection
     starting/    `start`, `start_many` and `start_map`
     jobs/        `Job`: wait for a job, read its results, and change it
     futures/     `submit`, `map` and executors, with their futures

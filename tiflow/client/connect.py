@@ -12,13 +12,7 @@ from tiflow.base.arguments import check_type
 from tiflow.client.client import Client
 from tiflow.client.connecting import cluster_choice
 from tiflow.client.connecting.local_cluster import LocalCluster
-from tiflow.client.connection import (
-    close_with_task,
-    current_connection,
-    make_current,
-    oldest_connection,
-    with_inherited,
-)
+from tiflow.client.connection import connections
 from tiflow.client.jobs.job import Job, decode_result
 from tiflow.client.jobs.results import JobReader
 from tiflow.client.shipping import program  # noqa: F401  it loads the build variables before threads make calls
@@ -100,7 +94,7 @@ def connect(
     if local and named:
         raise InvalidArgument(f"local = True: starts a new cluster, so remove {' and '.join(named)}")
     if address is None and context is None and not local:
-        named = with_inherited(named)
+        named = cluster_choice.inherit(connections.current_arguments(), named)
     cluster = None
     if cluster_choice.needs_local_cluster(named, local=local):
         check_imported()
@@ -111,7 +105,7 @@ def connect(
                 f"tiflow: no cluster is configured; started one on this machine, {cluster.address}", file=sys.stderr
             )
     client = Client(**named, timeout=timeout)
-    make_current(client, named, cluster)
+    client._make_current(named, cluster)
     return client
 
 
@@ -156,7 +150,7 @@ def current_client() -> Client:
     refuse_in_workflow()
     if substitute is not None:
         return substitute
-    connection = current_connection()
+    connection = connections.current()
     if isinstance(connection, Client):
         return connection
     client = _automatic.get(None)
@@ -172,7 +166,7 @@ def current_client() -> Client:
         return client
     check_imported()
     if not cluster_choice.is_configured():
-        connection = oldest_connection()
+        connection = connections.oldest()
         if connection is not None:
             return cast("Client", connection)
         if not cluster_choice.is_dev_running():
@@ -190,7 +184,7 @@ def current_client() -> Client:
     client = _automatic.setdefault(task, Client())  # the first thread wins
     if running.shared_call.get() is not None:
         running.at_end_of_task().callback(_automatic.pop, task, None)
-    close_with_task(client)
+    client._close_with_task()
     return client
 
 

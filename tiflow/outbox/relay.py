@@ -61,10 +61,10 @@ class Relay:
 
         The client is the current connection by default. A Celery message needs the client of its broker URL.
         """
-        from tiflow.client.connection import current_connection
+        from tiflow.client.connection import connections
 
         if client is None:
-            client = cast("Client | None", current_connection(is_for_call=False))
+            client = cast("Client | None", connections.current(is_for_call=False))
         with self._changed:
             self._waiting.extend(_Waiting(id, client) for id in ids)
             self._added += len(ids)

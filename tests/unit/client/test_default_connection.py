@@ -48,7 +48,7 @@ def test_a_thread_that_is_older_than_a_block_must_enter_its_client():
 def test_a_thread_gets_neither_the_connection_nor_the_token_of_a_coroutine():
     def inherited():
         with tiflow.connect(local=False) as client:
-            return client._named
+            return client._sharing.arguments
 
     async def request():
         with tenant("a") as client:

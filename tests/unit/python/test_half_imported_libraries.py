@@ -9,8 +9,8 @@ from types import ModuleType
 import pytest
 
 import tiflow
-from tiflow.client import connection
 from tiflow.client.cluster import start_streams
+from tiflow.client.connecting import current
 from tiflow.client.display import notebook
 from tiflow.exec.worker.forking import libraries
 from tiflow.exec.worker.surroundings import integrations
@@ -20,7 +20,7 @@ from tiflow.python import middleware, raised, runner, running
 @pytest.mark.parametrize(
     ("modules", "is_in_use"),
     [
-        ("asyncio", connection._is_in_coroutine),
+        ("asyncio", current._is_in_coroutine),
         ("asyncio", runner.running_loop),
         ("asyncio asyncio.exceptions", lambda: raised.as_failure(ValueError()).__cause__),
         ("gevent.monkey", start_streams._locks_block_all_greenlets),
