@@ -10,7 +10,7 @@ from tests.support.replica import lone_replica
 from tiflow.config.master import MasterConfig
 from tiflow.config.units import Duration
 from tiflow.errors import NoSpace
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.executors.session import Session
 from tiflow.master.leader.leader import Leader
 from tiflow.master.replica.machine import ReplicaMachine
@@ -129,7 +129,7 @@ class Stage:
         """Start a command. `fields` are those of its task spec."""
         spec = JobSpec(job_id, TaskSpec(Command(("true",)), **fields), delay_ms=delay_ms)
         token = Token(f"client-{next(self._numbers)}", 1, self.proposer.now_ms())
-        receipt = await self.proposer.propose(admission.start, admission.admit(spec, "me"), token)
+        receipt = await self.proposer.propose(starting.start, admission.admit(spec, "me"), token)
         return self.state.calls[receipt.uid]
 
     def assignments(self, job_id: str = "") -> list[pb.Assignment]:

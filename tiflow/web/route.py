@@ -165,7 +165,7 @@ class RouteRequest(Struct):
 
     def submission_token(self, content: object) -> str:
         """Return the token for starting a job. It ties the idempotency key to `content`, which must be what the
-        caller sent, without defaults that a deploy could change. See `master.admission.admission.token_of`."""
+        caller sent, without defaults that a deploy could change. See `master.admission.starting.token_of`."""
         if not self.key:
             return self.token()
         return keyed_token(self.token(), int(_digest(content)[:12], 16))

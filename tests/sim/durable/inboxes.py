@@ -16,7 +16,7 @@ from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.programs import Failure
 from tests.sim.durable.world import BOUNDS, World
 from tiflow.errors import FailedPrecondition
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.translation import outcomes
 from tiflow.python import calls
 from tiflow.python.running import WorkflowAttempt
@@ -84,7 +84,7 @@ class Clients:
         parent = WorkflowAttempt(TaskSpec(Python("", runs_as="workflow")), 1, 0, "", 0)
         spec: JobSpec = specs.child(parent, workflow, WorkflowItem(), id)
         action = partial(
-            admission.start,
+            starting.start,
             admitted=admission.admit(spec, ""),
             token=repeated_starts.Token(id, 1, self._world.now_ms),
         )

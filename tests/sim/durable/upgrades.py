@@ -8,7 +8,7 @@ next replay differ.
 from tests.sim.durable import programs
 from tests.sim.durable.world import World
 from tiflow.errors import Rejected, Unavailable
-from tiflow.master.admission import admission, apps
+from tiflow.master.admission import admission, apps, starting
 from tiflow.master.workflows import repairs
 from tiflow.python.signatures import parameters_of
 from tiflow.sched.actions.duplicates.repeated_starts import Token
@@ -71,7 +71,7 @@ class Upgrades:
             self._pending[job.uid] = plan, [spec.id for spec in specs]
         for spec in specs:
             if world.job(spec.id) is None and world.archive.find(spec.id) is None:
-                world.apply(admission.start, admission.admit(spec, ""), Token(spec.id, state.revision, world.now_ms))
+                world.apply(starting.start, admission.admit(spec, ""), Token(spec.id, state.revision, world.now_ms))
 
     def _finish(self, job: Call) -> None:
         world, state = self._world, self._world.state

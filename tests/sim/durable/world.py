@@ -21,7 +21,7 @@ from tests.sim.raft.world import Trace
 from tests.unit.sched import invariants
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.run.step_calls import StepCalls
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.executors.assignments import assignment_of
 from tiflow.master.executors.task_events import record_event
 from tiflow.master.leader.steps import StepRequests
@@ -375,7 +375,7 @@ class World:
         """Send the newest submission with this id, perhaps again. Its token is an idempotency key."""
         spec, text = self.submissions[id]
         token = repeated_starts.Token(text, 1, self.now_ms, is_idempotency_key=True)
-        receipt = self.apply(admission.start, admission.admit(spec, ""), token, archived=self.archive.find(id)).value
+        receipt = self.apply(starting.start, admission.admit(spec, ""), token, archived=self.archive.find(id)).value
         if receipt is not None:
             self.model.jobs[receipt.uid].identity = f"{self.cluster}/{text}"
 

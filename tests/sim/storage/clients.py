@@ -7,7 +7,7 @@ from functools import partial
 from tests.sim.raft.clients import Clients
 from tests.sim.raft.oracle import Violation
 from tiflow.errors import Internal, TiflowError
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.sched.actions import archive, cancel_and_pause
 from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.repairs import manual_retries
@@ -66,7 +66,7 @@ class StorageClients(Clients):
         name = f"job-{next(self._numbers)}"
         admitted = admission.admit(JobSpec(id or name, TaskSpec(Command((program,)))), "")
         await master.proposer.propose(
-            admission.start, admitted, repeated_starts.Token(name, 1, master.proposer.now_ms())
+            starting.start, admitted, repeated_starts.Token(name, 1, master.proposer.now_ms())
         )
 
     async def _cancel(self, master, _, id):

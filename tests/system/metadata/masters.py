@@ -13,7 +13,7 @@ from tests.system.metadata.conftest import CLUSTER
 from tests.system.metadata.projectors import until
 from tests.unit.sched.support import Cluster
 from tiflow.daemon.tasks import Scope
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.mirror.mirror import Mirror
@@ -63,7 +63,7 @@ class Master:
         """Start a command. `fields` are those of its task spec."""
         admitted = admission.admit(JobSpec(id, replace(TASK, **fields), project=project, arguments=arguments), "")
         token = repeated_starts.Token(f"client-{self.state.revision}", 1, self.cluster.now_ms)
-        return self.cluster[self.cluster.run(admission.start, admitted, token).uid]
+        return self.cluster[self.cluster.run(starting.start, admitted, token).uid]
 
     def ended(self, id: str, project: str = "default", **fields: Any) -> Call:
         """Start a command, and cancel it."""

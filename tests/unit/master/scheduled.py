@@ -3,7 +3,7 @@
 from typing import Any
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.state.schedules import Schedule
 from tiflow.sched.state.state import State
@@ -18,7 +18,7 @@ def put_schedule(state: State, name: str, timing: Timing, items_file: str = "") 
     """An action that creates the schedule of a command."""
     task = TaskSpec(Command(("true",)), 0 if items_file else 1, items_file=items_file)
     admitted = admission.admit_schedule(JobSpec("", task, project=project_in(name)), name, "ada")
-    admission.store(state, admitted)
+    starting.store(state, admitted)
     definitions.put_schedule(state, Schedule(name, timing, admitted.request, name, items_file=items_file))
 
 

@@ -24,7 +24,8 @@ from tests.unit.sched.support import WALL_MS, Cluster, own
 from tiflow.base.ids import new_id
 from tiflow.client.starting.by_name import _of_one_call
 from tiflow.daemon import pacing
-from tiflow.master.admission import admission, named_calls
+from tiflow.master.admission import named_calls
+from tiflow.master.admission.starting import start, token_of
 from tiflow.master.archive import copy
 from tiflow.master.replica import proposer
 from tiflow.master.replica.machine import ReplicaMachine
@@ -59,8 +60,8 @@ def starting(cluster: Cluster, number: int, options: dict[str, Any]) -> Action:
     arguments = _of_one_call(plain_arguments(args, {}), args, {}, 0)
     job_id = new_id("send", random, WALL_MS)
     admitted = named_calls.admit_call(cluster.state, "shop/send", arguments, options, "web-shop", job_id)
-    token = admission.token_of(f"{CLIENT}#{number + 1}", cluster.now_ms, job_id)
-    return partial(admission.start, admitted=admitted, token=token)
+    token = token_of(f"{CLIENT}#{number + 1}", cluster.now_ms, job_id)
+    return partial(start, admitted=admitted, token=token)
 
 
 def failing(cluster: Cluster, call: Call) -> Action:

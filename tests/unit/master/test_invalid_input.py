@@ -16,7 +16,7 @@ from tiflow.exec.agent.core import Agent
 from tiflow.exec.prepare import decode
 from tiflow.exec.reports import convert
 from tiflow.exec.run.commands import InvalidCommand, expand_command
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.executors.assignments import assignment_of
 from tiflow.master.executors.task_events import record_event
 from tiflow.master.views import jobs
@@ -35,7 +35,7 @@ JOBS = [JobSpec("j", TaskSpec(work, 2, ITEMS, (Selector("zone", "eq", ("a",)),))
 
 def submit(cluster: Cluster, spec: JobSpec) -> int:
     """Start a job. The cluster checks after each entry that a follower and a snapshot have the same state."""
-    return cluster.run(admission.start, admission.admit(spec, "me"), Token("client", 1, cluster.now_ms)).uid
+    return cluster.run(starting.start, admission.admit(spec, "me"), Token("client", 1, cluster.now_ms)).uid
 
 
 @given(st.sampled_from(JOBS).flatmap(spoiled_value))

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from tiflow.compat import versions
 from tiflow.errors import InvalidArgument, NotFound, escape
-from tiflow.master.admission import admission
+from tiflow.master.admission import rows
 from tiflow.master.translation import options, payloads
 from tiflow.sched.actions import app_versions
 from tiflow.sched.actions import templates as template_actions
@@ -69,7 +69,7 @@ def admit_version(app: str, version: AppVersion, wall_ms: Millis) -> AdmittedVer
     follow_ups: list[Template] = []
     timed = _time_receivers(functions)
     templates = tuple(_template_of(app, version, name, follow_ups, timed) for name in functions)
-    release = Release(app, version.id, (), payload, admission.blobs_of(version.code.attachments), project=project)
+    release = Release(app, version.id, (), payload, rows.blobs_of(version.code.attachments), project=project)
     return AdmittedVersion(version, release, templates, tuple(follow_ups))
 
 
@@ -137,7 +137,7 @@ def _with_defaults(function: AppFunction, project: str, wall_ms: Millis) -> AppF
 def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Template], timed: set[str]) -> Template:
     function, key = version.functions[name], f"{app}/{name}"
     job = function.job
-    values = options.job_options(job) | admission.follow_up_options(job, key, follow_ups)
+    values = options.job_options(job) | rows.follow_up_options(job, key, follow_ups)
     if function.on_abort:
         handler = f"{app}/{function.on_abort}"
         values["on_abort"] = FollowUp(handler, takes_event=True, follows_cancel=function.cancel_is_abort)
@@ -154,7 +154,7 @@ def _template_of(app: str, version: AppVersion, name: str, follow_ups: list[Temp
         version.id,
         replace(task_options, **values),
         payload=_encode(function),
-        blobs=admission.blobs_of(job.task.attachments),
+        blobs=rows.blobs_of(job.task.attachments),
         parameters=tuple(parameters),
         is_workflow=function.is_workflow,
         timing=function.timing,
@@ -247,7 +247,7 @@ def _check_job(app: str, function: AppFunction, version: AppVersion, sample: App
     spec = replace(apps.job_of(sample, function), id=app)
     validate.check_job(changed(spec, _with_any_keys))
     for task in all_task_specs(spec):
-        admission.check_files_are_sent(task)
+        rows.check_files_are_sent(task)
         if task.items_from:
             raise InvalidField("items", "do not apply to a deployed function", task.items_from)
     spec = replace(apps.job_of(version, function), id=app)

@@ -4,10 +4,9 @@ from msgspec.structs import replace
 
 from tiflow.compat import versions
 from tiflow.errors import InvalidArgument
-from tiflow.master.admission import admission
-from tiflow.master.admission.admission import Admitted
+from tiflow.master.admission import admission, starting
+from tiflow.master.admission.rows import Admitted
 from tiflow.master.translation import payloads
-from tiflow.master.translation.options import with_values
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Template
@@ -40,11 +39,8 @@ def admit_child(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) ->
     if template is not None and (is_owned or template.name in state.index.current):
         spec = _by_name(state, spec, template, is_owned=is_owned)
     admitted = admission.admit(spec, parent.request.by)
-    if template is not None and template.options.warn_after_ms:  # the workflow may have turned the option off
-        overrides = with_values(admitted.request.overrides, {"warn_after_ms": spec.warn_after_ms})
-        admitted = replace(admitted, request=replace(admitted.request, overrides=overrides))
     if admitted.cron_target and not is_owned:
-        return replace(admitted, request=admission.as_run(state, admitted))
+        return replace(admitted, request=starting.as_run(state, admitted))
     return admitted
 
 

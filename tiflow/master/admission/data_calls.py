@@ -54,7 +54,7 @@ def checked_call(state: State, template: Template, request: StartCall, steps_max
     _check_options(request.options)
     if isinstance(request.arguments, JsonArguments):  # the leader builds the item itself
         return request
-    arguments, _ = _checked_arguments(state, template, request.arguments, steps_max)
+    arguments, _ = _checked_arguments(template, request.arguments, steps_max)
     return replace(request, arguments=arguments)
 
 
@@ -82,7 +82,7 @@ def _check_options(options: Mapping[str, Any]) -> None:
 
 
 def _checked_arguments(
-    state: State, template: Template, given: EncodedArguments, steps_max: int
+    template: Template, given: EncodedArguments, steps_max: int
 ) -> tuple[EncodedArguments, list[_Call]]:
     """Check that arguments are only data. Return them with recomputed keys and previews, and the decoded calls."""
     # Fields that are not copied here must have their defaults.
@@ -197,7 +197,7 @@ def _checked_message(state: State, template: Template, request: StartCall, steps
     given = request.arguments
     if not isinstance(given, EncodedArguments) or given.map_count is not None:
         raise PermissionDenied(_ONLY_MESSAGES)
-    arguments, calls = _checked_arguments(state, template, given, steps_max)
+    arguments, calls = _checked_arguments(template, given, steps_max)
     match calls:
         case [([bytes() as message], kwargs)] if not kwargs:
             task, queue = celery_messages.check_is_data(message)

@@ -2,10 +2,13 @@
 
 The template was checked when it was stored, and each combination of a template and a caller's options is checked
 only once. So a call pays only for the check of its own arguments.
+
+A caller's options arrive as a dict (`admit_call`), in the description of a job (`admit_described_call`), or in the
+row of an earlier call (`admit_copy_of_call`). `_with_overrides` records all of them in the request.
 """
 
 import re
-from collections.abc import Hashable, Mapping
+from collections.abc import Container, Hashable, Mapping
 from typing import Any
 
 from msgspec import Struct, msgpack
@@ -13,15 +16,16 @@ from msgspec.structs import replace
 
 from tiflow.base.suggestions import suggest
 from tiflow.errors import InvalidArgument, NotFound
-from tiflow.master.admission import admission
-from tiflow.master.admission.admission import Admitted
+from tiflow.master.admission import rows
 from tiflow.master.admission.apps import find_app
+from tiflow.master.admission.rows import Admitted
 from tiflow.master.translation import options, payloads
 from tiflow.master.translation.cache import Cache
 from tiflow.python import previews
 from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.sched.state.calls import CallRequest
 from tiflow.sched.state.cluster import App, Template
+from tiflow.sched.state.options import Overrides
 from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments
@@ -161,7 +165,7 @@ def admit_call(
         signal = varying.pop("signal", None)
         request = _with_varying(request, varying)
     if "if_exists" in given and given["if_exists"] and not request.unique:
-        raise admission.needs_unique(given["if_exists"])
+        raise rows.needs_unique(given["if_exists"])
     if job_id:
         _check_id(job_id, template.project)
     digest = 0
@@ -171,10 +175,38 @@ def admit_call(
     admitted = replace(checked.admitted, request=replace(request, id=job_id, by=by, digest=digest))
     if signal is not None:
         of_signal = check_options({"signal": signal}, WORKFLOW if template.is_workflow else START)
-        admitted = admission.with_signal(admitted, parsed(of_signal, "signal"))
+        admitted = rows.with_signal(admitted, parsed(of_signal, "signal"))
     if arguments.input_jobs:
-        return replace(admitted, sources=admission.sources_of(arguments.input_jobs))
+        return replace(admitted, sources=rows.sources_of(arguments.input_jobs))
     return admitted
+
+
+def admit_described_call(spec: JobSpec, request: CallRequest, arguments: Arguments) -> Admitted:
+    """Admit a checked job that calls a deployed function. Only the count and the items of its task spec apply.
+
+    This reads no state, so `starting.store` checks later that the caller's options suit the function.
+    """
+    call = spec.call or model.CallDetails()
+    overrides = options.overrides_of(call, spec.project)
+    admitted = _with_overrides(request, overrides, options.job_options(spec), spec, call.explicit)
+    request = replace(admitted.request, function=rows.deployed_name(spec))
+    arguments = replace(arguments, positional=call.positional, keywords=call.keywords)
+    keys = rows.keys_of(spec.task) | rows.keys_by_argument(call.positional, call.keywords, call.keys)
+    request = rows.with_tasks(request, arguments, keys)
+    secrets = admitted.secrets
+    if overrides is not None:
+        secrets = overrides.values.secrets + secrets
+    sources = rows.sources_of(arguments.input_jobs)
+    return Admitted(admitted.templates, request, secrets, call.overrides is not None, sources)
+
+
+def admit_copy_of_call(request: CallRequest, spec: JobSpec, by: str) -> Admitted:
+    """Admit a copy of a call of a deployed function. It has only what the caller sent, so it suits any version."""
+    validate.check_job_fields(spec)
+    explicit = () if request.overrides is None else request.overrides.names
+    copy = replace(request, id=spec.id, by=by, digest=0, key="", cause=None, handlers=(), schedule="")
+    admitted = _with_overrides(copy, request.overrides, {}, spec, explicit)
+    return replace(admitted, sources=rows.sources_of(spec.task.work.input_jobs))
 
 
 def check_has_times(template: Template, arguments: EncodedArguments) -> None:
@@ -200,6 +232,32 @@ def _check_id(job_id: str, project: str) -> None:
 # ---- options
 
 
+def _with_overrides(
+    request: CallRequest,
+    overrides: Overrides | None,
+    job_values: dict[str, Any],
+    spec: JobSpec,
+    explicit: Container[str],
+) -> Admitted:
+    """Record a caller's options in a request, and admit the follow-ups that the caller has set.
+
+    Args:
+        overrides: The caller's options for the tasks.
+        job_values: The caller's options for the whole job, as fields of `CallOptions`.
+        spec: The job with its follow-ups. Only those in `explicit` are the caller's, who may also have removed one.
+    """
+    values = dict(job_values)
+    for key in ("on_failure", "on_success"):
+        if key in explicit:
+            values[key] = None
+        else:
+            spec = replace(spec, **{key: None})
+    templates: list[Template] = []
+    values |= rows.follow_up_options(spec, spec.id, templates)
+    request = replace(request, overrides=options.with_values(overrides, values))
+    return Admitted(tuple(templates), request, rows.secrets_of(templates))
+
+
 def _check_options(state: State, template: Template, given: Mapping[str, Any]) -> _Checked:
     project, task = template.project, payloads.task_spec_of_template(state, template)
     declared = JobSpec("", task, project=project, open=template.is_workflow)
@@ -221,23 +279,17 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
     if given:
         _check_combination(spec, call, task)
 
-    templates: list[Template] = []
     given_fields = {JOB_FIELDS.get(name) for name in given}
     values = options.job_options(spec, [name for name, field in options.JOB_OPTIONS.items() if field in given_fields])
-    values |= admission.own_follow_up_options(spec, call.explicit, template.name, templates)
     request = CallRequest(
-        template.name,
-        project=project,
-        overrides=options.with_values(overrides, values),
-        unique=spec.unique,
-        delay_ms=spec.delay_ms,
-        start_at_ms=spec.start_at_ms,
+        template.name, project=project, unique=spec.unique, delay_ms=spec.delay_ms, start_at_ms=spec.start_at_ms
     )
-    secrets = options.stored_secrets(declared.task.secrets.values()) + admission.secrets_of(templates)
+    admitted = _with_overrides(request, overrides, values, replace(spec, id=template.name), call.explicit)
+    secrets = options.stored_secrets(declared.task.secrets.values()) + admitted.secrets
     if overrides is not None:
         secrets += overrides.values.secrets
     keyed_limits = tuple(use.limit for use in task.limits if use.limit.parameters)
-    admitted = Admitted(tuple(templates), request, secrets)
+    admitted = replace(admitted, secrets=secrets)
     return _Checked(admitted, replace(task, limits=(), attachments=()), keyed_limits, parameters, key_pattern)
 
 
@@ -307,7 +359,7 @@ def _with_arguments(checked: _Checked, template: Template, arguments: EncodedArg
         if type(checked.task_spec.work) is not Python:
             raise InvalidArgument("input_jobs: apply only to the calls of Python functions")
         encoded = replace(encoded, input_jobs=arguments.input_jobs)
-    request = admission.with_tasks(request, encoded, keys)
+    request = rows.with_tasks(request, encoded, keys)
     size = len(request.arguments) + len(request.limit_keys)
     if size > SPEC_BYTES_MAX:
         reason = f"must have at most {SPEC_BYTES_MAX} bytes, got {size}; put them into files and pass their names"
@@ -336,7 +388,7 @@ def _checked_keys(
         check_keys(column, "keys")
     if checked.keyed_limits and template.version and arguments.map_count != 0:
         _check_has_keys(checked.keyed_limits, template, arguments)
-    return admission.keys_by_argument(arguments.positional, arguments.keywords, arguments.keys)
+    return rows.keys_by_argument(arguments.positional, arguments.keywords, arguments.keys)
 
 
 def _check_has_keys(limits: tuple[LimitSpec, ...], template: Template, arguments: EncodedArguments) -> None:

@@ -20,7 +20,7 @@ from tiflow.spec.steps import declared_signal
 
 STEPS_MAX = 20_000  #: the budget of a check in a thread
 ACTION_STEPS_MAX = 200  #: an action blocks the event loop, and one request can carry hundreds of signals
-#: the forms of `Data` that need a type hint or a format, and the escapes with which a sender could disguise them
+#: the forms of `Data` that are checked, and the escapes with which a sender could disguise them
 _CHECKED_FORMS = re.compile(rb'"\$(dataclass|model|partial|enum|tuple|set|frozenset|pairs|clock)"|\\u00(24|[67])')
 
 

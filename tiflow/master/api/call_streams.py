@@ -9,7 +9,7 @@ from typing import Any
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument, NoSpace, NotLeader, OutcomeUnknown, Rejected, TiflowError
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, rows, starting
 from tiflow.master.api.authorization import with_allowed_waiter
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.starts import start_jobs
@@ -50,7 +50,7 @@ class SubmissionService:
         else:
             admitted = actions.admit_job(request, caller.name)
         at_ms = self._context.proposer.log_time_ms(request.token_at_ms)
-        token = admission.token_of(request.token, at_ms, request.spec.id)
+        token = starting.token_of(request.token, at_ms, request.spec.id)
         return await self._jobs.started_info(await self._jobs.start(admitted, token, caller, request.waiter))
 
 
@@ -298,7 +298,7 @@ class SubmitStream(CallStream):
         if not part.arguments.input_jobs:
             return Findings(template)
         try:
-            uids = [source.uid for source in admission.sources_of(part.arguments.input_jobs)]
+            uids = [source.uid for source in rows.sources_of(part.arguments.input_jobs)]
             return Findings(template, await find_sources(context.state, context.archived, project, uids))
         except Rejected as error:
             return Findings(error)

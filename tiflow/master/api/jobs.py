@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Rejected, Unavailable
-from tiflow.master.admission import admission, signal_types
-from tiflow.master.admission.admission import Admitted
+from tiflow.master.admission import admission, signal_types, starting
+from tiflow.master.admission.rows import Admitted
 from tiflow.master.api import starts
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
@@ -111,7 +111,7 @@ class JobService:
         self._context.leader.blobs.check_stored(state, job)
         spec = payloads.spec_of(state, job)
         admitted = await offload(lambda: admission.admit_copy(job, spec, request.new_id, caller.name))
-        token = admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.new_id)
+        token = starting.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.new_id)
         return await self.started_info(await self.start(admitted, token, caller, request.waiter))
 
     async def check_job(self, request: CheckJob, caller: Caller) -> JobInfo:
@@ -122,7 +122,7 @@ class JobService:
 
         def start_and_explain(state: State) -> JobInfo:
             token = Token("dry run", 0, state.clock.now_ms)
-            receipt = admission.start(state, admitted, token, archived=archived)
+            receipt = starting.start(state, admitted, token, archived=archived)
             job = state.calls.get(receipt.uid)
             if job is None:  # an archived job has done the work, so nothing would wait
                 return JobInfo(receipt.job_id)

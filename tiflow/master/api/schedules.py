@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, Unavailable
-from tiflow.master.admission import admission
-from tiflow.master.api.calls import scheduled_call
+from tiflow.master.admission import admission, starting
+from tiflow.master.admission.call_requests import admit_scheduled_call
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.schedule_grid import Grids
 from tiflow.master.context import Context
@@ -56,7 +56,7 @@ class ScheduleService:
         check_fields(timing)
         state = await self._context.read()
         if request.function:
-            admitted = await scheduled_call(state, request, caller.name)
+            admitted = await admit_scheduled_call(state, request, caller.name)
             items_file = items_glob = ""
         else:
             admitted = await offload(lambda: admission.admit_schedule(request.spec, request.name, caller.name))
@@ -66,7 +66,7 @@ class ScheduleService:
         )
 
         def put(state: State) -> ScheduleInfo:
-            admission.store(state, admitted)
+            starting.store(state, admitted)
             schedule = definitions.put_schedule(state, new, replaces=request.replaces, is_paused=request.paused)
             return schedule_info(state, schedule)
 
@@ -115,7 +115,7 @@ class ScheduleService:
         await self._proposer.propose(definitions.delete_schedule, request.name)
 
     async def trigger_schedule(self, request: TriggerSchedule, caller: Caller) -> JobInfo:
-        token = admission.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.name)
+        token = starting.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.name)
         schedule = find_schedule(await self._context.read(), request.name)
         if not schedule.reads_items:
             receipt = await self._proposer.propose(due_runs.trigger, request.name, token, caller.name)

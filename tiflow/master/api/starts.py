@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import next_slice
 from tiflow.errors import NotFound, OutcomeUnknown, PermissionDenied, Rejected, TiflowError, Unavailable
-from tiflow.master.admission import admission
-from tiflow.master.admission.admission import Admitted
+from tiflow.master.admission import admission, starting
+from tiflow.master.admission.call_requests import admit_start_call
+from tiflow.master.admission.rows import Admitted
 from tiflow.master.api.authorization import authorized
-from tiflow.master.api.calls import admit_by_name
 from tiflow.master.auth.audit import ANY, UNKNOWN
 from tiflow.master.context import Context
 from tiflow.master.leader.quota_reserve import is_running_task
@@ -101,13 +101,13 @@ class _BatchStarter:
         start.request = with_keys(start.given, caller)
         request = await authorized(context, caller.principal, start.request)
         job_id = request.spec.id if type(request) is SubmitJob else request.new_id
-        token = admission.token_of(request.token, log_time_of(request.token_at_ms, context.proposer.clock()), job_id)
+        token = starting.token_of(request.token, log_time_of(request.token_at_ms, context.proposer.clock()), job_id)
         while True:
             try:
                 if type(request) is SubmitJob:
                     admitted, inherits = await admit_spec(request.spec, caller), True
                 else:
-                    admitted, inherits = await admit_by_name(context.state, request, caller.name), request.inherits
+                    admitted, inherits = await admit_start_call(context.state, request, caller.name), request.inherits
                 start.proposal = await propose(context, admitted, token, request.waiter, caller.principal, inherits)
                 return
             except Rejected:
@@ -188,7 +188,7 @@ async def propose(
     principal: Principal,
     inherits: bool = True,
 ) -> asyncio.Future[Receipt]:
-    """Queue the start of a job, and return the future of its receipt. See `admission.start` for the errors.
+    """Queue the start of a job, and return the future of its receipt. See `starting.start` for the errors.
 
     Args:
         waiter: The task whose client starts the job.
@@ -205,7 +205,7 @@ async def propose(
         uids = [source.uid for source in admitted.sources]
         sources = await find_sources(context.state, context.archived, admitted.request.project, uids)
         admitted = replace(admitted, sources=sources)
-    return context.proposer.propose(admission.start, admitted=admitted, token=token, archived=archived)
+    return context.proposer.propose(starting.start, admitted=admitted, token=token, archived=archived)
 
 
 def _with_reserve(context: Context, principal: Principal, waiter: CallingTask | None, admitted: Admitted) -> Admitted:
@@ -234,7 +234,7 @@ def _with_priority_of(context: Context, waiter: CallingTask, admitted: Admitted)
         options = overridden(options, request.overrides)
     if starter is None or starter.priority <= options.priority:
         return admitted
-    return admission.with_priority(admitted, starter.priority)
+    return starting.with_priority(admitted, starter.priority)
 
 
 async def archived_holder(context: Context, job_id: str) -> Call | None:
@@ -242,7 +242,7 @@ async def archived_holder(context: Context, job_id: str) -> Call | None:
 
     A job in the state counts too, because it may be archived before the start is applied.
     """
-    if not admission.may_be_archived(job_id, context.proposer.wall_ms()):
+    if not starting.may_be_archived(job_id, context.proposer.wall_ms()):
         return None
     archive, state = context.archive, context.state
     if archive is None:

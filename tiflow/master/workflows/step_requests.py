@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from tiflow.base.counting import VALUES_MAX, has_more_values
 from tiflow.base.parts import in_parts
 from tiflow.errors import AlreadyExists, InvalidArgument, Rejected, TiflowError, Unavailable
-from tiflow.master.admission import admission, children
-from tiflow.master.admission.admission import Admitted
+from tiflow.master.admission import admission, children, starting
+from tiflow.master.admission.rows import Admitted, with_tasks
 from tiflow.master.translation import outcomes, payloads, round_versions, steps
 from tiflow.python import previews
 from tiflow.sched.actions import attempts, workflows
@@ -225,9 +225,7 @@ def _with_arguments(admitted: Admitted, remote: RemoteStep, work: Work) -> Admit
     for name, key in remote.keys.items():
         check_keys((key,), "keys")
         keys[name] = (key,)
-    return replace(
-        admitted, request=admission.with_tasks(admitted.request, Arguments((remote.item,), attachments), keys)
-    )
+    return replace(admitted, request=with_tasks(admitted.request, Arguments((remote.item,), attachments), keys))
 
 
 def _naming(spec: StepSpec, error: Rejected) -> Rejected:
@@ -340,7 +338,7 @@ def _try_to_begin(
     try:
         if is_recorded:
             assert work is not None
-            admission.store(state, work, moved_calls.LEVEL)
+            starting.store(state, work, moved_calls.LEVEL)
             workflows.resend_call(state, holder, spec, work.request, _sources_of(state, holder.uid, spec))
         elif remote is None and admitted.lost_job is not None:
             _meet_lost_job(state, admitted, spec, admitted.lost_job)
@@ -389,17 +387,17 @@ def _joined_job(state: State, admitted: CheckedSteps, archived: Call | None) -> 
     job = state.calls.get(state.index.jobs.get(admitted.child.request.id, 0), archived)
     if job is not None and job.request.key == key_of_child(state, admitted):
         return None  # an earlier attempt of this step has started it
-    return admission.job_joined_by_step(state, admitted.child, admitted.holder.uid, job)
+    return starting.job_joined_by_step(state, admitted.child, admitted.holder.uid, job)
 
 
 def _start_job(state: State, admitted: CheckedSteps, spec: StepSpec, work: Admitted) -> None:
     joined = _joined_job(state, admitted, admitted.archived_holder)
     if joined is None:
-        admission.store(state, work, Level.ADDED)
+        starting.store(state, work, Level.ADDED)
     workflows.start_job(state, admitted.holder, spec, work.request, joined)
     step = state.steps.get((admitted.holder.uid, spec.number))
     if step is not None and work.signal is not None:
-        admission.send_signal(state, work.signal, joined or state.calls[step.call], work.request.id)
+        starting.send_signal(state, work.signal, joined or state.calls[step.call], work.request.id)
 
 
 def _begin_without_work(state: State, admitted: CheckedSteps, spec: StepSpec) -> None:
@@ -446,7 +444,7 @@ def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: Remot
         if remote.is_snooze:
             failure = outcomes.as_snooze(failure)
         run_us = remote.run_us
-    admission.store(state, work, Level.ADDED if failure is None else Level.DONE, state.calls[holder.uid].version)
+    starting.store(state, work, Level.ADDED if failure is None else Level.DONE, state.calls[holder.uid].version)
     sources = _sources_of(state, holder.uid, spec)
     if failure is not None and sources:
         raise InvalidArgument("it has run before a step that it needs")

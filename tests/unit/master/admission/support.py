@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from tests.unit.sched.support import WALL_MS, Cluster
-from tiflow.master.admission import admission, apps, named_calls
+from tiflow.master.admission import apps, named_calls, rows, starting
 from tiflow.python.signatures import parameters_of
 from tiflow.rpc.api.arguments import EncodedArguments
 from tiflow.sched.state.calls import Call
@@ -41,9 +41,9 @@ def deploy(cluster: Cluster, letter: str = "a", code: TaskSpec = CODE, **functio
     cluster.run(apps.deploy, admitted, f"deploy-{next(_numbers)}", known.deploy if known else 0, "ada")
 
 
-def run(cluster: Cluster, admitted: admission.Admitted) -> Call:
-    token = admission.token_of(f"token-{next(_numbers)}", cluster.now_ms, admitted.request.id)
-    return cluster[cluster.run(admission.start, admitted, token).uid]
+def run(cluster: Cluster, admitted: rows.Admitted) -> Call:
+    token = starting.token_of(f"token-{next(_numbers)}", cluster.now_ms, admitted.request.id)
+    return cluster[cluster.run(starting.start, admitted, token).uid]
 
 
 def call(cluster: Cluster, arguments: EncodedArguments = ADA, id: str = "", **options: Any) -> Call:

@@ -17,7 +17,7 @@ from tiflow.errors import (
     PermissionDenied,
     ResourceExhausted,
 )
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.translation import options, payloads
 from tiflow.sched.actions import jobs
 from tiflow.sched.actions.admin.projects import set_project
@@ -51,8 +51,8 @@ _numbers = count(1)
 
 
 def start(cluster: Cluster, spec: JobSpec, token: str = "", archived: Call | None = None) -> Call:
-    parsed = admission.token_of(token or f"token-{next(_numbers)}", cluster.now_ms, spec.id)
-    receipt = cluster.run(admission.start, admission.admit(spec, "ada"), parsed, archived=archived)
+    parsed = starting.token_of(token or f"token-{next(_numbers)}", cluster.now_ms, spec.id)
+    receipt = cluster.run(starting.start, admission.admit(spec, "ada"), parsed, archived=archived)
     return cluster.state.calls.get(receipt.uid, archived)
 
 
@@ -201,7 +201,7 @@ def test_a_task_spec_becomes_a_call_or_a_map_with_its_keys():
 
     cluster = Cluster()
     cluster.join(slots=2)
-    cluster.run(admission.store, admitted)
+    cluster.run(starting.store, admitted)
     cluster.run(jobs.create, replace(admitted.request, id="job"))
     assert {call.position: call.holds[0][1] for call in cluster.running()} == {0: "ada", 1: "bob"}
 
@@ -333,20 +333,20 @@ def test_a_repeated_id_does_not_return_a_canceled_job_that_it_had_joined():
 
 def test_only_a_newly_generated_id_needs_no_search_of_the_archive():
     generated = new_id("f", Random(1), WALL_MS)
-    assert not admission.may_be_archived(generated, WALL_MS + 1_000)
-    assert admission.may_be_archived(generated, WALL_MS + 60_000)
-    assert admission.may_be_archived("order-7", WALL_MS)
+    assert not starting.may_be_archived(generated, WALL_MS + 1_000)
+    assert starting.may_be_archived(generated, WALL_MS + 60_000)
+    assert starting.may_be_archived("order-7", WALL_MS)
 
 
 def test_the_tokens_of_two_projects_never_match():
-    assert admission.token_of(f"{KEY}#1", 1, "job") != admission.token_of(f"{KEY}#1", 1, "team:job")
+    assert starting.token_of(f"{KEY}#1", 1, "job") != starting.token_of(f"{KEY}#1", 1, "team:job")
 
 
 def test_a_copy_has_its_own_concurrency():
     cluster = Cluster()
     job = start(cluster, job_file(items=["a"], concurrency=1))
     admitted = admission.admit_copy(job, payloads.spec_of(cluster.state, job), "copy", "bob")
-    cluster.run(admission.start, admitted, admission.token_of("copy", cluster.now_ms, "copy"))
+    cluster.run(starting.start, admitted, starting.token_of("copy", cluster.now_ms, "copy"))
     assert sorted(cluster.state.limits) == ["default:job:copy", "default:job:job"]
 
 

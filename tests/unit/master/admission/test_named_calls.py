@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tests.unit.master.admission.support import ADA, CODE, PER_CUSTOMER, admit, call, deploy, function, run
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
-from tiflow.master.admission import admission, apps, named_calls
+from tiflow.master.admission import admission, apps, named_calls, starting
 from tiflow.master.auth.redaction import shown_changes
 from tiflow.master.translation import payloads
 from tiflow.master.views.apps.versions import changes, deploy_info
@@ -197,7 +197,7 @@ def test_a_stored_template_of_a_script_can_be_called_by_its_name():
     name, arguments = admitted.request.function, replace(ADA, positional=0, keywords=("customer",))
     with pytest.raises(NotFound):
         named_calls.admit_call(cluster.state, name, arguments, {}, "ada", "job")
-    cluster.run(admission.store, admitted)
+    cluster.run(starting.store, admitted)
     job = run(cluster, named_calls.admit_call(cluster.state, name, arguments, {"retries": 1}, "ada", "job", False))
     assert (job.keys, job.request.digest, task_spec_of(cluster, job).retry.attempts) == (("ada",), 0, 2)
 

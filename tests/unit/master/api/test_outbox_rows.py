@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 import tiflow
 from tests.unit.sched.support import Cluster
 from tiflow.errors import OutcomeUnknown, Rejected, ResourceExhausted, Unavailable
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.replica.proposer import log_time_of
 from tiflow.outbox import delivery, writing
 from tiflow.rpc.api.request import Refusal
@@ -48,10 +48,10 @@ class Shop:
 
     def admit(self, request):
         at_ms = log_time_of(request.token_at_ms, self.cluster.clock)
-        token = admission.token_of(request.token, at_ms, request.new_id)
+        token = starting.token_of(request.token, at_ms, request.new_id)
         admitted = admission.admit(JobSpec(request.new_id, TaskSpec(Command(("true",)))), "")
         try:
-            receipt = self.cluster.run(admission.start, admitted, token)
+            receipt = self.cluster.run(starting.start, admitted, token)
         except Rejected as error:
             return StartAnswer(refusal=Refusal(type(error).__name__, str(error)))
         self.started[receipt.uid] = receipt.job_id

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.api.jobs import JobService
 from tiflow.rpc.api.jobs import PauseJob
 from tiflow.sched.actions.lookup import find_job
@@ -21,7 +21,7 @@ async def test_a_job_that_is_submitted_during_the_request_is_never_returned_unch
 
     async def read() -> State:
         admitted = admission.admit(JobSpec("j", TaskSpec(Command(("true",)))), "bob")
-        cluster.run(admission.start, admitted, admission.token_of("token", cluster.now_ms, "j"))
+        cluster.run(starting.start, admitted, starting.token_of("token", cluster.now_ms, "j"))
         return cluster.state
 
     async def find(state: State, job_id: str, uid: int) -> Any:

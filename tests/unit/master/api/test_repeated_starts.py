@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tests.unit.master.admission.support import ADA, deploy
 from tests.unit.sched.support import Cluster
-from tiflow.master.admission import admission, named_calls
+from tiflow.master.admission import named_calls, rows, starting
 from tiflow.master.api import jobs as handlers
 from tiflow.master.mirror import mirror_source
 from tiflow.meta.records import Position
@@ -18,12 +18,12 @@ from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.spec.model import JobSpec
 
 
-def finished_call() -> tuple[Cluster, admission.Admitted, int]:
+def finished_call() -> tuple[Cluster, rows.Admitted, int]:
     cluster = Cluster(ended_kept_ms=1_000)
     cluster.join()
     deploy(cluster)
     admitted = named_calls.admit_call(cluster.state, "shop/send", replace(ADA, digest=7), {}, "ada", "order", False)
-    uid = cluster.run(admission.start, admitted, Token("first", 1, cluster.now_ms)).uid
+    uid = cluster.run(starting.start, admitted, Token("first", 1, cluster.now_ms)).uid
     cluster.report(uid)
     return cluster, admitted, uid
 
@@ -61,7 +61,7 @@ async def test_the_mirror_receives_no_job_before_its_receipt(monkeypatch: pytest
     monkeypatch.setattr(mirror_source, "BATCH_RECEIPTS", 2)
     cluster, admitted, _ = finished_call()
     for name in "abc":
-        cluster.run(admission.start, replace(admitted, request=replace(admitted.request, id=name)), Token(name, 1, 1))
+        cluster.run(starting.start, replace(admitted, request=replace(admitted.request, id=name)), Token(name, 1, 1))
     source = mirror_source.MirrorSource(cluster.machine, Mock())
     source.write_again(source.begin_comparison())
 

@@ -2,28 +2,23 @@
 
 from pathlib import Path
 from unittest import mock
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
-from msgspec import inspect, msgpack
+from msgspec import inspect
 from msgspec.structs import replace
 
 from tests.support import code_attacks
-from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from tiflow.errors import InvalidArgument, PermissionDenied
 from tiflow.master.admission import data_calls
-from tiflow.master.api import calls
 from tiflow.master.auth import callers
-from tiflow.master.translation import payloads
-from tiflow.python.encoding import json_item
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
 from tiflow.rpc.api.bulk import BulkSignal
 from tiflow.rpc.api.jobs import CancelJob
 from tiflow.rpc.api.methods import METHODS
-from tiflow.rpc.api.starts import StartCall
 from tiflow.security.principal import CALLER, USER, VIEWER, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.spec.deployed import celery_messages
-from tiflow.spec.deployed.signatures import Parameter
 from tiflow.spec.option_kinds import DATA_OPTIONS, KINDS
 from tiflow.v1 import tiflow_pb2 as public
 from tiflow.web.routes import ROUTES
@@ -106,19 +101,3 @@ def test_a_celery_message_whose_body_is_an_object_is_refused():
 
     with pytest.raises(InvalidArgument, match="not a Celery message"):
         celery_messages.check_is_data(code_attacks.message(body, task="celery.starmap"))
-
-
-@pytest.mark.parametrize("is_map", [False, True])
-def test_the_leader_stores_no_new_form_of_data_before_the_upgrade_is_final(is_map: bool):
-    text = b'[[{"$tuple": []}], {}, "data"]'
-    arguments = EncodedArguments((msgpack.encode([json_item(text)]),), 1, map_count=1)
-    request = StartCall("shop/f", arguments if is_map else JsonArguments(text), "id", "token", 0, data_only=True)
-    state, template = Mock(cluster_row=Mock(format=3)), Mock()
-    template.name = "shop/f"
-    function = Mock(target="shop:f", parameters=[Parameter("value")])
-
-    with (
-        patch.object(payloads, "function_of", return_value=function),
-        pytest.raises(FailedPrecondition, match="tuple"),
-    ):
-        calls._admit(state, template, request, "web", False, 1_000)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tests.support.leader import Stage
 from tiflow.exec.agent.report_queue import ReportQueue
 from tiflow.exec.reports import convert
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.context import Context
 from tiflow.master.executors import task_reports
 from tiflow.master.executors.session_reader import BATCHES_PENDING_MAX
@@ -42,7 +42,7 @@ async def stage(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stage]:
 async def start(stage: Stage, job_id: str, task: TaskSpec = TASK, **fields: Any) -> Call:
     admitted = admission.admit(JobSpec(job_id, task, is_call=True, **fields), "me")
     token = Token(f"held-{next(_numbers)}", 1, stage.proposer.now_ms())
-    receipt = await stage.proposer.propose(admission.start, admitted, token)
+    receipt = await stage.proposer.propose(starting.start, admitted, token)
     await settle(stage)
     return stage.state.calls[receipt.uid]
 

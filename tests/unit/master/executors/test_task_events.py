@@ -4,7 +4,7 @@ import pytest
 from msgspec.msgpack import encode
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.executors.task_events import _success, record_event
 from tiflow.master.translation.outcomes import decode_result
 from tiflow.rpc import tiflow_pb2 as pb
@@ -17,7 +17,7 @@ def test_large_values_of_an_event_are_truncated():
     cluster, most = Cluster(), (1 << 64) - 1
     executor = cluster.join()
     admitted = admission.admit(JobSpec("job", TaskSpec(Command(("false",)))), "ada")
-    uid = cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid
+    uid = cluster.run(starting.start, admitted, Token("client", 1, cluster.now_ms)).uid
     event = pb.TaskEvent(
         fence=cluster[uid].lease.fence,
         stop=1,

@@ -18,7 +18,7 @@ from tiflow.client.futures.link import _is_decided
 from tiflow.client.futures.templates import ClientTemplate
 from tiflow.client.jobs.outcomes import TaskOutcome
 from tiflow.errors import CallCanceled, NotFound, ResourceExhausted, Unavailable
-from tiflow.master.admission import admission
+from tiflow.master.admission import starting
 from tiflow.master.leader.clients import actions, feed
 from tiflow.master.leader.clients.actions import NO_FINDINGS, Findings, Submitter
 from tiflow.master.leader.clients.feed import Feed
@@ -95,8 +95,8 @@ class Client:
         job = CallsJob(self.conversation, CallGroup(JobSpec(""), "f"), job_id, call)
         spec = JobSpec(job_id, self.conversation.parts.template_of(call).task_spec, **options)
         request = OpenCalls(spec, self.conversation.client, int(TTL_S * 1_000), "token", 1)
-        token = admission.token_of(request.token, self.masters.now_ms, job_id)
-        job.uid = self.masters.run(admission.start, actions.admit_job(request, "ada"), token).uid
+        token = starting.token_of(request.token, self.masters.now_ms, job_id)
+        job.uid = self.masters.run(starting.start, actions.admit_job(request, "ada"), token).uid
         self.conversation.add(job)
         return job
 

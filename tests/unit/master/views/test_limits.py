@@ -7,7 +7,7 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import MASK
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.api.limits import LimitService
 from tiflow.master.views.limits import READS_MAX, LimitViews
 from tiflow.master.views.why_waiting import explain_job
@@ -27,7 +27,7 @@ def start(cluster: Cluster, job_id: str, keys: list[str], limit: LimitSpec = EAC
     use = LimitUse(limit, tuple(keys) if limit.key else ())
     task = TaskSpec(Command(("send",)), len(keys), limits=(use,), **fields)
     token = repeated_starts.Token(job_id, 1, cluster.now_ms)
-    return cluster.run(admission.start, admission.admit(JobSpec(job_id, task), "ada"), token).uid
+    return cluster.run(starting.start, admission.admit(JobSpec(job_id, task), "ada"), token).uid
 
 
 async def view(cluster: Cluster) -> LimitInfo:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, Unavailable
 from tiflow.exec.data.results import ResultWriter
-from tiflow.master.admission import admission
+from tiflow.master.admission import admission, starting
 from tiflow.master.translation import steps
 from tiflow.master.translation.outcomes import encode_result
 from tiflow.master.views.step_pages import capture, step_page
@@ -50,7 +50,7 @@ def start(slots: int = 4) -> tuple[Cluster, Call]:
     cluster.join(slots=slots)
     task = TaskSpec(Python("shop:order", runs_as="workflow", code=b"code"), items=ITEMS)
     admitted = admission.admit(JobSpec("order", task, open=True), "ada")
-    return cluster, cluster[cluster.run(admission.start, admitted, Token("client", 1, cluster.now_ms)).uid]
+    return cluster, cluster[cluster.run(starting.start, admitted, Token("client", 1, cluster.now_ms)).uid]
 
 
 def ask(cluster: Cluster, call: Call, **fields: object) -> StepReply:
@@ -153,7 +153,7 @@ def test_a_workflow_waits_for_a_job_that_has_moved_to_the_archive():
 def test_a_workflow_that_has_joined_a_map_gets_an_error_instead_of_none():
     cluster, workflow = start()
     a_map = admission.admit(JobSpec("map", replace(COMMAND, count=2), unique="key"), "ada")
-    cluster.run(admission.start, a_map, Token("other", 1, cluster.now_ms))
+    cluster.run(starting.start, a_map, Token("other", 1, cluster.now_ms))
     start_job(cluster, workflow, unique="key")
 
     (step,) = ask(cluster, workflow, after=1, begin=WAIT).steps

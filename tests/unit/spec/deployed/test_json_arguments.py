@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from tiflow.errors import InvalidArgument
-from tiflow.master.api.calls import STEPS_MAX
+from tiflow.master.admission.call_requests import STEPS_MAX
 from tiflow.python.signatures import from_json, parameters_of, unchecked_constraints
 from tiflow.spec.deployed import json_arguments
 from tiflow.spec.deployed.json_arguments import TooCostly, convert_arguments, parse_arguments

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, PermissionDenied, Rejected, ResourceExhausted, TiflowError
-from tiflow.master.admission import admission, named_calls
-from tiflow.master.admission.admission import Admitted
+from tiflow.master.admission import admission, named_calls, starting
+from tiflow.master.admission.rows import Admitted
 from tiflow.master.leader.quota_reserve import is_running_task
 from tiflow.master.replica.disk_reserve import ends_work
 from tiflow.rpc.api.arguments import EncodedArguments
@@ -168,7 +168,7 @@ def _add_part(
     if isinstance(template, Rejected):
         raise template
     if template is not None:
-        admission.store(state, template, level)
+        starting.store(state, template, level)
         name = template.request.function
     if not isinstance(name, str):
         return SEND_AGAIN
@@ -184,7 +184,7 @@ def _add_part(
 
     admitted = named_calls.admit_call(state, name, part.arguments, part.options, principal.name)
     if admitted.secrets:
-        admission.store(state, admitted, level)
+        starting.store(state, admitted, level)
     request = admitted.request
     if task is not None:
         request = started_by(state, request, task)

@@ -1,4 +1,8 @@
-"""Admits the calls that name their function, for `starts.py` and for schedules."""
+"""Admits the requests that name their function: `StartCall`, and `CreateSchedule` for a deployed function.
+
+This finds the function, checks and encodes arguments that were sent as data, and continues in `named_calls`. Large
+calls are admitted in the offload thread.
+"""
 
 from contextlib import suppress
 from functools import partial
@@ -10,8 +14,8 @@ from tiflow.base.counting import VALUES_MAX, has_more_values, has_too_many_value
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
 from tiflow.errors import InvalidArgument
 from tiflow.master.admission import admission, data_calls
-from tiflow.master.admission.admission import Admitted
 from tiflow.master.admission.named_calls import admit_call, check_has_times, find_function
+from tiflow.master.admission.rows import Admitted
 from tiflow.master.translation import payloads
 from tiflow.python import previews
 from tiflow.python.encoding import json_item
@@ -32,7 +36,7 @@ STEPS_MIN, STEPS_PER_BYTE, STEPS_MAX = 20_000, 10, 300_000
 INLINE_TEXT_BYTES_MAX, INLINE_STEPS_MAX, INLINE_OPTION_VALUES_MAX = 4 << 10, 500, 60
 
 
-async def scheduled_call(state: State, request: CreateSchedule, by: str) -> Admitted:
+async def admit_scheduled_call(state: State, request: CreateSchedule, by: str) -> Admitted:
     """Admit the runs of a schedule that calls a deployed function. The request has no id."""
     project = request.spec.project
     if names.project_in(request.function, project) != project:
@@ -41,7 +45,7 @@ async def scheduled_call(state: State, request: CreateSchedule, by: str) -> Admi
         )
     function = names.key_of(project, names.bare(request.function))
     call = StartCall(function, request.arguments, request.name, request.token, 0, is_id_generated=True)
-    admitted = await admit_by_name(state, call, by, is_scheduled=True)
+    admitted = await admit_start_call(state, call, by, is_scheduled=True)
     run = admitted.request
     if run.unique or run.delay_ms or run.start_at_ms:
         option = "unique" if run.unique else "delay"
@@ -51,12 +55,12 @@ async def scheduled_call(state: State, request: CreateSchedule, by: str) -> Admi
     return replace(admitted, request=replace(run, id=""))
 
 
-async def admit_by_name(state: State, request: StartCall, by: str, *, is_scheduled: bool = False) -> Admitted:
+async def admit_start_call(state: State, request: StartCall, by: str, *, is_scheduled: bool = False) -> Admitted:
     """Admit a call by name: in the event loop if the call is small, and otherwise in the offload thread."""
     if not request.new_id:
         raise InvalidArgument("id: must not be empty")
     template = find_function(state, request.function, request.target)
-    build = partial(_admit, state, template, request, by, is_scheduled)
+    build = partial(_encode_and_admit, state, template, request, by, is_scheduled)
     arguments, text_bytes = request.arguments, 0
     if isinstance(arguments, JsonArguments):
         text_bytes = len(arguments.text)
@@ -79,14 +83,14 @@ def _has_large_options(request: StartCall) -> bool:
     return len(encoded) > INLINE_TEXT_BYTES_MAX or has_more_values(encoded, INLINE_OPTION_VALUES_MAX)
 
 
-def _admit(
+def _encode_and_admit(
     state: State, template: Template, request: StartCall, by: str, is_scheduled: bool, steps_max: int
 ) -> Admitted:
     if request.data_only:
         request = data_calls.checked_call(state, template, request, steps_max)
     arguments, is_id_generated = request.arguments, request.is_id_generated
     if isinstance(arguments, JsonArguments):
-        arguments = _from_json(state, template, arguments.text, steps_max, needs_digest=not is_id_generated)
+        arguments = _from_json(template, arguments.text, steps_max, needs_digest=not is_id_generated)
     admitted = admit_call(state, template.name, arguments, request.options, by, request.new_id, is_id_generated)
     if template.version and not (is_scheduled or template.ignores_time):
         check_has_times(template, arguments)
@@ -95,9 +99,7 @@ def _admit(
     return admitted
 
 
-def _from_json(
-    state: State, template: Template, text: bytes, steps_max: int, *, needs_digest: bool
-) -> EncodedArguments:
+def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest: bool) -> EncodedArguments:
     name, function = names.bare(template.name), payloads.function_of(template)
     if has_too_many_values(text):
         raise InvalidArgument(f"{name}: the arguments must have at most {VALUES_MAX} values; pass a URL instead")
